@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 import respkv.server.commands  # noqa: F401 - fills the command table
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
@@ -46,9 +48,11 @@ from respkv.raft.follower import LogDivergence
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.messages import INTRODUCE
-from respkv.server.auth import users
+from respkv.server.clients.backlog import NodeBacklog
+from respkv.server.clients.connection import Connection
 from respkv.server.host.process import NodeControl
-from respkv.server.server import NodeParts, Server
+from respkv.server.server import NodeParts, Server, drop_connection
+from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.replica import shard_count
@@ -76,9 +80,11 @@ class Environment:
         worker: runs blocking jobs off the event loop.
         make_syncer: creates the object that executes the journal's fdatasync calls, given a callback for their results.
         make_peers: creates the links to the other nodes. They must report to the core's `deliver`, `link_up`,
-            `link_down`, `on_topology_mismatch` and `time_of_day`, and call `scheduler.schedule` when they have output.
+            `link_down`, `on_topology_mismatch`, `time_of_day` and `gossip`, and call `scheduler.schedule` when they
+            have output.
         make_replica: creates this node's replica of one shard (its Raft group and storage); takes the arguments of
             `Replica`.
+        on_client_fault: handles an unexpected exception in a client's commands.
         fatal: stops the node immediately.
         stop: requests a graceful shutdown.
         restart: requests a graceful shutdown and a new start, to adopt a shard count or map learned from a peer.
@@ -92,6 +98,7 @@ class Environment:
     make_syncer: Callable[[SyncDone], Syncer]
     make_peers: Callable[[NodeCore], Peers]
     make_replica: Callable[..., Replica] = Replica
+    on_client_fault: Callable[[Connection, Exception], None] = drop_connection
     fatal: Callable[[BaseException], None]
     stop: Callable[[], None]
     restart: Callable[[], None]
@@ -122,6 +129,7 @@ class DataDirectory:
         *,
         clock: Clock,
         tunables: Tunables,
+        fatal: Callable[[BaseException], None],
     ) -> DataDirectory:
         """Opens `config.dir`, creating it if necessary.
 
@@ -129,14 +137,16 @@ class DataDirectory:
         JournalInUse if the journal is corrupt or locked by another process.
 
         `configured` is the topology that `config` describes. `joined` is the cluster map that this node has just
-        received by joining a cluster, if any.
+        received by joining a cluster, if any. `fatal` is called if the journal fails later.
         """
         stored = startup.load_map(config.dir, configured, joined)
         topology = stored.map.topology
         found = manifest.inspect(config.dir, stored.map, config.node)
         make_directory(config.dir, disk)
         held = [shard for shard in topology.shards_of(config.node) if shard.tokens]  # the others have no data to lose
-        journal = open_journal(config, held, disk, clock=clock, tunables=tunables, has_changed=stored.map.has_changed)
+        journal = open_journal(
+            config, held, disk, clock=clock, tunables=tunables, on_failure=fatal, has_changed=stored.map.has_changed
+        )
         try:
             mark = partial(shard_count.mark, config.dir, len(topology.live_shards), disk)
             maps = MapStore(config.dir, stored, configured, disk, mark, config.node)
@@ -152,35 +162,40 @@ class NodeCore:
     Creating it opens the storage of every replica, which can take long. It raises StartError, StorageError, UsersError,
     ConfigError or OSError if the node cannot start.
 
+    The handles are created first, then the server, which uses them, then the replicas, which call the server.
+
     Attributes:
         replicas: this node's replicas by shard number; `replica_set` updates it in place.
-        handles: for each shard, in shard order, the object to which its commands are submitted. A shard has one even if
-            it has no replica on this node or has been removed. The list grows in place when a shard is added.
+        handles: by shard number. A shard has one even if it has no replica on this node or has been removed. The list
+            grows in place when a shard is added.
     """
 
     def __init__(self, live: Live, directory: DataDirectory, environment: Environment) -> None:
         self.live = live
         self.config = config = live.config
         self.maps = directory.maps
-        topology = self.topology
         self.journal = directory.journal
-        self.journal.on_failure = environment.fatal
+        self.replicas: dict[int, Replica] = {}
+        self.handles: list[ShardHandle] = []
         self.pace = BatchPacer(environment.clock.now)
-        self.scheduler = Scheduler(environment.call_soon, self.pace, environment.fatal)
+        self.scheduler = Scheduler(self, self.replicas, environment.call_soon, self.pace, environment.fatal)
         self.time_of_day = TimeOfDay(config.node, clock=environment.clock, tunables=environment.tunables)
         self.maps.watch(self.time_of_day.follow)
         self._environment = environment
-        self._shard_count = shard_count.ShardCountGuess(config, topology, environment.disk)
+        self._shard_count = shard_count.ShardCountGuess(config, self.topology, environment.disk)
         self._is_restarting = False
         self._ticks = 0
         self._majority_log = MajorityLog(config.node, environment.tunables)
         self._prepared_log = PreparedLog()
-        self.peers = environment.make_peers(self)
+        self._handlers = HandlerRegistry(self.handles)
+        self.peers: Peers = environment.make_peers(self)
+        self._add_handles(self.maps.current)
+        self.server: Server = self._make_server(directory.identity)
+        self._register_handlers()
         self.replica_set = self._make_replica_set(directory.identity)
         environment.disk.sync_dir(config.dir)  # makes the journal's and the replicas' directory entries durable
-        self.replicas, self.handles = self.replica_set.replicas, self.replica_set.handles
         groups = self.replica_set.groups
-        self.journal_sync = JournalSync(live, self.journal, groups, environment.make_syncer)
+        self.journal_sync: JournalSync = JournalSync(live, self.journal, groups, environment.make_syncer)
         self._idle_journal = IdleJournal(
             self.journal, environment.worker.submit, self._persist, environment.clock, environment.tunables
         )
@@ -197,15 +212,10 @@ class NodeCore:
             clock=environment.clock,
             may_bootstrap=may_bootstrap(config),
         )
-        self.peers.gate = self._gossip = self._make_gossip()
-        self.maps.watch(self.peers.use)
-        self.maps.watch(self._shard_count.use)
-        self._handlers = HandlerRegistry(self.handles)
-        self.server = self._make_server(directory.identity)
-        self._register_handlers()
-        self.scheduler.attach(self.server, self.peers, self.journal, self.journal_sync.syncer.end_iteration)
+        self.gossip = self._make_gossip()
         self._follow_membership()
-        self.server.shared_users.start()
+        self.server.start()
+        self.scheduler.is_running = True
 
     @property
     def topology(self) -> Topology:
@@ -222,12 +232,9 @@ class NodeCore:
             config=self.config,
             journal=self.journal,
             send=self.peers.send,
-            wake=self.scheduler.wake,
             worker=environment.worker,
             fatal=environment.fatal,
             disk=environment.disk,
-            clock=environment.clock,
-            tunables=environment.tunables,
             identity=identity,
             pace=self.pace,
             unix_ms=self.time_of_day.now_ms,
@@ -238,25 +245,50 @@ class NodeCore:
             self.maps.current,
             self.journal,
             identity,
-            peers=self.peers,
+            replicas=self.replicas,
+            server=self.server,
             scheduler=self.scheduler,
             make_replica=make_replica,
+            sync_journal=self._sync_journal,
             disk=environment.disk,
             worker=environment.worker,
-            clock=environment.clock,
-            tunables=environment.tunables,
             fatal=environment.fatal,
         )
 
     def _follow_membership(self) -> None:
-        replica_set, server = self.replica_set, self.server
-        self.live.watch(replica_set.use_config)
-        replica_set.sync_journal = self.journal_sync.request
-        replica_set.on_change = lambda shard: server.replica_changed(shard, self.replicas.get(shard))
-        replica_set.may_drop = lambda shard: shard != users.SHARD or server.shared_users.is_durable
-        for follower in (self.journal_sync, replica_set, server):
-            self.maps.watch(follower.follow)
-        self.maps.watch(self._adapt_shard_count)
+        self.live.watch(self.replica_set.use_config)
+        for watcher in (
+            self.peers.use,
+            self._shard_count.use,
+            self.journal_sync.follow,
+            self._add_handles,
+            self.replica_set.follow,
+            self.server.follow,
+            self._adapt_shard_count,
+        ):
+            self.maps.watch(watcher)
+
+    def _add_handles(self, cluster_map: ClusterMap) -> None:
+        node, peers = self.config.node, self.peers
+        for shard in cluster_map.topology.shards[len(self.handles) :]:
+            handle = ShardHandle(
+                replace(shard, replicas=shard.replicas or (node,)),  # so that a removed shard forwards nothing
+                node,
+                send=peers.send,
+                wake=partial(self.scheduler.wake, shard.id),
+                peer_version=peers.version_of,
+                backlog=NodeBacklog(peers, is_draining=lambda: self.server.gate.is_closed),
+                restore=self._restore,
+                clock=self._environment.clock,
+                tunables=self._environment.tunables,
+            )
+            self.handles.append(handle)
+
+    def _restore(self, command: list[bytes]) -> None:
+        self.server.restore(command)
+
+    def _sync_journal(self) -> None:
+        self.journal_sync.request()
 
     def _adapt_shard_count(self, cluster_map: ClusterMap) -> None:
         """Keeps `cluster.shards` in the live configuration current, because the descriptor budget depends on it."""
@@ -289,7 +321,7 @@ class NodeCore:
             incarnation=identity.incarnation,
             peers=self.peers,
             messenger=Messenger(self.config.node, self.peers, self._handlers),
-            control=NodeControl(stop=environment.stop, sync_journal=self.journal_sync.request),
+            control=NodeControl(stop=environment.stop, sync_journal=self._sync_journal),
             wake=self.scheduler.schedule,
             worker=environment.worker,
             disk=environment.disk,
@@ -298,6 +330,7 @@ class NodeCore:
             unix_ms=self.time_of_day.now_ms,
             cluster_id=lambda: self.vetting.manifest.cluster,
             new_id=manifest.new_id,
+            on_client_fault=environment.on_client_fault,
         )
         return Server(self.live, parts)
 
@@ -402,7 +435,7 @@ class NodeCore:
         self.server.outbox.tick()
         self.server.stats.sample()
         self.server.client_limits.poll()
-        self._gossip.tick()
+        self.gossip.tick()
         self._majority_log.poll(
             self.topology,
             self.replica_set.groups,
@@ -433,7 +466,7 @@ class NodeCore:
     def close(self) -> None:
         """Syncs and closes the journal and the replicas. The links and client connections must be closed already."""
         self.journal_sync.syncer.stop()
-        self.scheduler.is_closed = True
+        self.scheduler.is_running = False
         self.server.cross_shard.cuts.close()
         self.server.migrations.close()
         self.journal.close()

@@ -79,8 +79,8 @@ class MapGossip:
     """Exchanges cluster maps on each peer link, and passes the links that the map admits to `vetting`.
 
     It receives the events of every link and decides which links carry traffic (the interface
-    `respkv.peers.peers.Gate`). An error other than a malformed message is fatal, including `WrongDirectory`: the data
-    directory does not belong to this node or cluster.
+    `respkv.peers.peers.LinkVetter`). An error other than a malformed message is fatal, including `WrongDirectory`: the
+    data directory does not belong to this node or cluster.
 
     Args:
         stop: requests a graceful shutdown.

@@ -118,7 +118,13 @@ class Node:
         if not config.huge_pages:
             platform.disable_huge_pages()
         directory = DataDirectory.open(
-            config, Topology.from_config(config), self._disk, self._joined, clock=self._clock, tunables=self._tunables
+            config,
+            Topology.from_config(config),
+            self._disk,
+            self._joined,
+            clock=self._clock,
+            tunables=self._tunables,
+            fatal=self.fatal,
         )
         self._write_pid()
         self._worker = Worker(self._loop, "maintenance")
@@ -133,7 +139,7 @@ class Node:
 
             self._stop_metrics = await endpoint.serve(server.metric_sources, self._fsync_seconds)
         self._is_reachable = True
-        await core.peers.start(config.bind_addresses, config.peer_port)
+        await core.peers.start(config.bind_addresses, config.peer_port, core.gossip)
         await self._join_or_refuse()
         _tune_garbage_collector()
         self._keep_running(self._tick())

@@ -33,15 +33,13 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import structlog
-from msgspec.structs import replace
 
-from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
+from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import list_entries
 from respkv.node.scheduler import Scheduler
-from respkv.peers.peers import Peers
 from respkv.raft.configuration import Configuration
 from respkv.raft.forcing import force_configuration
 from respkv.raft.group import Group
@@ -49,12 +47,12 @@ from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.messages import DISMISSAL, INVITATION, Dismissal, Invitation
 from respkv.raft.validation import check
+from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.repair import delete_directory, quarantine_directory
 from respkv.shard.replica.replica import Replica
-from respkv.system.clock import Clock
 from respkv.system.threads import Worker
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -62,25 +60,26 @@ DELETE_PAUSE_S = 0.01  # between the steps in which a dropped replica's files ar
 
 
 class MakeReplica(Protocol):
-    """Creates a `Replica` and attaches it to `handle`, the object to which the shard's commands are submitted.
+    """Creates a `Replica` and attaches it to `handle`.
 
-    `epoch` is the version number of the cluster's replica placement. `invitation` is None for a replica that the node
-    founds, or opens at startup.
+    `invitation` is None for a replica that the node founds, or opens at startup.
     """
 
-    def __call__(self, shard: Shard, *, handle: ShardHandle, epoch: int, invitation: Invitation | None) -> Replica: ...
+    def __call__(
+        self, shard: Shard, *, handle: ShardHandle, hooks: ServerHooks, epoch: int, invitation: Invitation | None
+    ) -> Replica: ...
 
 
 class ReplicaSet:
-    """Owns one node's replicas and shard handles. Creating it opens the storage of every replica, which can take long.
+    """Owns one node's replicas. Creating it opens the storage of every replica, which can take long.
+
+    Args:
+        replicas: an empty dictionary, in which it keeps the replicas by shard number.
+        server: has the handles, and is told of each replica that is created or dropped later.
+        sync_journal: starts a sync of the journal.
 
     Attributes:
-        handles: for each shard, in shard order, the object to which its commands are submitted, whether or not it has a
-            replica on this node. The list grows in place, and keeps the handles of removed shards.
-        replicas, groups: this node's replicas and their Raft groups by shard number. Both are updated in place.
-        on_change: called with a shard's number after its replica was created, or before it is closed for good.
-        may_drop: returns false while the node needs more time to copy something out of a shard's replica.
-        sync_journal: starts a sync of the journal.
+        groups: the replicas' Raft groups by shard number; updated in place.
     """
 
     def __init__(
@@ -90,31 +89,26 @@ class ReplicaSet:
         journal: Journal,
         identity: Identity,
         *,
-        peers: Peers,
+        replicas: dict[int, Replica],
+        server: Server,
         scheduler: Scheduler,
         make_replica: MakeReplica,
+        sync_journal: Callable[[], None],
         disk: Disk,
         worker: Worker,
-        clock: Clock,
-        tunables: Tunables,
         fatal: Callable[[BaseException], None],
     ) -> None:
-        self.replicas: dict[int, Replica] = {}
+        self.replicas = replicas
         self.groups: dict[int, Group] = {}
-        self.on_change: Callable[[int], None] = lambda _shard: None
-        self.may_drop: Callable[[int], bool] = lambda _shard: True
-        self.sync_journal: Callable[[], None] = lambda: None
         self._config = config
         self._map = cluster_map
         self._journal = journal
         self._identity = identity
-        self._clock = clock
-        self._make_handle = partial(
-            ShardHandle, send=peers.send, wake=scheduler.schedule, clock=clock, tunables=tunables
-        )
-        self._peers = peers
+        self._server = server
+        self._handles, self._peers, self._clock = server.handles, server.peers, server.clock
         self._scheduler = scheduler
         self._make_replica = make_replica
+        self._sync_journal = sync_journal
         self._disk = disk
         self._worker = worker
         self._fatal = fatal
@@ -123,8 +117,6 @@ class ReplicaSet:
         self._is_short_of_space = False
         self._dismissed_at: dict[int, int] = {}  # by shard: the highest index in a `Dismissal`
         self._uninvited: set[int] = set()  # shards whose replica is dropped if it is empty
-        self.handles: list[ShardHandle] = []
-        self._add_handles()
         removed = [shard.id for shard in cluster_map.topology.shards if shard.is_removed]
         for number in journal.logs.keys() & removed:
             journal.drop(number, removed_at=0)
@@ -142,31 +134,15 @@ class ReplicaSet:
         if cluster_map.has_changed and not self._map.has_changed:
             self._uninvited = set(self.replicas)
         self._map, topology = cluster_map, cluster_map.topology
-        self._add_handles()
         self._update_remote_handles()
         for shard in topology.live_shards:
             if cluster_map.has_changed:
-                self.handles[shard.id].leadership.follow(shard, cluster_map.node_ids)
+                self._handles[shard.id].leadership.follow(shard, cluster_map.node_ids)
             if shard.id in self.replicas:
                 self.replicas[shard.id].follow(shard, topology.epoch)
 
-    def _add_handles(self) -> None:
-        node = self._config.node
-        for shard in self._map.topology.shards[len(self.handles) :]:
-            placed = replace(shard, replicas=shard.replicas or (node,))  # so that a removed shard forwards nothing
-            handle = self._make_handle(placed, node)
-            handle.hooks.step_down_recipients = self._step_down_recipients
-            handle.hooks.peer_version = self._peers.version_of
-            self.handles.append(handle)
-
     def _is_removed(self, number: int) -> bool:
         return self._map.topology.shards[number].is_removed
-
-    def _step_down_recipients(self) -> list[str]:
-        peers = self._peers
-        if not self._map.has_changed:
-            return []
-        return [name for name in peers.links if peers.version_of(name) >= MEMBERSHIP_VERSION]
 
     # -- events
 
@@ -210,7 +186,7 @@ class ReplicaSet:
                 self._drop(number)
             elif replica.is_removed:
                 replica.handle.leadership.retire()
-                if not replica.handle.needs_replica and self.may_drop(number):
+                if not replica.handle.needs_replica and self._server.may_drop(number):
                     self._drop(number)
         for number, (sequence, step) in list(self._after_sync.items()):
             if self._journal.synced >= sequence:
@@ -236,7 +212,7 @@ class ReplicaSet:
             return
         if self._prepare_to_add(number):
             self._after_sync[number] = self._journal.add(number), partial(self._create, number, peer, invitation)
-            self.sync_journal()
+            self._sync_journal()
 
     def _found_new_shard(self) -> None:
         """Adds a Raft log in which this node is the only voter, if the map makes it the founder of a new shard."""
@@ -253,7 +229,7 @@ class ReplicaSet:
         force_configuration(journal.logs[number], self._identity, configuration, term=1)
         journal.flush()
         self._after_sync[number] = journal.sequence, partial(self._create, number, node, None)
-        self.sync_journal()
+        self._sync_journal()
 
     def _prepare_to_add(self, number: int) -> bool:
         """Returns whether a replica of the shard can be added now. If so, moves files that are in its way aside."""
@@ -294,10 +270,12 @@ class ReplicaSet:
 
     def _open(self, number: int, invitation: Invitation | None) -> Replica:
         topology = self._map.topology
+        handle, hooks = self._handles[number], self._server.hooks_for(number)
         replica = self._make_replica(
-            topology.shards[number], handle=self.handles[number], epoch=topology.epoch, invitation=invitation
+            topology.shards[number], handle=handle, hooks=hooks, epoch=topology.epoch, invitation=invitation
         )
         self.replicas[number], self.groups[number] = replica, replica.group
+        handle.wake()  # the scheduler did not know the replica until now
         return replica
 
     # -- dropping
@@ -324,7 +302,7 @@ class ReplicaSet:
 
     def _drop_log(self, number: int, removed_at: int) -> None:
         self._after_sync[number] = self._journal.drop(number, removed_at), partial(self._delete_files, number)
-        self.sync_journal()
+        self._sync_journal()
 
     def _delete_files(self, number: int) -> None:
         def done(error: BaseException | None) -> None:
@@ -347,9 +325,9 @@ class ReplicaSet:
         self._update_remote_handles()
         for replica in self.replicas.values():
             replica.engine.cache.limit_bytes = self._config.read_cache_bytes // len(self.replicas)
-        self.on_change(number)
+        self._server.replica_changed(number, self.replicas.get(number))
 
     def _update_remote_handles(self) -> None:
         self._scheduler.remote = [
-            self.handles[shard.id] for shard in self._map.topology.live_shards if shard.id not in self.replicas
+            self._handles[shard.id] for shard in self._map.topology.live_shards if shard.id not in self.replicas
         ]

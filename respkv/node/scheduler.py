@@ -8,73 +8,70 @@ acknowledgements, and the replies to writes that need no other node.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
+from respkv.node.journal_sync import JournalSync
 from respkv.peers.peers import Peers
-from respkv.raft.journal import Journal
+from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.replica.replica import Replica
 
 
-class ClientWork(Protocol):
-    """The server's steps in a loop iteration, which execute clients' queued commands and send their replies."""
+class Components(Protocol):
+    """The parts of a node that take part in every loop iteration."""
 
-    def begin_iteration(self) -> None: ...
-
-    def send_queued(self) -> None: ...
-
-    def send_replies(self) -> None: ...
-
-    def end_iteration(self) -> None: ...
+    server: Server
+    peers: Peers
+    journal_sync: JournalSync
 
 
 class Scheduler:
     """Runs a node's pending work at most once per loop iteration.
 
     Args:
+        node: the owner. Its components receive `wake` and `schedule`, so they are created after the scheduler.
+        replicas: by shard number; updated in place.
         call_soon: the event loop's method of that name.
         pace: decides whether writes are held back for a larger batch.
         fatal: called with any exception that escapes the work.
 
     Attributes:
-        remote: the objects that forward commands for the shards that have no replica on this node.
-        is_closed: set when the node has shut down; `run` then does nothing.
+        remote: the handles of the shards that have no replica on this node.
+        is_running: set by the node from a successful start until its shutdown. Otherwise `run` does nothing.
     """
 
     def __init__(
         self,
+        node: Components,
+        replicas: Mapping[int, Replica],
         call_soon: Callable[[Callable[[], None]], object],
         pace: BatchPacer,
         fatal: Callable[[BaseException], None],
     ) -> None:
         self.remote: list[ShardHandle] = []
-        self.is_closed = False
+        self.is_running = False
+        self._node = node
+        self._replicas = replicas
         self._call_soon = call_soon
         self._pace = pace
         self._fatal = fatal
         self._dirty: list[Replica] = []
         self._scheduled = False
-        self._server: ClientWork
-        self._peers: Peers
-        self._journal: Journal
-        self._sync: Callable[[], None]
 
-    def attach(self, server: ClientWork, peers: Peers, journal: Journal, sync: Callable[[], None]) -> None:
-        """Supplies the components before the first `run`. `sync` syncs the journal inline if the disk is fast."""
-        self._server, self._peers, self._journal, self._sync = server, peers, journal, sync
-
-    def wake(self, replica: Replica) -> None:
-        """Marks `replica` as having work and schedules a call of `run`."""
-        if not replica.dirty:
+    def wake(self, shard: int) -> None:
+        """Schedules a call of `run`, and marks the replica of `shard`, if the node has one, as having work."""
+        replica = self._replicas.get(shard)
+        if replica is not None and not replica.dirty:
             replica.dirty = True
             self._dirty.append(replica)
             self.schedule()
+        elif replica is None and not self._scheduled:
+            self.schedule()
 
     def forget(self, replica: Replica) -> None:
-        """Never runs `replica` again, because it was closed. Must not be called during `run`."""
-        replica.dirty = True  # so that `wake` ignores it
+        """Never runs `replica` again, which has left `replicas`. Must not be called during `run`."""
         self._dirty = [other for other in self._dirty if other is not replica]
 
     def schedule(self) -> None:
@@ -89,9 +86,10 @@ class Scheduler:
         Two steps come last because they would delay the replies: applying the Raft entries whose writes are already
         acknowledged to clients, and executing the commands that connections have deferred.
         """
-        if self.is_closed:  # abandoning a suspended command during shutdown schedules one more run
+        if not self.is_running:  # a failed start, or abandoning a suspended command at shutdown, leaves a call behind
             return
-        server, peers = self._server, self._peers
+        node = self._node
+        server, peers, journal_sync = node.server, node.peers, node.journal_sync
         try:
             server.begin_iteration()
             self._scheduled = False
@@ -104,11 +102,11 @@ class Scheduler:
             for handle in self.remote:
                 handle.pump()
             peers.flush()
-            self._journal.flush()
+            journal_sync.flush()
             server.send_replies()
             scheduled, self._scheduled = self._scheduled, True  # work that the sync unblocks needs no further run
             waiting = len(self._dirty)
-            self._sync()
+            journal_sync.syncer.end_iteration()
             peers.flush()
             woken = self._dirty
             for replica in woken:

@@ -85,8 +85,8 @@ async def wait_for_members(config: Config, agreement: str, clock: Clock, tunable
         tunables=tunables,
     )
     peers.use_secrets(config)
-    peers.gate = receiver = _MapReceiver(config, peers, topology.fingerprint)
-    await peers.start(config.bind_addresses, config.peer_port)
+    receiver = _MapReceiver(config, peers, topology.fingerprint)
+    await peers.start(config.bind_addresses, config.peer_port, receiver)
     try:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(tunables.wait_for_members_s):

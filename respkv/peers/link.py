@@ -38,7 +38,7 @@ from respkv.peers.frames import (
 )
 from respkv.peers.handshake import Handshake, HandshakeError
 from respkv.peers.link_failures import ALIGN_TLS, Failure, FailureLog
-from respkv.peers.messages import GATE_KINDS, HELLO, LEAVING, LEFT, PING, Greeting, Hello, greeting_in, parse_ping
+from respkv.peers.messages import CONTROL_KINDS, HELLO, LEAVING, LEFT, PING, Greeting, Hello, greeting_in, parse_ping
 from respkv.system.clock import Clock
 
 WRITE_BUFFER_BYTES = 1 << 20
@@ -262,7 +262,7 @@ class Link(asyncio.Protocol):
         if type(message) is not list or not message or type(message[0]) is not int:
             raise BadMessage("not a message")
         kind = message[0]
-        if kind in GATE_KINDS:
+        if kind in CONTROL_KINDS:
             self._owner.control(self, message)
             return
         if self.is_blocked and kind != PING:

@@ -16,7 +16,7 @@ STATUS: Final = 240  # a `Status`
 MAP: Final = 241  # a `respkv.cluster.map.ClusterMap`
 ACKNOWLEDGED: Final = 242  # by shard, the highest committed index that the sender has synced to disk
 DUPLICATE: Final = 243  # has no payload: the sender keeps its link to another process with the receiver's node id
-GATE_KINDS: Final = range(240, 250)
+CONTROL_KINDS: Final = range(240, 250)
 
 HELLO: Final = 250
 PING: Final = 251

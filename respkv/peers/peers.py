@@ -8,9 +8,8 @@ If both nodes dial at once, the link dialed by the lower node id is kept. A link
 by one to a second process with the same node id. After a change of `tls-cluster`, a new link replaces one that differs
 from it in the use of TLS.
 
-With a `Gate`, which decides whether to accept a peer, a new link is *blocked*: it carries only pings and *control
-messages* (those between the two nodes' gates), and counts as connected once the gate unblocks it. A ping may carry a
-*claim* for the gate: the sender's description of its data directory.
+With a `LinkVetter`, a new link is blocked, and counts as connected once the vetter unblocks it. Control messages pass
+between the two nodes' vetters, and a ping may carry the sender's claim.
 
 Delivery is at most once, and in order for the lifetime of a link. A link that breaks loses the messages in flight, and
 `disconnected` is called. A node that shuts down gracefully first asks its peers to stop sending, and waits up to
@@ -48,7 +47,7 @@ log = structlog.get_logger()
 HANDSHAKES_MAX = 128
 
 
-class Gate(Protocol):
+class LinkVetter(Protocol):
     """Decides which links carry traffic, by calling `Peers.send_control`, `unblock`, `block` and `close`."""
 
     @property
@@ -58,7 +57,7 @@ class Gate(Protocol):
     def link_up(self, name: str, version: int, /) -> None:
         """Handles a new link to node `name`, which supports the peer protocol (cluster version) up to `version`.
 
-        Only a peer of version 1 has already been checked against the cluster map. The gate must check the others.
+        Only a peer of version 1 has already been checked against the cluster map. The vetter must check the others.
         """
 
     def link_down(self, name: str, /) -> None: ...
@@ -112,7 +111,7 @@ class Peers:
         self.hello = Hello(HELLO, node, topology.cluster_id, topology.fingerprint, agreement)
         self.deliver = deliver
         self.links: dict[str, Link] = {}
-        self.gate: Gate | None = None
+        self.vetter: LinkVetter | None = None
         self._blocked: dict[str, Link] = {}
         self.counts = Counts()
         self.failures = FailureLog(clock.now)
@@ -140,17 +139,18 @@ class Peers:
         self._all_drained = asyncio.Event()
         self._watcher: asyncio.Task[None] | None = None
 
-    async def start(self, addresses: Sequence[str], port: int) -> None:
+    async def start(self, addresses: Sequence[str], port: int, vetter: LinkVetter | None = None) -> None:
         """Listens on the peer port and dials the other nodes. A single node without a cluster secret does neither.
 
-        Raises ConfigError if it cannot listen.
+        Without `vetter`, every link that passes the handshake carries traffic. Raises ConfigError if it cannot listen.
         """
+        self.vetter = vetter
         if self.secret or len(self._map.topology.nodes) > 1:
             await self._connector.start(addresses, port)
             self._watcher = self.loop.create_task(self._watch())
 
     def use(self, cluster_map: ClusterMap) -> None:
-        """Dials the nodes of `cluster_map` from now on. The gate closes the links to removed nodes."""
+        """Dials the nodes of `cluster_map` from now on. The vetter closes the links to removed nodes."""
         self._map = cluster_map
         self.hello = self.hello._replace(fingerprint=cluster_map.founding)
         self._connector.use(cluster_map)
@@ -239,7 +239,7 @@ class Peers:
         for link in waiting:
             link.flush()
 
-    # -- called by the gate
+    # -- called by the vetter
 
     def send_control(self, name: str, message: Message) -> None:
         """Sends a ping or a control message immediately, ahead of all queued messages, even on a blocked link."""
@@ -249,7 +249,7 @@ class Peers:
             self.counts.sent_pings += message[0] == PING
 
     def close(self, name: str, reason: str) -> None:
-        """Logs `reason` and closes the link. The gate receives `link_down` in a later loop iteration."""
+        """Logs `reason` and closes the link. The vetter receives `link_down` in a later loop iteration."""
         self.failures.broken(name, reason, once=True)
         (self.links.get(name) or self._blocked[name]).abort()
 
@@ -273,12 +273,12 @@ class Peers:
     # -- called by links
 
     def pinged(self, link: Link, claim: Any) -> None:
-        if self.gate is not None and link.name is not None:
-            self.gate.on_ping(link.name, claim)
+        if self.vetter is not None and link.name is not None:
+            self.vetter.on_ping(link.name, claim)
 
     def control(self, link: Link, message: Message) -> None:
-        if self.gate is not None and link.name is not None:
-            self.gate.receive(link.name, message)
+        if self.vetter is not None and link.name is not None:
+            self.vetter.receive(link.name, message)
 
     def admit(self, link: Link) -> None:
         """Registers a connection that has not identified itself yet, and closes the oldest if there are too many."""
@@ -309,10 +309,10 @@ class Peers:
         self._end_handshake(link)
         link.name, link.is_blocked = name, True
         self._blocked[name] = link
-        if self.gate is None:
+        if self.vetter is None:
             self.unblock(name)
         else:
-            self.gate.link_up(name, link.greeting.version)
+            self.vetter.link_up(name, link.greeting.version)
         return None
 
     def _rejection_reason(self, link: Link, hello: Hello) -> str | None:
@@ -327,7 +327,7 @@ class Peers:
             return f"node {name} belongs to another cluster"
         if hello.fingerprint != self.hello.fingerprint:
             self._on_topology_mismatch(hello.fingerprint)
-        exchanges_maps = self.gate is not None and version > FIRST_VERSION
+        exchanges_maps = self.vetter is not None and version > FIRST_VERSION
         if not exchanges_maps and (reason := rejection_reason(self._map, name, hello.fingerprint, version)):
             return reason
         if hello.agreement != self.hello.agreement:
@@ -364,8 +364,8 @@ class Peers:
     def _forget(self, name: str) -> None:
         self.block(name)
         del self._blocked[name]
-        if self.gate is not None:
-            self.gate.link_down(name)
+        if self.vetter is not None:
+            self.vetter.link_down(name)
 
     def dismiss(self, link: Link) -> None:
         """Acknowledges a peer's shutdown notice. The peer is sent what is queued so far and nothing after that."""

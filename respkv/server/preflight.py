@@ -13,7 +13,6 @@ from respkv.cluster import map_store
 from respkv.config import Config, ConfigError
 from respkv.config.advice import cluster_warnings, secret_warnings
 from respkv.config.example import is_example_secret
-from respkv.config.live import Live
 from respkv.fileio.disk import make_directory
 from respkv.net import tls
 from respkv.server.auth.access import Access
@@ -50,7 +49,7 @@ def warnings(config: Config) -> dict[str, str]:
 
 def _check_users(config: Config) -> None:
     try:
-        Access(Live(config), {}, SYSTEM_CLOCK)
+        Access.without_clients(config, SYSTEM_CLOCK)
     except UsersError as error:
         raise ConfigError("user" if config.aclfile is None else "aclfile", error.reason) from None
 

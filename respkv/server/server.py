@@ -9,7 +9,7 @@ from functools import partial
 import structlog
 
 from respkv.address import HostPort
-from respkv.cluster.map import ClusterMap
+from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report
 from respkv.config import Config
@@ -33,7 +33,6 @@ from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import PLAIN, RenamedCommands, renamed, without
 from respkv.server.auth.users import SharedUsers
 from respkv.server.clients import slow_path
-from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.gate import Gate
 from respkv.server.clients.registry import ClientRegistry
@@ -52,7 +51,7 @@ from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.dispatch.scripts import ScriptBridge
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
-from respkv.server.events.flushes import ScriptFlushLog
+from respkv.server.events.flushes import ScriptFlushLog, log_script_flush
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.notify import Notifier
 from respkv.server.events.outbox import Outbox
@@ -80,6 +79,7 @@ from respkv.server.session.session import Session
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
 from respkv.system.threads import Worker
@@ -94,11 +94,12 @@ class NodeParts:
 
     Attributes:
         handles: by shard number. The node extends the list before it calls `Server.follow`.
-        replicas: by shard number; updated in place.
+        replicas: by shard number; updated in place. It is still empty when the server is created.
         wake: schedules a loop iteration.
         unix_ms: returns the cluster's estimate of Unix time.
         cluster_id: returns the cluster id in the manifest, or "".
         new_id: returns a random cluster id.
+        on_client_fault: handles an unexpected exception in a client's commands.
     """
 
     maps: MapStore
@@ -117,6 +118,7 @@ class NodeParts:
     unix_ms: Callable[[], int]
     cluster_id: Callable[[], str]
     new_id: Callable[[], str]
+    on_client_fault: Callable[[Connection, Exception], None]
 
 
 class Server:
@@ -126,19 +128,19 @@ class Server:
 
     Attributes:
         services: the node's peer services, in the order in which they receive each event.
-        fault: handles an unexpected exception in a client's commands.
     """
 
     def __init__(self, config: Live, node: NodeParts) -> None:
         self.config = config
         self.node = config.config.node
         self.maps, self.handles, self.journal, self.peers = node.maps, node.handles, node.journal, node.peers
-        self.replicas = LocalReplicas(node.replicas.values())
+        self.replicas = LocalReplicas()
+        self._opened_replicas = node.replicas
         self.control = node.control
         self.clock = clock = node.clock
         self.messenger = node.messenger
         self._tunables = node.tunables
-        self.fault: Callable[[Connection, Exception], None] = drop_connection
+        self._on_fault = node.on_client_fault
         self.process = ProcessInfo(clock)
         self.snapshots = BackupSnapshots()
         self.debug_flags = DebugFlags()
@@ -152,11 +154,16 @@ class Server:
         self._build_control(node)
         self.services = self._list_services()
         self.metric_sources = self._metric_sources()
-        self.handlers.bind(self._handler_components())
-        for handle in self.handles:
-            self._set_hooks(handle)
+        self.handlers = Handlers(self.timekeeper, self._handler_components())
+        self.runner = self._make_runner()
         self._known_shards = len(self.handles)
         config.watch(self._configure)
+
+    def start(self) -> None:
+        """Starts using the replicas that the node has opened. Call it once, after the first `follow`."""
+        self.replicas.extend(self._opened_replicas.values())
+        self._configure(self.config.config)
+        self.shared_users.start(self._opened_replicas.get(users.SHARD))
 
     def _list_services(self) -> list[Service]:
         return [
@@ -253,18 +260,29 @@ class Server:
         self.limits = Limits()
         self.writer = ReplyWriter(self.stats, wake)
         self.outbox = Outbox(wake, self.clock)
-        self.clients = ClientRegistry(self.config, self.stats, self.writer, self.outbox.waiting_bytes, self.clock)
+        self.clients = ClientRegistry(
+            self.config,
+            self.stats,
+            self.writer,
+            self.outbox.waiting_bytes,
+            self.clock,
+            on_unsubscribe=self._unsubscribe,
+            on_remove=self._release,
+        )
         self.client_limits = ClientLimits(self.clients, self._tunables)
         self.traffic = Traffic(self.clients, self.peers, self.clock)
-        self.access = Access(self.config, self.clients, self.clock)
-        self.access.line_of = partial(client_line, self.clients, self.router)
+        self.channels = Channels(self.outbox.push)
+        self.access = Access(
+            self.config,
+            self.clients,
+            self.clock,
+            subscriptions_of=self.channels.subscriptions_of,
+            line_of=partial(client_line, self.clients, self.router),
+        )
         self.gate = Gate(self.maps, self.handles, self.clients, self.migration_stats, self.clock)
-        self.clients.on_remove += [self.outbox.forget, self._release, self.gate.forget]
 
     def _build_events(self) -> None:
         clients, handles = self.clients, self.handles
-        self.channels = Channels(self.outbox.push)
-        self.access.subscriptions_of = self.channels.subscriptions_of
         self.peer_messages = messages = PeerMessages(self.messenger, self.clock, self._tunables)
         self.messaging = Messaging(self.channels, messages)
         run_id = self.process.run_id
@@ -285,8 +303,6 @@ class Server:
         self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED), self.clock)
         self.script_flushes = ScriptFlushLog(handles, self.messenger)
         self.pause = Pause(messages, self._pause_changed, self.clock)
-        clients.on_unsubscribe.append(self._unsubscribe)
-        clients.on_remove.append(self.pause.forget)
 
     def _build_dispatch(self, wake: Callable[[], None]) -> None:
         config = self.config.config
@@ -299,10 +315,11 @@ class Server:
         )
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
-        self.handlers = Handlers(self.timekeeper)
         self.cross_shard_route = CrossShardRoute(
             self.router, self.cross_shard, self.gate, self.capabilities.has_transactions, self.clock
         )
+
+    def _make_runner(self) -> CommandRunner:
         general = GeneralRoute(
             cross_shard=self.cross_shard_route,
             view=self.cluster_view,
@@ -317,7 +334,7 @@ class Server:
             handlers=self.handlers,
         )
         batched = BatchedRoute(self.router, self.cross_shard_route, self.timekeeper, self.renamed)
-        self.runner = CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
+        return CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
 
     def _build_control(self, node: NodeParts) -> None:
         config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock
@@ -327,7 +344,6 @@ class Server:
         self.shared_users = SharedUsers(
             self.access,
             handles[users.SHARD],
-            node.replicas.get(users.SHARD),
             messenger,
             config.config.dir / "users",
             node.worker,
@@ -413,23 +429,9 @@ class Server:
 
     def _configure_replica(self, replica: Replica, config: Config) -> None:
         replica.handle.state.set_encodings(Encodings(*map(self.config.number, LIMITS)))
-        replica.machine.settings.script_server = ScriptBridge(
-            replica.handle.shard,
-            config=self.config,
-            router=self.router,
-            access=self.access,
-            renamed=self.renamed,
-            timekeeper=self.timekeeper,
-            monitors=self.monitors,
-            channels=self.channels,
-            messaging=self.messaging,
-            debug_flags=self.debug_flags,
-            handlers=self.handlers,
-        )
-        replica.machine.settings.cross_shard = self.cross_shard.hooks_for(replica.handle.shard)
-        replica.machine.settings.slow_s = self.timekeeper.slow_s
-        replica.machine.settings.busy_s = config.busy_reply_threshold_ms / 1000
-        replica.machine.settings.is_cluster_upgraded = self.capabilities.may_split_slots
+        settings = replica.machine.settings
+        settings.script_server.is_sharded = len(self.router.owning_handles) > 1
+        settings.slow_s, settings.busy_s = self.timekeeper.slow_s, config.busy_reply_threshold_ms / 1000
         replica.store.config = config
         replica.engine.merge_dead_ratio = config.merge_dead_ratio
 
@@ -446,8 +448,6 @@ class Server:
         self.tracking.follow(router.shard_of_slot, len(self.handles))
         self.readiness.follow(cluster_map)
         added, self._known_shards = self.handles[self._known_shards :], len(self.handles)
-        for handle in added:
-            self._set_hooks(handle)
         for service in self.services:
             service.follow(cluster_map)
         if added or owners != len(router.owning_handles):
@@ -465,10 +465,47 @@ class Server:
         self.gate.reroute_blocked(slots)  # in case this node has missed the gate
         self.channels.drop_shard_channels(has_left)
 
-    def _set_hooks(self, handle: ShardHandle) -> None:
-        handle.hooks.on_slow = self.timekeeper.applied_slowly
-        handle.hooks.backlog = NodeBacklog(self.peers, is_draining=lambda: self.gate.is_closed)
-        handle.blocked.restore = partial(route_restore, self.router, self.gate)
+    # -- called by the shards and their owner
+
+    def hooks_for(self, shard: int) -> ServerHooks:
+        """Returns the callbacks for a new replica of `shard`."""
+        script_server = ScriptBridge(
+            shard,
+            config=self.config,
+            router=self.router,
+            access=self.access,
+            renamed=self.renamed,
+            timekeeper=self.timekeeper,
+            monitors=self.monitors,
+            channels=self.channels,
+            messaging=self.messaging,
+            debug_flags=self.debug_flags,
+            handlers=self.handlers,
+        )
+        return ServerHooks(
+            on_slow=self.timekeeper.applied_slowly,
+            on_script_flush=partial(log_script_flush, shard),
+            on_forwarded_flush=partial(self.script_flushes.notify, shard),
+            participant=self.cross_shard.participant_of(shard),
+            step_down_recipients=self._step_down_recipients,
+            script_server=script_server,
+            cross_shard=self.cross_shard.hooks[shard],
+            may_split_slots=self.capabilities.may_split_slots,
+        )
+
+    def _step_down_recipients(self) -> list[str]:
+        peers = self.peers
+        if not self.maps.current.has_changed:
+            return []
+        return [name for name in peers.links if peers.version_of(name) >= MEMBERSHIP_VERSION]
+
+    def restore(self, command: list[bytes]) -> None:
+        """Sends `command`, which pushes back an undelivered element, to the shard that owns its key."""
+        route_restore(self.router, self.gate, command)
+
+    def may_drop(self, shard: int) -> bool:
+        """Returns false while the replica of `shard` may hold the node's only durable copy of the users."""
+        return shard != users.SHARD or self.shared_users.is_durable
 
     def replica_changed(self, shard: int, replica: Replica | None) -> None:
         """Starts using a new local replica of `shard`, or with None stops using the one that is being dropped."""
@@ -526,11 +563,11 @@ class Server:
             self.monitors.remove(connection)
 
     def _release(self, connection: Connection) -> None:
+        self.outbox.forget(connection)
         self.traffic.gone(connection.socket)
         self.snapshots.release(connection.session.id)
-
-    def _on_fault(self, connection: Connection, error: Exception) -> None:
-        self.fault(connection, error)
+        self.gate.forget(connection)
+        self.pause.forget(connection)
 
     # -- periodic work
 
@@ -564,7 +601,7 @@ class Server:
         """Resumes the clients that had used up their time slice, then executes the commands that have arrived."""
         if self.migrations.is_active:
             self.migrations.begin_iteration()
-        self.shares.begin_iteration(self.fault)
+        self.shares.begin_iteration(self._on_fault)
         self.runner.run_arrived()
 
     def send_queued(self) -> None:

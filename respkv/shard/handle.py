@@ -34,6 +34,7 @@ from respkv.raft.group import Group
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
+from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.callers import OnError, OnReply, submit
@@ -48,7 +49,7 @@ from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
-from respkv.shard.protocol.large_values import Offload, run_inline
+from respkv.shard.protocol.large_values import Offload
 from respkv.shard.protocol.messages import (
     ClientServed,
     Delayed,
@@ -73,15 +74,17 @@ EXPIRED_MIN = 256  # the initial number of keys per active expiry operation
 EXPIRED_MAX = 4096  # the number doubles up to this while a backlog remains
 
 
-def _raise(error: BaseException) -> None:
-    raise error
-
-
 class ShardHandle:
     """Routes a node's reads and writes for one shard, and delivers their replies.
 
     A handle lives as long as the process. `attach` and `detach` add and remove the local replica while commands are in
-    flight. `wake` schedules a call of `pump`.
+    flight.
+
+    Args:
+        wake: schedules a call of `pump`.
+        peer_version: returns the highest cluster version that a peer supports, or 0 if it is not connected.
+        backlog: reports the replies that the node has yet to deliver.
+        restore: sends the command that pushes back an undelivered element to the shard that owns its key.
 
     Attributes:
         group, machine, leader_role: None while there is no replica.
@@ -97,6 +100,9 @@ class ShardHandle:
         *,
         send: Send,
         wake: Callable[[], None],
+        peer_version: Callable[[str], int],
+        backlog: Backlog,
+        restore: Callable[[list[bytes]], None],
         clock: Clock,
         tunables: Tunables,
     ) -> None:
@@ -106,8 +112,8 @@ class ShardHandle:
         self.tunables = tunables
         self.group: Group | None = None
         self.leader_role: LeaderRole | None = None
-        self.wake = self._wake_without_replica = wake
-        self.hooks = hooks = ServerHooks()
+        self.wake = wake
+        self._backlog = backlog
         self.admission = Admission()
         self.restriction: Restriction | None = None  # the strictest of `restrictions`
         # Like `restriction`, but without BUSY, because scripts executed with the busy one may still write.
@@ -122,8 +128,8 @@ class ShardHandle:
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
-        self.blocked = BlockedClients(leadership, node, batcher, state, send=send)
-        self.reads = reads = Reads(batcher, inflight, leadership, state, hooks, send=send, wake=wake)
+        self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
+        self.reads = reads = Reads(batcher, inflight, leadership, state, backlog, send=send, wake=wake)
         self._outcome_server = OutcomeServer(node, leadership, self._unanswered_batches)
         self._outcome_client = OutcomeClient(
             node,
@@ -131,13 +137,13 @@ class ShardHandle:
             reads,
             self.blocked,
             leadership,
-            hooks,
+            peer_version,
             send=send,
             query_locally=lambda query: self._outcome_server.report(node, query, self.group),
             clock=clock,
         )
         self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send)
-        responder = Responder(leadership, hooks, send, tunables)
+        responder = Responder(leadership, backlog, send, tunables)
         self.requests = ForwardServer(
             batcher, inflight, reads, state, responder, self.restrictions, self._outcome_server
         )
@@ -164,22 +170,22 @@ class ShardHandle:
         self,
         group: Group,
         machine: Machine,
+        hooks: ServerHooks,
         *,
-        wake: Callable[[], None],
-        offload: Offload = run_inline,
-        fatal: Callable[[BaseException], None] = _raise,
+        offload: Offload,
+        fatal: Callable[[BaseException], None],
         pace: BatchPacer | None = None,
     ) -> LeaderRole:
         """Connects a local replica, given as its Raft group and state machine, and returns its `LeaderRole`.
 
         Requests that were already forwarded still get their outcome from the leader's response.
 
-        `wake` schedules a call of `pump`, `offload` runs a job on another thread, and `fatal` stops the node if such a
-        job fails. `pace` decides whether a batch waits for more writes before it is proposed.
+        `offload` runs a job on another thread, and `fatal` stops the node if such a job fails. `pace` decides whether a
+        batch waits for more writes before it is proposed.
         """
         assert self.group is None
-        self._use(group, machine, wake)
-        state, inflight = self.state, self.inflight
+        self._use(group, machine)
+        state, inflight, wake = self.state, self.inflight, self.wake
         self.applier = Applier(self._node, state, inflight, self.blocked, wake=wake, offload=offload, fatal=fatal)
         self.leader_role = LeaderRole(
             group,
@@ -187,12 +193,13 @@ class ShardHandle:
             inflight,
             self.reads,
             state,
-            hooks=self.hooks,
+            hooks=hooks,
+            backlog=self._backlog,
             pace=pace or BatchPacer(self._now),
             leadership=self.leadership,
             wake=wake,
             set_busy=partial(self.refuse, "shard"),
-            stepped_down=self._announce_step_down,
+            stepped_down=lambda: self._announce_step_down(hooks.step_down_recipients()),
         )
         return self.leader_role
 
@@ -206,7 +213,7 @@ class ShardHandle:
         self.blocked.keep_log_evidence()
         del self.applier
         self.leader_role = None
-        self._use(None, None, self._wake_without_replica)
+        self._use(None, None)
         self.track_usage(None)
         for resource in ("disk", "files", "shard"):
             self.refuse(resource, None)
@@ -218,17 +225,16 @@ class ShardHandle:
         self.blocked.register_again()
         self.wake()
 
-    def _use(self, group: Group | None, machine: Machine | None, wake: Callable[[], None]) -> None:
+    def _use(self, group: Group | None, machine: Machine | None) -> None:
         self.group = group
-        self.wake = self.inflight.wake = self.reads.wake = wake
         self.leadership.use(group)
         self.leadership.review()
         self.use(machine)
 
-    def _announce_step_down(self) -> None:
+    def _announce_step_down(self, recipients: list[str]) -> None:
         machine = self.state.writer
         assert machine is not None
-        for peer in self.hooks.step_down_recipients():
+        for peer in recipients:
             self._send(peer, SteppedDown(self.shard, machine.applied, machine.wait_queues.numbers_of(peer)).wire())
 
     def _unanswered_batches(self) -> list[ClientBatch]:

@@ -12,7 +12,6 @@ from typing import Any
 
 from respkv.acl.user import User
 from respkv.cluster.topology import Node, Topology
-from respkv.config.live import Live
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.hash_slot import slot_of
 from respkv.net.schema import BadMessage
@@ -444,9 +443,9 @@ class FuzzedNode(FakePeers):
         self.evictor = Evictor([self.replica.handle], [self.replica], self.messenger, lambda *_: None, clock)
         nodes = [Node(name, "127.0.0.1", 1, 2, 3) for name in ("n1", *PEERS)]
         self.endpoints = Endpoints(Topology.build(nodes, 1, len(nodes)), self.messenger, lambda _: None)
-        roll: Any = (self.replica.handle, self.replica, self.messenger, path / "users", InlineWorker(), disk)
-        self.shared_users = SharedUsers(Access(Live(config), {}, clock), *roll)
-        self.shared_users.start()
+        roll: Any = (self.replica.handle, self.messenger, path / "users", InlineWorker(), disk)
+        self.shared_users = SharedUsers(Access.without_clients(config, clock), *roll)
+        self.shared_users.start(self.replica)
         self.components = EventComponents(self.replica, self)
         self.add(self.acks, self.evictor, self.endpoints, self.shared_users)
         self.handlers.register(raft_validation.SHAPES, self.replica.receive)

@@ -15,7 +15,6 @@ import pytest
 from respkv import errors, health
 from respkv.config import Config, load
 from respkv.config.environment import CONFIG_VARIABLE
-from respkv.config.live import Live
 from respkv.server.auth.access import Access
 from tests.support.clock import stopped_clock
 from tests.support.cluster import free_ports
@@ -46,7 +45,7 @@ def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
 
 
 def warning(config: Config) -> str | None:
-    access = Access(Live(config), {}, stopped_clock())
+    access = Access.without_clients(config, stopped_clock())
     access.known = True
     return access.warning()
 

@@ -23,6 +23,7 @@ from respkv.shard.replica.repair import open_journal
 from respkv.storage.record import STRING, Record, encode_puts, fingerprint_of
 from respkv.system.clock import Clock
 from tests.sim import model
+from tests.support.shard import fail
 
 if TYPE_CHECKING:
     from respkv.raft.log import ShardLog
@@ -66,7 +67,9 @@ def write_legacy_journals(world: World) -> None:
 
 def _write(node: SimNode, entries: dict[int, list[_Entry]]) -> None:
     shards, tunables = node.world.topology.shards_of(node.name), node.world.tunables
-    journal = open_journal(node.config(), shards, node.disk, clock=Clock(node.clock, node.wall_s), tunables=tunables)
+    journal = open_journal(
+        node.config(), shards, node.disk, clock=Clock(node.clock, node.wall_s), tunables=tunables, on_failure=fail
+    )
     for shard, log in journal.logs.items():
         log.set_voter_status(VoterStatus.VOTER)
         log.setCurrentTerm(1, node.world.topology.shards[shard].replicas[0])

@@ -192,7 +192,9 @@ class SimNode:
             configured = Topology.build([address_of(self.name)], len(configured.shards), 1, cluster_id="sim")
         clock, tunables = Clock(self.clock, self.wall_s), world.tunables
         startup.must_join(config)  # refuses data that has no map
-        directory = DataDirectory.open(config, configured, self.disk, joined, clock=clock, tunables=tunables)
+        directory = DataDirectory.open(
+            config, configured, self.disk, joined, clock=clock, tunables=tunables, fatal=self.fatal
+        )
         self.journal = directory.journal
         environment = Environment(
             clock=clock,
@@ -203,12 +205,12 @@ class SimNode:
             make_syncer=partial(SimSyncer, self),
             make_peers=partial(SimPeers, self),
             make_replica=partial(SimReplica, self),
+            on_client_fault=_raise,
             fatal=self.fatal,
             stop=partial(self._after_shutdown, self._exit),
             restart=partial(self._after_shutdown, self._restart),
         )
         self.core = core = NodeCore(Live(config), directory, environment)
-        core.server.fault = _raise
         core.server.readiness.phase = None
         core.maps.watch(partial(world.adopted, self))
         if not world.inline_sync:
@@ -331,8 +333,8 @@ class SimNode:
         self.core.peers.receive(peer, message)
 
     def link_up(self, peer: str) -> None:
-        self.core.peers.gate.link_up(peer, NEWEST_VERSION)
+        self.core.gossip.link_up(peer, NEWEST_VERSION)
 
     def link_down(self, peer: str) -> None:
         self.core.peers.block(peer)
-        self.core.peers.gate.link_down(peer)
+        self.core.gossip.link_down(peer)

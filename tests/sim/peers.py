@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.node.core import NodeCore
 from respkv.peers.link import Counts
-from respkv.peers.messages import GATE_KINDS, PING, Ping, parse_ping
-from respkv.peers.peers import Gate
+from respkv.peers.messages import CONTROL_KINDS, PING, Ping, parse_ping
 from tests.sim.invariants import Broken
 
 if TYPE_CHECKING:
@@ -30,14 +29,16 @@ class SimLink:
 class SimPeers:
     """Replaces `respkv.peers.peers.Peers`: the links of one process, on the simulated network."""
 
-    gate: Gate
-
     def __init__(self, node: SimNode, core: NodeCore) -> None:
         self.links: dict[str, SimLink] = {}  # the peers that have passed vetting
         self.counts = Counts()
         self.out: dict[str, list[Any]] = {}
         self._node = node
         self._core = core
+
+    @property
+    def vetter(self) -> Any:
+        return self._core.gossip
 
     def send(self, peer: str, message: Any) -> bool:
         if peer not in self.links:
@@ -79,13 +80,13 @@ class SimPeers:
         if message[0] == PING:
             unix_ms, claim = parse_ping(message)
             self._core.time_of_day.on_peer_time(peer, unix_ms)
-            self.gate.on_ping(peer, claim)
-        elif message[0] in GATE_KINDS:
-            self.gate.receive(peer, message)
+            self.vetter.on_ping(peer, claim)
+        elif message[0] in CONTROL_KINDS:
+            self.vetter.receive(peer, message)
         elif peer in self.links:
             self._core.deliver(peer, message)
 
-    # -- called by the gate
+    # -- called by the vetter
 
     def send_control(self, name: str, message: Any) -> None:
         self._node.world.network.post(self._node.name, name, [message])

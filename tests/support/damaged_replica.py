@@ -16,11 +16,14 @@ from respkv.storage import Bitcask
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.lone_replica import THREE, lone_replica, small_config
+from tests.support.shard import fail
 
 
 def make_replica(root: Path, disk: Disk) -> Replica:
     config = small_config(root, read_cache_bytes=0)
-    journal = open_journal(config, [Shard(0, (0,), THREE)], disk, clock=stopped_clock(), tunables=DEFAULT_TUNABLES)
+    journal = open_journal(
+        config, [Shard(0, (0,), THREE)], disk, clock=stopped_clock(), tunables=DEFAULT_TUNABLES, on_failure=fail
+    )
     try:
         return lone_replica(config, journal, disk=disk, fatal=lambda _: None)
     except BaseException:

@@ -6,10 +6,12 @@ from unittest.mock import MagicMock
 
 from respkv.cluster.topology import Shard
 from respkv.config import load
+from respkv.raft.identity import Identity
 from respkv.shard.replica.replica import Replica
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
+from tests.support.shard import NO_SERVER, fail, lone_handle
 
 THREE = ("n1", "n2", "n3")
 
@@ -20,19 +22,11 @@ def small_config(directory, **flags):
     return load(environ={}, flags={name.replace("_", "-"): str(value) for name, value in flags.items()})
 
 
-def _fatal(error):
-    raise error
-
-
-def lone_replica(config, journal, replicas=THREE, **arguments):
+def lone_replica(
+    config, journal, replicas=THREE, *, send=lambda *_: True, clock=None, tunables=DEFAULT_TUNABLES, **arguments
+):
     """By default its messages are dropped, its background jobs never run, and its clock stands still."""
-    defaults = {
-        "send": lambda _peer, _message: True,
-        "wake": lambda _replica: None,
-        "worker": MagicMock(),
-        "fatal": _fatal,
-        "disk": FaultDisk(),
-        "clock": stopped_clock(),
-        "tunables": DEFAULT_TUNABLES,
-    }
-    return Replica(Shard(0, (0,), replicas), "n1", config, journal, **(defaults | arguments))
+    shard = Shard(0, (0,), replicas)
+    handle = lone_handle(shard, "n1", send=send, clock=clock or stopped_clock(), tunables=tunables)
+    defaults = {"worker": MagicMock(), "fatal": fail, "disk": FaultDisk(), "identity": Identity()}
+    return Replica(shard, "n1", config, journal, handle=handle, hooks=NO_SERVER, send=send, **(defaults | arguments))

@@ -6,10 +6,9 @@ from typing import Any
 
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
-from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import Caller
-from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
+from tests.support.shard import lone_handle
 
 
 class Client(Caller):
@@ -51,13 +50,8 @@ class NonReplica:
         self.sent: list[tuple[str, Any]] = []
         self.links = {"a", "b", "c"}
         self.woken = 0
-        self.handle = ShardHandle(
-            Shard(0, (), ("a", "b", "c")),
-            "x",
-            send=self._send,
-            wake=self._wake,
-            clock=self.time.clock,
-            tunables=DEFAULT_TUNABLES,
+        self.handle = lone_handle(
+            Shard(0, (), ("a", "b", "c")), "x", send=self._send, wake=self._wake, clock=self.time.clock
         )
 
     def _send(self, peer: str, message: Any) -> bool:

@@ -6,7 +6,6 @@ import pytest
 
 from respkv.address import HostPort, connect_host, is_loopback
 from respkv.config import Config
-from respkv.config.live import Live
 from respkv.server.auth.access import Access
 from respkv.server.clients.sockets import address_of, is_loopback_client
 from tests.support.clock import stopped_clock
@@ -20,7 +19,7 @@ def test_every_check_agrees_on_what_is_loopback(host: str) -> None:
     expected = host in LOOPBACK
     assert is_loopback(host) is expected
     assert is_loopback_client(address_of((host, 6379))) is expected
-    assert (Access(Live(Config(bind=f"-{host}")), {}, stopped_clock()).warning() is None) is expected
+    assert (Access.without_clients(Config(bind=f"-{host}"), stopped_clock()).warning() is None) is expected
 
 
 def test_an_ipv6_host_is_formatted_in_brackets() -> None:

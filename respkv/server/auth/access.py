@@ -46,16 +46,26 @@ class Access:
         config: the live configuration; changes to `acl-pubsub-default`, `acllog-max-len` and `requirepass` take effect
             immediately.
         clients: the connections, by id.
+        subscriptions_of: returns the subscriptions of a client.
+        line_of: returns the CLIENT LIST line of a client that is executing the given command.
 
     Raises UsersError if the configured users are invalid.
     """
 
-    def __init__(self, config: Live, clients: Mapping[int, Connection], clock: Clock) -> None:
+    def __init__(
+        self,
+        config: Live,
+        clients: Mapping[int, Connection],
+        clock: Clock,
+        *,
+        subscriptions_of: Callable[[Connection], Subscriptions],
+        line_of: Callable[[Connection, str], bytes],
+    ) -> None:
         self.denials = Denials()
         self.known = True
         self.record: SystemRecord = NONE
-        self.subscriptions_of: Callable[[Connection], Subscriptions] = lambda _connection: ()
-        self.line_of: Callable[[Connection, str], bytes] = lambda _connection, _command: b""  # as in CLIENT LIST
+        self._subscriptions_of = subscriptions_of
+        self._line_of = line_of
         self._live = config
         self._clients = clients
         self._clock = clock
@@ -64,6 +74,11 @@ class Access:
         self.configured = ConfiguredUsers(config)
         self.users = Users({DEFAULT: self._local_default, **self.configured.users})
         config.watch(self._configure)
+
+    @classmethod
+    def without_clients(cls, config: Config, clock: Clock) -> Access:
+        """Returns the users that `config` describes, for use outside a running node."""
+        return cls(Live(config), {}, clock, subscriptions_of=lambda _: (), line_of=lambda _connection, _command: b"")
 
     # -- users from the configuration
 
@@ -187,7 +202,7 @@ class Access:
         had = {channel for selector in old.selectors for channel in selector.channels}
         if had <= kept and not any(selector.every_channel for selector in old.selectors):
             return False
-        return not all(new.allows_channel(*subscription) for subscription in self.subscriptions_of(connection))
+        return not all(new.allows_channel(*subscription) for subscription in self._subscriptions_of(connection))
 
     def disconnect_users(self, names: Iterable[bytes]) -> None:
         """Closes the connections of these users."""
@@ -281,7 +296,7 @@ class Access:
     def _log_denial(
         self, connection: Connection, denial: Denial, context: bytes, command: str, object: bytes, user: bytes
     ) -> None:
-        entry = Entry(denial.reason, context, object, user, self.line_of(connection, command), self._clock.unix_s())
+        entry = Entry(denial.reason, context, object, user, self._line_of(connection, command), self._clock.unix_s())
         self.denials.add(entry, self._live.config.acllog_max_len)
 
 

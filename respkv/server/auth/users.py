@@ -83,7 +83,6 @@ class SharedUsers(Service):
     Args:
         access: holds the users that this node enforces.
         handle: submits commands to shard 0, whichever node leads it.
-        replica: this node's replica of shard 0, if it has one.
         file: the path of the `users` file.
     """
 
@@ -93,7 +92,6 @@ class SharedUsers(Service):
         self,
         access: Access,
         handle: ShardHandle,
-        replica: Replica | None,
         messenger: Messenger,
         file: Path,
         worker: Worker,
@@ -102,7 +100,7 @@ class SharedUsers(Service):
         self._access = access
         self._handle = handle
         self._client = SystemRecordClient(USERS, handle)
-        self._replica = replica
+        self._replica: Replica | None = None
         self._messenger = messenger
         self._file = file
         self._worker = worker
@@ -113,16 +111,20 @@ class SharedUsers(Service):
         self._persisted: SystemRecord | None = None  # the record in the local file
         self._persisting = False
         self._write_failed = False  # whether the last write of the file failed
-        self._needs_file = replica is None
+        self._needs_file = False
         access.known = False
 
     # -- start and stop
 
-    def start(self) -> None:
-        """Loads the locally stored record. If the node may be missing one, authentication waits for a peer's record."""
+    def start(self, replica: Replica | None) -> None:
+        """Loads the locally stored record. If the node may be missing one, authentication waits for a peer's record.
+
+        `replica` is this node's replica of shard 0, if it has one.
+        """
+        self._needs_file |= replica is None
         if self._needs_file:
             self._read_file()
-        self.use_replica(self._replica)
+        self.use_replica(replica)
         if self._replica_is_authoritative():
             self._access.known = True
 

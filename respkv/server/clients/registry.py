@@ -25,13 +25,16 @@ class ConnectionCounters(Protocol):
 
 
 class ClientRegistry(Mapping[int, Connection]):
-    """Maps client IDs to open connections. `message_bytes` returns the size of a client's unsent push messages.
+    """Maps client IDs to open connections.
+
+    Args:
+        message_bytes: returns the size of a client's unsent push messages.
+        on_unsubscribe: ends a client's subscriptions, tracking and monitoring.
+        on_remove: releases the other resources of a client that has disconnected.
 
     Attributes:
         slow_path_reasons: a bit mask of node-wide conditions, such as MONITOR or CLIENT PAUSE, that make every
             client, including future ones, take the slow path.
-        on_unsubscribe: callbacks that end a client's subscriptions, tracking and monitoring.
-        on_remove: callbacks that release the other resources of a client that has disconnected.
     """
 
     def __init__(
@@ -41,11 +44,14 @@ class ClientRegistry(Mapping[int, Connection]):
         writer: ReplyWriter,
         message_bytes: Callable[[Connection], int],
         clock: Clock,
+        *,
+        on_unsubscribe: Callable[[Connection], None],
+        on_remove: Callable[[Connection], None],
     ) -> None:
         self.clock = clock
         self.slow_path_reasons = 0
-        self.on_unsubscribe: list[Callable[[Connection], None]] = []
-        self.on_remove: list[Callable[[Connection], None]] = []
+        self._on_unsubscribe = on_unsubscribe
+        self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
         self._config = config
         self._stats = stats
@@ -85,15 +91,13 @@ class ClientRegistry(Mapping[int, Connection]):
 
     def unsubscribe(self, connection: Connection) -> None:
         """Stops all push messages to a client that has disconnected, has lost its permissions or has sent RESET."""
-        for callback in self.on_unsubscribe:
-            callback(connection)
+        self._on_unsubscribe(connection)
 
     def remove(self, connection: Connection) -> None:
         """Forgets a client that has disconnected."""
         self._connections.pop(connection.session.id, None)
         self.unsubscribe(connection)
-        for callback in self.on_remove:
-            callback(connection)
+        self._on_remove(connection)
 
     def set_slow_path(self, reason: int, on: bool) -> None:
         """Sets or clears the bit `reason` of `slow_path_reasons`, here and in every connection."""

@@ -25,16 +25,15 @@ Handler = Callable[..., Reply | Later]
 
 
 class Handlers:
-    """The handlers of all server commands, bound to the components of one node."""
+    """The handlers of all server commands, bound to the components of one node.
 
-    def __init__(self, timekeeper: Timekeeper) -> None:
+    Raises TypeError if a handler needs a component that is not given.
+    """
+
+    def __init__(self, timekeeper: Timekeeper, components: Mapping[type, object]) -> None:
         self._timekeeper = timekeeper
-        self._components: dict[type, object] = {}
+        self._components: dict[type, object] = {Handlers: self, **components}
         self._bound: dict[Spec, tuple[Handler, tuple[object, ...]]] = {}
-
-    def bind(self, components: Mapping[type, object]) -> None:
-        """Binds every server command to its components. Raises TypeError if a handler needs one that is not given."""
-        self._components = {Handlers: self, **components}
         for container in all_specs():
             for spec in (container, *container.subcommands.values()):
                 if spec.kind == "server" and spec.fn is not None:
@@ -54,7 +53,7 @@ class Handlers:
         try:
             return tuple(self._components[needed] for needed in _component_classes(handler))
         except KeyError as missing:
-            raise TypeError(f"{handler.__name__} needs {missing}; pass an instance to Handlers.bind") from None
+            raise TypeError(f"{handler.__name__} needs {missing}; pass an instance to Handlers") from None
 
 
 @cache

@@ -13,13 +13,11 @@ release, the leader logs the flush itself, with that node's id in `forwarded_by`
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Final, Literal
 
 import structlog
 
 from respkv import errors
-from respkv.cluster.map import ClusterMap
 from respkv.net.schema import Count, MessageV2
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
@@ -73,24 +71,20 @@ class ScriptFlushLog(Service):
         self._handles = handles
         self._messenger = messenger
 
-    def follow(self, _cluster_map: ClusterMap) -> None:
-        for handle in self._handles:
-            handle.hooks.on_script_flush = partial(_log_script_flush, handle.shard)
-            handle.hooks.on_forwarded_flush = partial(self._notify, handle.shard)
-
-    def _notify(self, shard: int, peer: str, request: int, flush: ScriptFlush) -> None:
+    def notify(self, shard: int, peer: str, request: int, flush: ScriptFlush) -> None:
+        """Reports a flush to the node that forwarded the script, or logs it if that is not possible."""
         notice = ScriptFlushed(shard, request, *flush)  # type: ignore[arg-type]  # the command is one of `FLUSHES`
         if not self._messenger.send(peer, notice):
-            _log_script_flush(shard, peer, flush)
+            log_script_flush(shard, peer, flush)
 
     def receive(self, _peer: str, notice: ScriptFlushed) -> None:
         """Logs the flush that a leader reports. The client's address is omitted if its request has timed out."""
         client = self._handles[notice.shard].forwarding.client_of(notice.request, notice.position)
         flush = ScriptFlush(notice.position, notice.command, notice.database, notice.user)
-        _log_script_flush(notice.shard, client if isinstance(client, Connection) else self._messenger.node, flush)
+        log_script_flush(notice.shard, client if isinstance(client, Connection) else self._messenger.node, flush)
 
 
-def _log_script_flush(shard: int, client: Connection | str, flush: ScriptFlush) -> None:
+def log_script_flush(shard: int, client: Connection | str, flush: ScriptFlush) -> None:
     """Logs a flush by a script. `client` is the script's connection, or the name of the node that forwarded it."""
     identity = {"forwarded_by": client} if isinstance(client, str) else _identity(client.session)
     if flush.user is not None:

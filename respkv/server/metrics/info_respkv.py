@@ -105,7 +105,7 @@ def respkv(sources: MetricSources) -> Fields:
         "entries_proposed": sum(replica.leader_role.proposed for replica in sources.replicas),
         **shortage_fields(sources),
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
-        "members_refounded": "+".join(sources.peers.gate.refounders if sources.peers.gate else ()),
+        "members_refounded": "+".join(sources.peers.vetter.refounders if sources.peers.vetter else ()),
         "example_secret": int(is_example_secret(config.cluster.secret)),
         "overridden_credentials": "+".join(sources.access.overridden()),
         "ready": int(problem is None),

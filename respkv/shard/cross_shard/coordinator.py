@@ -135,7 +135,7 @@ class TransactionCoordinator:
             raise ValueError(f"invalid command {args[0]!r} for shard {shard}")
         if self._round is None:
             # The handle's `wake` can be reassigned, so it is looked up at each call.
-            self._round = Round(db.suspender, self.states, self._send, lambda: self._home.wake(), db.tunables)  # noqa: PLW0108
+            self._round = Round(db.suspender, self.states, self._send, self._home.wake, db.tunables)
         branch = self._round.branches.get(shard)
         if branch is None:
             node = self._participant_for(shard)

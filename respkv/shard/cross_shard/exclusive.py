@@ -61,6 +61,9 @@ class ExclusiveRound:
 
     def advance(self) -> bool:
         """Starts or completes the transaction, if possible. Returns whether other writes must not be proposed now."""
+        job = self._job
+        if job is None:
+            return False
         self.review()
         job, role = self._job, self._home.leader_role
         if job is not None and not job.is_started and self._is_caught_up:

@@ -30,6 +30,7 @@ from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.cross_shard.steps import note_use, run_step
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.hooks import RoundParticipant
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, needs_coordinator
 from respkv.shard.protocol.transaction import transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
@@ -62,7 +63,7 @@ class CrossShard(Service):
         self.participants: dict[int, Participant] = {}
         self._handles = handles
         self._send = messenger.send
-        self._hooks: list[_ShardHooks] = []
+        self.hooks: list[CrossShardHooks] = []  # by shard number
         self._add_participants()
 
     def follow(self, _cluster_map: ClusterMap) -> None:
@@ -70,16 +71,14 @@ class CrossShard(Service):
 
     def _add_participants(self) -> None:
         home = self._handles[COORDINATOR_SHARD]
-        for handle in self._handles[len(self._hooks) :]:
-            self._hooks.append(_ShardHooks(self, handle.shard))
+        for handle in self._handles[len(self.hooks) :]:
+            self.hooks.append(_ShardHooks(self, handle.shard))
             if handle is not home:
-                participant = Participant(handle, home, self._send, self.stats, self.announce_stall)
-                self.participants[handle.shard] = handle.hooks.participant = participant
-                home.hooks.participant = self.coordinator.pacer
+                self.participants[handle.shard] = Participant(handle, home, self._send, self.stats, self.announce_stall)
+                self.hooks[COORDINATOR_SHARD].is_enabled = True
 
-    def hooks_for(self, shard: int) -> CrossShardHooks | None:
-        """Returns the callbacks for cross-shard commands on `shard`, or None if no other shard has ever existed."""
-        return self._hooks[shard] if self.participants else None
+    def participant_of(self, shard: int) -> RoundParticipant:
+        return self.coordinator.pacer if shard == COORDINATOR_SHARD else self.participants[shard]
 
     def is_about_to_apply(self) -> bool:
         """Whether a shard that this node leads has yet to apply its part of a round that has just committed."""
@@ -125,6 +124,7 @@ class _ShardHooks:
     """
 
     def __init__(self, service: CrossShard, shard: int) -> None:
+        self.is_enabled = shard != COORDINATOR_SHARD
         self._service = service
         self._shard = shard
         self._coordinator = service.coordinator if shard == COORDINATOR_SHARD else None

@@ -90,15 +90,25 @@ class BlockedClient:
 class BlockedClients:
     """The clients of `node` that are blocked on keys of one shard.
 
+    `restore` passes a command to `push_back` of the shard that owns its key, which a migration may have changed.
+
     Attributes:
         unresolved: by client number, the deadline of the log search that must show whether the client was served.
-        restore: passes a command to `push_back` of the shard that owns its key, which a migration may have changed.
     """
 
-    def __init__(self, leadership: LeaderHint, node: str, batcher: Batcher, state: LocalState, *, send: Send) -> None:
+    def __init__(
+        self,
+        leadership: LeaderHint,
+        node: str,
+        batcher: Batcher,
+        state: LocalState,
+        *,
+        send: Send,
+        restore: Callable[[list[bytes]], None],
+    ) -> None:
         self.unresolved: dict[int, float] = {}
         self.undelivered = Undelivered()
-        self.restore: Callable[[list[bytes]], None] = self.push_back
+        self.restore = restore
         self._shard = leadership.shard
         self._leadership = leadership
         self._batcher = batcher

@@ -14,9 +14,9 @@ from respkv.peers.frames import Parts
 from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest
+from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, BatchOrigin
 from respkv.shard.pipeline.callers import Caller, Sink, finish
-from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.outcome_server import OutcomeServer
@@ -48,7 +48,7 @@ class Responder(NamedTuple):
     """What is needed to respond to a forwarded request: the known leader, the server's callbacks and the transport."""
 
     leadership: LeaderHint
-    hooks: ServerHooks
+    backlog: Backlog
     send: Send
     tunables: Tunables
 
@@ -88,7 +88,7 @@ class Forwarded(Caller):
         return self._kind is ReadResponse or can_read(self.commands[token])
 
     def _undelivered_bytes(self) -> int:
-        return self.value_bytes + self._responder.hooks.backlog.undelivered_bytes(self._peer)
+        return self.value_bytes + self._responder.backlog.undelivered_bytes(self._peer)
 
     @property
     def count(self) -> int:

@@ -1,14 +1,14 @@
-"""The callbacks through which a shard calls the client-facing server, which is created after the shards."""
+"""The callbacks through which a replica calls the client-facing server."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Protocol
 
-from respkv.cluster.map import FIRST_VERSION
-from respkv.shard.pipeline.backlog import Backlog
+from respkv.shard.state.cross_shard_hooks import CrossShardHooks
 from respkv.shard.state.executor import ScriptFlush
+from respkv.shard.state.script_calls import ScriptServer
 
 
 class RoundParticipant(Protocol):
@@ -25,30 +25,32 @@ class RoundParticipant(Protocol):
         """Discards the in-memory state of transactions, after this node's Raft role or term has changed."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ServerHooks:
-    """The server's callbacks for one shard. The defaults do nothing.
+    """The server's callbacks for one replica.
 
     A callback's `client` is the connection that sent the command, or the name of the node that forwarded it.
     """
 
-    on_slow: Callable[[Any, list[bytes], float], None] = lambda _client, _args, _seconds: None
+    on_slow: Callable[[Any, list[bytes], float], None]
     """Called on the leader for each command that took long enough for the slow log."""
-    on_script_flush: Callable[[Any, ScriptFlush], None] = lambda _client, _flush: None
+    on_script_flush: Callable[[Any, ScriptFlush], None]
     """Called on the leader for each FLUSHALL or FLUSHDB that a local client's script called."""
-    on_forwarded_flush: Callable[[str, int, ScriptFlush], None] = lambda _node, _request, _flush: None
+    on_forwarded_flush: Callable[[str, int, ScriptFlush], None]
     """Called on the leader for each FLUSHALL or FLUSHDB called by a script that another node forwarded.
 
     The arguments are the forwarding node, its request number and the flush, whose `position` is the script's index in
     that request.
     """
-    participant: RoundParticipant | None = None
-    """The shard's part in cross-shard transactions; None if there is only one shard.
+    participant: RoundParticipant
+    """The shard's part in cross-shard transactions.
 
     Shard 0 coordinates those transactions, so its participant only decides when the next one may start.
     """
-    backlog: Backlog = field(default_factory=Backlog)
-    step_down_recipients: Callable[[], list[str]] = list
+    step_down_recipients: Callable[[], list[str]]
     """Returns the peers that a leader notifies when it steps down (`SteppedDown`)."""
-    peer_version: Callable[[str], int] = lambda _peer: FIRST_VERSION
-    """Returns the highest cluster version that a peer supports, or 0 if it is not connected."""
+
+    # Passed on to the state machine; see `MachineSettings`.
+    script_server: ScriptServer
+    cross_shard: CrossShardHooks
+    may_split_slots: Callable[[], bool]

@@ -199,7 +199,7 @@ class InFlightBatches:
         self._shard = shard
         self._leadership = leadership
         self._send = send
-        self.wake = wake
+        self._wake = wake
         self._sequence = 0
 
     @property
@@ -513,7 +513,7 @@ class InFlightBatches:
                 self._refuse(batch)
         if local:
             self.queue = sorted(local + self.queue, key=lambda batch: (batch.sequence, -batch.commands_after))
-            self.wake()
+            self._wake()
 
     def _refuse(self, batch: ClientBatch) -> None:
         """Tells the node that forwarded `batch` that it was not applied, and which node leads."""

@@ -22,7 +22,7 @@ from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.resp.encoder import free_gradually
 from respkv.shard.pipeline.admission import Restriction
-from respkv.shard.pipeline.backlog import ReplyBudget
+from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.hooks import ServerHooks
@@ -99,6 +99,7 @@ class LeaderRole:
         state: LocalState,
         *,
         hooks: ServerHooks,
+        backlog: Backlog,
         pace: BatchPacer,
         leadership: LeaderHint,
         wake: Callable[[], None],
@@ -114,6 +115,7 @@ class LeaderRole:
         self._state = state
         self._epochs = SlotEpochs(batcher, state)
         self._hooks = hooks
+        self._backlog = backlog
         self.pace = pace
         self._leadership = leadership
         self._wake = wake
@@ -147,8 +149,7 @@ class LeaderRole:
             group.apply_committed()
         if reads:
             reads.serve(group)
-        participant = self._hooks.participant
-        is_reserved = participant is not None and participant.advance()
+        is_reserved = self._hooks.participant.advance()
         if self.has_waiting_writes and not is_reserved and group.transferring is None and self._may_propose():
             inflight.close(batcher)
             self._propose()
@@ -167,7 +168,7 @@ class LeaderRole:
     @property
     def _is_in_round(self) -> bool:
         """Whether a cross-shard transaction has reserved the shard, or is waiting to do so."""
-        return self._hooks.participant is not None and self._hooks.participant.is_active
+        return self._hooks.participant.is_active
 
     @property
     def _machine(self) -> Machine:
@@ -194,8 +195,7 @@ class LeaderRole:
         if group.leader:
             self._reads.recall()
         self._machine.reset_leader_state()
-        if self._hooks.participant is not None:
-            self._hooks.participant.reset()
+        self._hooks.participant.reset()
 
     def _acknowledge(self) -> bool:
         """Replies to the clients of committed entries at once, and leaves applying the entries to `apply_acknowledged`.
@@ -462,7 +462,7 @@ class LeaderRole:
         runs = [run for batch in batches for run in batch.runs]
         body = [memoryview(part) for batch in batches for part in batch.body]
         try:
-            admit = ReplyBudget(batches, self._hooks.backlog).admit
+            admit = ReplyBudget(batches, self._backlog).admit
             result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
         except CommandHitCorruption as hit:
             self._on_corruption(batches, hit)

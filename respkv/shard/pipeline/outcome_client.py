@@ -22,7 +22,6 @@ from typing import Any, Final, NamedTuple
 
 from respkv.cluster.map import MEMBERSHIP_VERSION
 from respkv.shard.pipeline.blocked import BlockedClients
-from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import Awaiting, ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.reads import Reads
@@ -68,7 +67,7 @@ class OutcomeClient:
         reads: Reads,
         blocked: BlockedClients,
         leadership: LeaderHint,
-        hooks: ServerHooks,
+        peer_version: Callable[[str], int],
         *,
         send: Send,
         query_locally: Callable[[OutcomeQuery], OutcomeReport],
@@ -79,7 +78,7 @@ class OutcomeClient:
         self._reads = reads
         self._blocked = blocked
         self._leadership = leadership
-        self._hooks = hooks
+        self._peer_version = peer_version
         self._send = send
         self._query_locally = query_locally
         self._now = clock.now
@@ -94,10 +93,10 @@ class OutcomeClient:
 
     def can_query(self, peer: str) -> bool:
         """Whether node `peer` is connected and understands outcome queries."""
-        return self._hooks.peer_version(peer) >= MEMBERSHIP_VERSION
+        return self._peer_version(peer) >= MEMBERSHIP_VERSION
 
     def _is_older_release(self, peer: str) -> bool:
-        return 0 < self._hooks.peer_version(peer) < MEMBERSHIP_VERSION
+        return 0 < self._peer_version(peer) < MEMBERSHIP_VERSION
 
     def position_of(self, leader: str) -> Position | None:
         """Returns a recent position of the presumed `leader`, or None if there is none yet. Requests one if needed."""
@@ -166,7 +165,7 @@ class OutcomeClient:
     def _query_replicas(self) -> None:
         query, leader = self._query(), self._leadership.leader()
         names = dict.fromkeys(self._leadership.replicas if leader is None else (leader[0], *self._leadership.replicas))
-        connected = [name for name in names if name != self._node and self._hooks.peer_version(name)]
+        connected = [name for name in names if name != self._node and self._peer_version(name)]
         recipients = list(filter(self.can_query, connected))
         for name in recipients:
             self._send(name, query.wire())

@@ -31,10 +31,10 @@ from respkv import errors
 from respkv.keyspace.values import ChangeInFlight, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.reply import LargeBulk, Reply, RespError
+from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.epochs import SlotEpochs
-from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.protocol.large_values import attach_parts
@@ -167,7 +167,7 @@ class Reads:
         inflight: InFlightBatches,
         leadership: LeaderHint,
         state: LocalState,
-        hooks: ServerHooks,
+        backlog: Backlog,
         *,
         send: Send,
         wake: Callable[[], None],
@@ -179,9 +179,9 @@ class Reads:
         self._leadership = leadership
         self._state = state
         self._epochs = SlotEpochs(batcher, state)
-        self._hooks = hooks
+        self._backlog = backlog
         self._send = send
-        self.wake = wake
+        self._wake = wake
         self._large_reads = LargeReads(self._on_corruption)
         self._asked_at = float("-inf")
 
@@ -216,7 +216,7 @@ class Reads:
         if slot_epoch is not None:
             read.slot_epoch = slot_epoch
         self.waiting.append(read)
-        self.wake()
+        self._wake()
 
     def add_large(self, caller: Caller, token: int, args: list[bytes], value: LargeValueReader) -> None:
         """Submits a GET whose large value is already open for reading as `value`."""
@@ -248,7 +248,7 @@ class Reads:
     def _start(self, read: Read, value: LargeValueReader) -> None:
         read.caller.expect(value.value_bytes)
         self._large_reads.add(read, value)
-        self.wake()
+        self._wake()
 
     def _on_corruption(self, read: Read, corruption: Damaged) -> None:
         """Requeues a read of corrupt data until an intact replica leads, or fails it if there is no other replica."""
@@ -263,7 +263,7 @@ class Reads:
         """Reads the next pieces of a large value, if one is being read."""
         if self._large_reads:
             self._large_reads.advance()
-            self.wake()
+            self._wake()
 
     def serve(self, group: Group) -> None:
         """On the leader, answers the reads that are safe now, and starts a ReadIndex round for the others."""
@@ -377,7 +377,7 @@ class Reads:
     def _split_congested(self) -> tuple[list[Read], list[Read]]:
         """Splits the waiting reads into those to forward and those whose client must first consume earlier replies."""
         reads = self.waiting
-        congested = set(filter(self._hooks.backlog.is_congested, {read.caller.client for read in reads}))
+        congested = set(filter(self._backlog.is_congested, {read.caller.client for read in reads}))
         if not congested:
             return reads, []
         deferred = [read for read in reads if read.caller.client in congested]
@@ -397,7 +397,7 @@ class Reads:
             require_count(content, len(reads), least=1)
         self.asked = None
         if self.waiting:
-            self.wake()
+            self._wake()
         if status == REFUSED:
             self._leadership.refused(name, content)
             self._requeue(reads)
@@ -412,7 +412,7 @@ class Reads:
 
     def _requeue(self, reads: list[Read | None]) -> None:
         self.waiting = [read for read in reads if read is not None] + self.waiting
-        self.wake()
+        self._wake()
 
     def on_delayed(self, delayed: Delayed) -> None:
         """Extends the deadlines of the forwarded reads while a large value is being transferred."""

@@ -30,7 +30,7 @@ from respkv.fileio.disk import Disk, is_last, make_directory
 from respkv.fileio.removal import list_entries, remove_tree
 from respkv.raft import identity
 from respkv.raft.identity import journal_existed
-from respkv.raft.journal import Journal
+from respkv.raft.journal import Journal, OnFailure
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt, list_segments
@@ -60,12 +60,14 @@ def open_journal(
     *,
     clock: Clock,
     tunables: Tunables,
+    on_failure: OnFailure,
     has_changed: bool = False,
 ) -> Journal:
     """Opens the node's journal. If it is corrupt or missing, returns an empty one whose replicas are strangers.
 
     `shards` are the shards that the topology places on this node. `has_changed` means that the cluster has had a
     membership change; then the journal alone says which replicas exist, and an empty one holds none.
+    `on_failure` gets the first disk error after this call has returned.
 
     Raises:
         StartError, JournalCorrupt: the journal is lost, and a shard has no other replica.
@@ -103,6 +105,7 @@ def open_journal(
             disk=disk,
             status_if_new=voter_status,
             locked=locked,
+            on_failure=on_failure,
             clock=clock,
             tunables=tunables,
         )

@@ -13,6 +13,7 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import SystemRecord
+from respkv.raft.configuration import Indexed
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
@@ -34,6 +35,7 @@ from respkv.raft.snapshot import SnapshotReceiver
 from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.leader_hint import LeaderChangeLog
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
@@ -48,9 +50,7 @@ from respkv.shard.state.machine import Machine
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged, EngineUnavailable
-from respkv.system.clock import Clock
 from respkv.system.threads import SLICE_PAUSE_S, Worker
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
@@ -61,9 +61,9 @@ class Replica:
     Args:
         shard, epoch: the shard in the node's current topology, and that topology's epoch. In epoch 1,
             `shard.replicas` are the initial members; later they are only the desired members (see `follow`).
-        unix_ms: returns the time of day, by which keys expire. None reads the wall clock of `clock`.
+        handle: routes this node's commands for the shard. The replica attaches itself to it, and uses its clock.
+        unix_ms: returns the time of day, by which keys expire. None reads the clock's wall time.
         invitation: the leader's request to create this replica, if it has not existed before.
-        handle: routes this node's commands for the shard. The replica attaches itself to it. None creates one.
         snapshot_limit: the rate limit that the snapshot transfers of the node's replicas share.
     """
 
@@ -74,92 +74,54 @@ class Replica:
         config: Config,
         journal: Journal,
         *,
+        handle: ShardHandle,
+        hooks: ServerHooks,
         send: Callable[[str, Any], bool],
-        wake: Callable[[Replica], None],
         worker: Worker,
         fatal: Callable[[BaseException], None],
         disk: Disk,
-        clock: Clock,
-        tunables: Tunables,
-        identity: Identity | None = None,
+        identity: Identity,
         pace: BatchPacer | None = None,
         unix_ms: Callable[[], int] | None = None,
         epoch: int = 1,
         invitation: Invitation | None = None,
-        handle: ShardHandle | None = None,
         snapshot_limit: RateLimit | None = None,
     ) -> None:
-        self._before_apply: Callable[[int], None] | None = None
         self.shard = shard
         self.node = node
+        self.handle = handle
         self.dirty = False
+        self.corruption: Damaged | None = None
         self._config = config
         self._journal = journal
         self._send = send
         self._worker = worker
         self._fatal = fatal
-        self._clock = clock
+        self._clock = clock = handle.clock
         self._leader_change_log = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, clock.now())
-        self.corruption: Damaged | None = None
         self._receiving_since = clock.now()  # when the last incoming snapshot began
         self._loader: EngineLoader | None = None  # set while a received snapshot is being loaded
+        self._before_apply: Callable[[int], None] | None = None
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
-        shard_log = journal.logs[shard.id]
-        identity = identity or Identity()
-        known = prepare_start(shard_log, identity, shard.replicas if epoch == 1 else None, invitation)
-        is_alone = known.configuration.voters.keys() == {node}
-        self.store = store = self._make_store(disk, tunables, is_alone)
+
+        known = prepare_start(journal.logs[shard.id], identity, shard.replicas if epoch == 1 else None, invitation)
+        self.store = store = self._make_store(disk, known.configuration.voters.keys() == {node})
         self.engine = store.open()
-        self.handle = handle or ShardHandle(
-            shard, node, send=send, wake=lambda: wake(self), clock=clock, tunables=tunables
-        )
-        machine = Machine(self.engine, unix_ms, clock, self._machine_settings())
-        timing = Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000)
-        self.group = Group(
-            shard.id,
-            node,
-            store.configuration if store.configuration.at > known.at else known,
-            shard_log,
-            self.engine.applied,
-            apply=self._apply,
-            apply_configuration=self._apply_configuration,
-            apply_chunked=self._apply_chunked,
-            send=self._send_raft,
-            wake=lambda: wake(self),
-            role_changed=self._role_changed,
-            members_changed=self._members_changed,
-            timing=timing,
-            eager=shard.replicas[0] == node,
-            lease=config.read_mode == "lease",
-            clock=clock,
-            tunables=tunables,
-        )
-        store.is_only_replica = not self.group.is_replicated
-        self.snapshots: Snapshots = Snapshots(
-            self.group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used
-        )
-        self.maintenance = ReplicaMaintenance(
-            self.engine,
-            self.group,
-            config,
-            journal,
-            worker=worker,
-            on_corruption=self._on_corruption,
-            fatal=fatal,
-            trimmable=self.snapshots.trimmable,
-        )
-        self.leader_role = self.handle.attach(
-            self.group, machine, wake=lambda: wake(self), offload=worker.submit, fatal=fatal, pace=pace
-        )
-        self.cleanup = GarbageCollector(self.handle, worker, fatal)
-        self.transfers = LeaderTransfers(shard, node, self.group, self.handle, self.leader_role)
+        machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
+        self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
+        store.is_only_replica = not group.is_replicated
+        self.snapshots = Snapshots(group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used)
+        self.maintenance: ReplicaMaintenance = self._make_maintenance()
+        self.leader_role = handle.attach(group, machine, hooks, offload=worker.submit, fatal=fatal, pace=pace)
+        self.cleanup = GarbageCollector(handle, worker, fatal)
+        self.transfers = LeaderTransfers(shard, node, group, handle, self.leader_role)
         self.receiver = SnapshotReceiver(
             shard.id, store.incoming_path, disk, send, self._load_snapshot, store.available_bytes
         )
         self.receiver.drop()  # a partial snapshot left by an earlier process
-        self.voter_recovery = VoterRecovery(self.group, identity, send=send, repaired=self._repaired)
+        self.voter_recovery = VoterRecovery(group, identity, send=send, repaired=handle.wake)
         self.membership = Membership(
-            self.group,
+            group,
             self.voter_recovery,
             identity,
             send=send,
@@ -170,7 +132,7 @@ class Replica:
         if invitation is not None:
             self.voter_recovery.on_invitation(invitation)
 
-    def _make_store(self, disk: Disk, tunables: Tunables, is_only_replica: bool) -> ReplicaStore:
+    def _make_store(self, disk: Disk, is_only_replica: bool) -> ReplicaStore:
         return ReplicaStore(
             self.shard.id,
             self._config,
@@ -178,11 +140,11 @@ class Replica:
             disk,
             self._on_corruption,
             clock=self._clock,
-            tunables=tunables,
+            tunables=self.handle.tunables,
             is_only_replica=is_only_replica,
         )
 
-    def _machine_settings(self) -> MachineSettings:
+    def _machine_settings(self, hooks: ServerHooks) -> MachineSettings:
         handle = self.handle
         return MachineSettings(
             shard=self.shard.id,
@@ -190,6 +152,43 @@ class Replica:
             on_lock_change=handle.state.refresh,
             on_slot_epoch=handle.state.follow_slot_epoch,
             restriction=lambda: handle.resource_restriction,
+            script_server=hooks.script_server,
+            cross_shard=hooks.cross_shard,
+            may_split_slots=hooks.may_split_slots,
+        )
+
+    def _make_group(self, configuration: Indexed) -> Group:
+        config, shard = self._config, self.shard
+        return Group(
+            shard.id,
+            self.node,
+            configuration,
+            self._journal.logs[shard.id],
+            self.engine.applied,
+            apply=self._apply,
+            apply_configuration=self._apply_configuration,
+            apply_chunked=self._apply_chunked,
+            send=self._send_raft,
+            wake=self.handle.wake,
+            role_changed=self._role_changed,
+            members_changed=self._members_changed,
+            timing=Timing(config.election_timeout_ms / 1000, config.heartbeat_ms / 1000),
+            eager=shard.replicas[0] == self.node,
+            lease=config.read_mode == "lease",
+            clock=self._clock,
+            tunables=self.handle.tunables,
+        )
+
+    def _make_maintenance(self) -> ReplicaMaintenance:
+        return ReplicaMaintenance(
+            self.engine,
+            self.group,
+            self._config,
+            self._journal,
+            worker=self._worker,
+            on_corruption=self._on_corruption,
+            fatal=self._fatal,
+            trimmable=self.snapshots.trimmable,
         )
 
     @property
@@ -399,9 +398,6 @@ class Replica:
             self._fatal(error)
             return
         self.corruption = None
-
-    def _repaired(self) -> None:
-        self.handle.wake()
 
     def _close_files(self, *, discard: bool = False) -> None:
         """Stops background work on the data files and closes the storage engine. `discard` skips the final sync."""

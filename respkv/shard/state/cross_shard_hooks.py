@@ -37,6 +37,9 @@ class EarlierCommandFailed(Ended):
 class CrossShardHooks(Protocol):
     """Executes, on one shard, the internal operations that make up cross-shard transactions."""
 
+    is_enabled: bool
+    """False until the cluster has had a second shard."""
+
     def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
         """Executes a cross-shard transaction, which is command `position` of an execution.
 

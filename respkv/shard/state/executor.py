@@ -112,7 +112,7 @@ class Executor:
         lookups: LookupCounts,
         clock: Clock,
     ) -> None:
-        self.context = Context(seed=random.getrandbits(63), may_split_slots=lambda: settings.is_cluster_upgraded())  # noqa: PLW0108
+        self.context = Context(seed=random.getrandbits(63), may_split_slots=settings.may_split_slots)
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
         self.migration = MigrationOps(db, self.scripts, settings)
         self.watches = watches
@@ -250,8 +250,9 @@ class Executor:
                     break
                 if db.ready:
                     self._wait_queues.serve(db, self.run_bounded)
-            if self._settings.cross_shard is not None:
-                self._settings.cross_shard.finish_run(self._local, result.replies, self._admit)
+            cross_shard = self._settings.cross_shard
+            if cross_shard is not None and cross_shard.is_enabled:
+                cross_shard.finish_run(self._local, result.replies, self._admit)
         except BaseException as fault:  # noqa: BLE001 - raised again, or converted
             _raise_failure(fault, runs, len(result.replies))
 
@@ -424,8 +425,10 @@ class Executor:
 
     @property
     def _cross_shard(self) -> CrossShardHooks:
-        assert self._settings.cross_shard is not None, "there is only one shard"
-        return self._settings.cross_shard
+        hooks = self._settings.cross_shard
+        assert hooks is not None
+        assert hooks.is_enabled, "there is only one shard"
+        return hooks
 
     def _run_cross_shard(self, args: list[bytes], _db: Db) -> Reply:
         position = len(self._counts.replies) if isinstance(self._counts, Result) else None

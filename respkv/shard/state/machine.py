@@ -211,7 +211,8 @@ class Machine:
             self.lookups.misses += result.misses
         if self.watches.watch_versions or (result is not None and result.changes.watch_versions):
             self.watches.applied(columns.keys, None if result is None else result.changes)
-        if self.settings.cross_shard is not None:
+        cross_shard = self.settings.cross_shard
+        if cross_shard is not None and cross_shard.is_enabled:
             self._executor.recent_writes.note(self.engine.applied, columns)
         if self.migration.copy is not None:
             self.migration.copy.note(columns)

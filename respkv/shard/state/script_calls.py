@@ -29,13 +29,12 @@ from respkv.system.clock import Clock
 class ScriptServer(Protocol):
     """The server functions that scripts need beyond their own shard."""
 
+    is_sharded: bool
+    """Whether more than one shard owns slots."""
+
     @property
     def renamed(self) -> Mapping[bytes, bytes]:
         """Maps each lower-case name set by `rename-command` to the original command, or to b"" if it is disabled."""
-
-    @property
-    def is_sharded(self) -> bool:
-        """Whether more than one shard owns slots."""
 
     def has(self, keys: Sequence[bytes]) -> bool:
         """Whether all of `keys` belong to this shard."""

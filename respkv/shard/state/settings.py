@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from respkv.keyspace.system import SystemRecord
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks
@@ -30,11 +30,11 @@ class MachineSettings:
     """Called after a log entry has changed the slot epoch."""
     restriction: Callable[[], Restriction | None]
     """Returns the rule that rejects the writes of scripts while memory or disk space is short, or None."""
-    script_server: ScriptServer = field(default_factory=NoServer)
+    script_server: ScriptServer
     """What scripts need from the server: ACL checks, statistics and commands such as PUBLISH."""
-    cross_shard: CrossShardHooks | None = None
-    """Executes the operations of cross-shard transactions. None if there is only one shard."""
-    is_cluster_upgraded: Callable[[], bool] = lambda: True
+    cross_shard: CrossShardHooks | None
+    """Executes the operations of cross-shard transactions. None without a node."""
+    may_split_slots: Callable[[], bool]
     """Returns whether SCAN may return a cursor that points inside a hash slot.
 
     That requires every node to be newer than build `bf34db6`, which ends a SCAN at any cursor that is not a slot
@@ -54,6 +54,9 @@ class MachineSettings:
             on_lock_change=lambda: None,
             on_slot_epoch=lambda: None,
             restriction=lambda: None,
+            script_server=NoServer(),
+            cross_shard=None,
+            may_split_slots=lambda: True,
         )
 
 

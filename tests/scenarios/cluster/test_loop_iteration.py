@@ -160,7 +160,7 @@ def test_replies_are_sent_before_a_suspended_execution_resumes(sim: Sim, is_susp
     replica.pump = lambda: events.append("resumed")
     record(events, sent=(node.server.writer, "send_queued"))
     with patch.object(replica.leader_role, "is_suspended", is_suspended):
-        sim.act("a", partial(node.scheduler.wake, replica))
+        sim.act("a", replica.handle.wake)
         run_iteration(sim)
     assert events[:2] == (["sent", "resumed"] if is_suspended else ["resumed", "sent"])
 

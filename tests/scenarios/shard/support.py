@@ -34,9 +34,9 @@ def outcomes(*clients, within_s=REPLY_S):
 
 def take_for_older_release(sim, name, peers):
     """Makes a node's handle believe that these peers support only the first cluster version: no outcome queries."""
-    hooks = sim.handle(name).hooks
-    version_of = hooks.peer_version
-    hooks.peer_version = lambda peer: min(version_of(peer), FIRST_VERSION) if peer in peers else version_of(peer)
+    client = sim.handle(name)._outcome_client
+    version_of = client._peer_version
+    client._peer_version = lambda peer: min(version_of(peer), FIRST_VERSION) if peer in peers else version_of(peer)
 
 
 # -- probes

@@ -92,7 +92,7 @@ def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(sim, command, 
     leader, requests = sim.handle("a"), sim.hold(FORWARD, READ)
     client = sim.send("b", command)
     _, _, request = sim.run_until(lambda: requests.messages)[0]
-    responder = Responder(leader.leadership, leader.hooks, sim["a"].core.peers.send, leader.tunables)
+    responder = Responder(leader.leadership, leader._backlog, sim["a"].core.peers.send, leader.tunables)
     busy = Forwarded(responder, "b", ForwardResponse, request[2], 1)
     for _ in range(10):
         sim.run(1.3)  # a busy node reports late

@@ -65,9 +65,10 @@ class End:
             configured=topology.nodes,
         )
         self.turns = False
+        self.vetter: Any = None
 
     async def start(self) -> End:
-        await self.peers.start(["127.0.0.1"], self.port)
+        await self.peers.start(["127.0.0.1"], self.port, self.vetter)
         return self
 
     def say(self, peer: str, *messages: Any) -> bool:

@@ -84,7 +84,7 @@ async def test_peers_connect_when_a_lookup_outlasts_many_dials(dns: FakeResolver
 async def test_a_node_that_has_only_accepted_redials_while_the_resolver_is_down(dns: FakeResolver, fault: str) -> None:
     one, two = pair()
     two.peers.use(changed(Topology.build([Node("n2", LOCAL, 1, 2, two.port)], 1, 1, cluster_id="c")))
-    two.peers.gate = Mock(link_up=lambda name, _version: two.peers.unblock(name))  # accepts an unlisted node
+    two.vetter = Mock(link_up=lambda name, _version: two.peers.unblock(name))  # accepts an unlisted node
     async with started(two, one):
         await until(lambda: bool(one.peers.links and two.peers.links))
         assert not resolver.known("n1.test")

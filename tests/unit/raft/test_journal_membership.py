@@ -21,6 +21,7 @@ from respkv.shard.replica.repair import open_journal
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk
+from tests.support.shard import fail
 from tests.unit.raft.journals import fill, opened, states, sync
 
 MEMBER = Shard(0, (), ("n1", "n2", "n3"))
@@ -142,7 +143,9 @@ def test_check_accepts_a_crash_while_replicas_are_created_and_deleted(tmp_path: 
 def config(tmp_path: Path) -> Config:
     """Returns the configuration of a node that has a journal with shard 0, an incarnation and a stored map."""
     config = load(environ={}, flags={"dir": str(tmp_path), "journal-segment-bytes": "1mb"})
-    open_journal(config, [MEMBER], FaultDisk(), clock=stopped_clock(), tunables=DEFAULT_TUNABLES).close()
+    open_journal(
+        config, [MEMBER], FaultDisk(), clock=stopped_clock(), tunables=DEFAULT_TUNABLES, on_failure=fail
+    ).close()
     map_store.write(tmp_path, map_store.StoredMap(map=ClusterMap.initial(Topology.from_config(config))), FaultDisk())
     Identity(tmp_path / "journal")
     return config
@@ -155,7 +158,13 @@ def test_a_lost_journal_holds_no_replica_and_gets_a_new_incarnation_after_a_chan
     for _, segment in list_segments(directory):
         segment.unlink() if loss == "missing" else segment.write_bytes(bytes(100))
     journal = open_journal(
-        config, [MEMBER], FaultDisk(), clock=stopped_clock(), tunables=DEFAULT_TUNABLES, has_changed=True
+        config,
+        [MEMBER],
+        FaultDisk(),
+        clock=stopped_clock(),
+        tunables=DEFAULT_TUNABLES,
+        on_failure=fail,
+        has_changed=True,
     )
     assert not journal.logs
     journal.close()
@@ -170,6 +179,7 @@ def test_the_journal_and_not_the_topology_decides_after_a_change(config: Config)
         FaultDisk(),
         clock=stopped_clock(),
         tunables=DEFAULT_TUNABLES,
+        on_failure=fail,
         has_changed=True,
     )
     assert list(journal.logs) == [0]

@@ -11,11 +11,11 @@ import pytest
 from respkv.cluster.topology import Shard
 from respkv.net.schema import BadMessage
 from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
-from respkv.shard.handle import ShardHandle
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import virtual_time
 from tests.support.clock import stopped_clock
 from tests.support.peer_services import FakePeers
+from tests.support.shard import lone_handle
 
 REQUIRED = 2
 
@@ -29,14 +29,7 @@ class Requester(FakePeers):
         self.hint = hint
         self.silent = silent
         self.asked: list[str] = []
-        handle = ShardHandle(
-            Shard(0, (), ("a", "b", "c")),
-            "x",
-            send=self.send,
-            wake=lambda: None,
-            clock=stopped_clock(),
-            tunables=DEFAULT_TUNABLES,
-        )
+        handle = lone_handle(Shard(0, (), ("a", "b", "c")), "x", send=self.send, clock=stopped_clock())
         self.acks = Acks([handle], self.messenger, DEFAULT_TUNABLES)
         self.add(self.acks)
 

@@ -12,7 +12,6 @@ from structlog.testing import capture_logs
 
 from respkv.commands.core.table import Growth
 from respkv.config import Config
-from respkv.config.live import Live
 from respkv.keyspace.system import SystemRecord
 from respkv.node.alerts import CredentialsLog
 from respkv.node.reset_users import REQUEST_FILE, ResetRequests, Result
@@ -43,7 +42,7 @@ LOCKED_OUT = SystemRecord(1, b"user app on >a\nuser default off\n")
     ],
 )
 def test_overridden_options(options: dict[str, Any], stored: str | None, overridden: dict[str, list[bytes]]) -> None:
-    access = Access(Live(Config(**options)), {}, stopped_clock())
+    access = Access.without_clients(Config(**options), stopped_clock())
     if stored is not None:
         access.take(SystemRecord(1, f"user {stored}\n".encode()))
     assert access.overridden() == overridden
@@ -52,7 +51,7 @@ def test_overridden_options(options: dict[str, Any], stored: str | None, overrid
 def test_an_acl_file_is_logged_once_each_time_that_it_starts_to_differ(tmp_path: Path) -> None:
     config = Config(aclfile=tmp_path / "users.acl")
     config.aclfile.write_text("user bob on\n")
-    access = Access(Live(config), {}, stopped_clock())
+    access = Access.without_clients(config, stopped_clock())
     access.take(SystemRecord(1, b"user bob on\nuser eve on\n"))
     credentials = CredentialsLog(access, config)
     with capture_logs() as logs:
@@ -67,7 +66,7 @@ def test_an_acl_file_is_logged_once_each_time_that_it_starts_to_differ(tmp_path:
 
 def test_a_user_whose_line_was_deleted_is_logged_at_startup() -> None:
     config = Config(user=("bob on",))
-    access = Access(Live(config), {}, stopped_clock())
+    access = Access.without_clients(config, stopped_clock())
     access.take(SystemRecord(1, b"user bob on\nuser eve on\n"))
     credentials = CredentialsLog(access, config)
     with capture_logs() as logs:

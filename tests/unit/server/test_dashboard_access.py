@@ -6,7 +6,7 @@ import pytest
 
 from respkv.admin.client import Address
 from respkv.admin.dashboard import with_dashboard
-from respkv.config import Config, Live
+from respkv.config import Config
 from respkv.server.auth.access import Access
 from respkv.server.metrics.endpoint import remote_refusal
 from tests.support.clock import stopped_clock
@@ -26,7 +26,7 @@ from tests.support.clock import stopped_clock
 def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, status, monkeypatch) -> None:
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: {"nodes": [{"error": ""}]})
     config = Config(**{"bind": "0.0.0.0", "protected_mode": False} | options)
-    access, node, statuses = Access(Live(config), {}, stopped_clock()), Address("127.0.0.1", config.port), []
+    access, node, statuses = Access.without_clients(config, stopped_clock()), Address("127.0.0.1", config.port), []
     app = with_dashboard(None, node, lambda: remote_refusal(access, config), lambda: False, lambda: [node])
     app({"PATH_INFO": "/overview", "REMOTE_ADDR": "192.0.2.1"}, lambda line, _headers: statuses.append(line[:3]))
     assert statuses == [status]

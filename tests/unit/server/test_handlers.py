@@ -27,13 +27,13 @@ def test_a_handler_receives_only_the_components_that_it_declares(monkeypatch: py
 
     monkeypatch.setattr(handlers_module, "all_specs", list)
     stats, flags, unused = Stats(stopped_clock()), DebugFlags(), cast("Any", None)
-    handlers = Handlers(timekeeper := Timekeeper(stats, stopped_clock()))
-    handlers.bind({Stats: stats, Timekeeper: timekeeper, DebugFlags: flags})
+    timekeeper = Timekeeper(stats, stopped_clock())
+    handlers = Handlers(timekeeper, {Stats: stats, Timekeeper: timekeeper, DebugFlags: flags})
     call = Call(COMMANDS[b"DEBUG"], [], unused, unused, 0)
     assert handlers.invoke(handler, call) is OK
     assert received == [call, flags, stats]
 
 
 def test_a_missing_component_is_reported_at_startup() -> None:
-    with pytest.raises(TypeError, match=r"needs .* pass an instance to Handlers\.bind"):
-        Handlers(Timekeeper(Stats(stopped_clock()), stopped_clock())).bind({})
+    with pytest.raises(TypeError, match=r"needs .* pass an instance to Handlers"):
+        Handlers(Timekeeper(Stats(stopped_clock()), stopped_clock()), {})

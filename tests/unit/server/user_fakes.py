@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from respkv.config import Config
-from respkv.config.live import Live
 from respkv.reply import OK, Reply
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import SharedUsers
@@ -33,13 +32,13 @@ class Node(FakePeers):
 
     def __init__(self, directory: Path, shard: Shard, peers: tuple[str, ...] = (), **options: Any) -> None:
         super().__init__("n1", *peers)
-        self.access = Access(Live(Config(**options)), {}, stopped_clock())
+        self.access = Access.without_clients(Config(**options), stopped_clock())
         self.worker = OneWorker()
         self.file = directory / "users"
-        arguments: Any = (self.access, shard, None, self.messenger, self.file, self.worker, FaultDisk())
+        arguments: Any = (self.access, shard, self.messenger, self.file, self.worker, FaultDisk())
         self.shared_users = SharedUsers(*arguments)
         self.add(self.shared_users)
-        self.shared_users.start()
+        self.shared_users.start(None)
 
     def add_user(self, name: bytes) -> list[Reply]:
         answers: list[Reply] = []

@@ -28,9 +28,12 @@ class Follower(Batcher):
         self.replies: list[object] = []
         leadership = LeaderHint(Shard(0, (), ("n1",)), "n2", stopped_clock())
         state = LocalState(on_change=lambda: None, on_slot_epoch=lambda: None)
-        self.blocked = BlockedClients(leadership, "n2", self, state, send=lambda peer, message: True)
+        self.blocked = BlockedClients(leadership, "n2", self, state, send=lambda *_: True, restore=self._restore)
         self.client = self.blocked.block(None, 0, BRPOP, self.replies.append)
         self.seal().applied([[WAITING, 1, *BRPOP]])
+
+    def _restore(self, command: list[bytes]) -> None:
+        self.blocked.push_back(command)
 
 
 def test_a_client_gets_an_element_pushed_by_a_busy_script_before_its_timeout() -> None:

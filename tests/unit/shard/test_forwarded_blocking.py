@@ -40,7 +40,10 @@ class Follower(Batcher):
         self.replies: list[Any] = []
         leadership = LeaderHint(Shard(0, (), ("n1",)), "n2", stopped_clock())
         state = LocalState(on_change=lambda: None, on_slot_epoch=lambda: None)
-        self.blocked = BlockedClients(leadership, "n2", self, state, send=lambda peer, message: True)
+        self.blocked = BlockedClients(leadership, "n2", self, state, send=lambda *_: True, restore=self._restore)
+
+    def _restore(self, command: list[bytes]) -> None:
+        self.blocked.push_back(command)
 
 
 def test_a_blocking_command_that_is_refused_gets_the_error_and_the_rest_of_its_batch_runs() -> None:

@@ -15,6 +15,7 @@ from respkv.shard.protocol.blocking import UNKNOWN, WAITING, Block
 from respkv.shard.protocol.messages import APPLIED, FORWARDED, READ_DONE, REFUSED, STEPPED_DOWN
 from respkv.shard.protocol.validation import checked_runs
 from tests.support.non_replica import Client, NonReplica, outcome
+from tests.support.shard import NO_SERVER
 
 NODES = ("a", "b", "c", "d", "x")
 
@@ -43,7 +44,7 @@ class Node(NonReplica):
         )
         machine = MagicMock(applied=1)
         machine.wait_queues.known_from = 1
-        self.handle.attach(group, machine, wake=self._wake)
+        self.handle.attach(group, machine, NO_SERVER, offload=MagicMock(), fatal=MagicMock())
         return group
 
     @property

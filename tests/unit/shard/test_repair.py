@@ -24,6 +24,7 @@ from tests.support.clock import ManualTime, stopped_clock
 from tests.support.damaged_replica import lay_out
 from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import lone_replica, small_config
+from tests.support.shard import fail
 
 ALONE = Shard(0, (0,), ("n1",))
 MEMBER = Shard(0, (0,), ("n1", "n2", "n3"))
@@ -31,7 +32,9 @@ MEMBER = Shard(0, (0,), ("n1", "n2", "n3"))
 
 def opened(root: Path, shard: Shard, disk: FaultDisk | None = None) -> Journal:
     disk = disk or FaultDisk()
-    return open_journal(small_config(root), [shard], disk, clock=stopped_clock(), tunables=DEFAULT_TUNABLES)
+    return open_journal(
+        small_config(root), [shard], disk, clock=stopped_clock(), tunables=DEFAULT_TUNABLES, on_failure=fail
+    )
 
 
 def test_an_empty_directory_starts_as_a_voter_only_if_it_is_the_sole_replica(tmp_path: Path) -> None:

@@ -1,0 +1,48 @@
+"""Builds a shard's handle and its hooks without a node around them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from respkv.cluster.map import FIRST_VERSION
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.backlog import Backlog
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.state.script_calls import NoServer
+from respkv.tunables import DEFAULT_TUNABLES
+
+
+def fail(error):
+    raise error
+
+
+def _ignore(*_args):
+    return None
+
+
+NO_SERVER = ServerHooks(
+    on_slow=_ignore,
+    on_script_flush=_ignore,
+    on_forwarded_flush=_ignore,
+    participant=SimpleNamespace(is_active=False, advance=lambda: False, reset=_ignore),
+    step_down_recipients=list,
+    script_server=NoServer(),
+    cross_shard=SimpleNamespace(is_enabled=False, discard_run=_ignore),
+    may_split_slots=lambda: True,
+)
+
+
+def lone_handle(shard, node, *, send, clock, wake=_ignore, tunables=DEFAULT_TUNABLES):
+    """Returns the handle of a cluster's only shard. Its peers run the first cluster version."""
+    handle = ShardHandle(
+        shard,
+        node,
+        send=send,
+        wake=wake,
+        peer_version=lambda _peer: FIRST_VERSION,
+        backlog=Backlog(),
+        restore=lambda command: handle.blocked.push_back(command),  # noqa: PLW0108 - `handle` is not assigned yet
+        clock=clock,
+        tunables=tunables,
+    )
+    return handle
