@@ -3,13 +3,6 @@
 The core opens no socket and starts no thread. It receives its clock, tunables, disk and network in an `Environment`,
 and its caller drives it with `tick` and `maintain`. `respkv.node.node` runs it in a real process, and the deterministic
 simulation in `tests/sim` runs the same code.
-
-The *journal* is the write-ahead log that holds the Raft logs of all the node's shards. A *link* is the connection to
-another node (a peer). *Vetting* checks that a peer's data directory has the same history as this node's before their
-link carries traffic.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas. Its *topology* is the
-part that lists the nodes, and each shard's hash slots and replicas.
 """
 
 from __future__ import annotations
@@ -82,8 +75,7 @@ class Environment:
         make_peers: creates the links to the other nodes. They must report to the core's `deliver`, `link_up`,
             `link_down`, `on_topology_mismatch`, `time_of_day` and `gossip`, and call `scheduler.schedule` when they
             have output.
-        make_replica: creates this node's replica of one shard (its Raft group and storage); takes the arguments of
-            `Replica`.
+        make_replica: creates this node's replica of one shard; takes the arguments of `Replica`.
         on_client_fault: handles an unexpected exception in a client's commands.
         fatal: stops the node immediately.
         stop: requests a graceful shutdown.
@@ -109,8 +101,7 @@ class DataDirectory:
     """A data directory that has been checked against the configuration and locked by opening its journal.
 
     Attributes:
-        manifest: the content of the file that says which node of which cluster owns the directory.
-        identity: the random ids of this journal and of the peers' journals, by which a lost journal is detected.
+        identity: the incarnations of this journal and of the peers' journals, by which a lost journal is detected.
         maps: the node's stored copy of the cluster map.
     """
 

@@ -58,8 +58,8 @@ log = structlog.get_logger()
 
 STOP_S = 5.0
 JOIN_S = 4.0  # peers redial at least once a second
-TRIM_ROUNDS = 40  # the minimum number of maintenance rounds between two heap trims
-QUIET_COMMANDS = 100  # with fewer commands per maintenance round, few clients notice the pause of a heap trim
+TRIM_PASSES = 40  # the minimum number of maintenance passes between two heap trims
+QUIET_COMMANDS = 100  # with fewer commands per maintenance pass, few clients notice the pause of a heap trim
 
 
 def agreement(config: Config) -> str:
@@ -284,9 +284,9 @@ class Node:
 
     async def _maintain(self) -> None:
         trimmed, commands, secrets = 0, 0, SecretReloader(self.live)
-        for count in itertools.count(TRIM_ROUNDS):
+        for count in itertools.count(TRIM_PASSES):
             before, commands = commands, self.core.server.stats.commands
-            if count - trimmed >= TRIM_ROUNDS and commands - before < QUIET_COMMANDS:
+            if count - trimmed >= TRIM_PASSES and commands - before < QUIET_COMMANDS:
                 self._worker.submit(platform.trim_heap, lambda _error: None)
                 trimmed = count
             await asyncio.sleep(MAINTENANCE_S)

@@ -1,8 +1,7 @@
 """The replicas of one node: opens those that its journal holds, creates them when invited, and drops them when removed.
 
-A shard's leader sends an *invitation* to make a node create a replica, and a *dismissal* to make it drop one. Both
-changes take two steps. The *journal*, the write-ahead log that holds the Raft logs of all shards, is always ahead of
-the data files, so the node can start after a crash at any point:
+Creating a replica after an invitation, and dropping one after a dismissal, each take two steps. The journal is always
+ahead of the data files, so the node can start after a crash at any point:
 
 | change | first                               | once that is synced                    | a restart in between      |
 | ------ | ----------------------------------- | -------------------------------------- | ------------------------- |
@@ -21,8 +20,6 @@ A replica that is empty and does not vote when the node first sees a changed map
 created it from outdated startup options after losing its disk, and will be invited if it is still a member. If those
 options give a shard one replica, that replica is recreated as the only voter. Such an empty replica is dropped
 too, unless the map still places the shard on this node alone. It would otherwise elect itself as a second leader.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations

@@ -14,8 +14,6 @@ between the two nodes' vetters, and a ping may carry the sender's claim.
 Delivery is at most once, and in order for the lifetime of a link. A link that breaks loses the messages in flight, and
 `disconnected` is called. A node that shuts down gracefully first asks its peers to stop sending, and waits up to
 `link_leave_s` for their remaining messages so that it can respond to them.
-
-The *cluster map* is the replicated record of the cluster's nodes and of each shard's replicas.
 """
 
 from __future__ import annotations

@@ -145,7 +145,7 @@ def parts_of_any_attempt(replace: Replace) -> None:
 
 @found_in(scripts.requests_of_ended_migrations, "rule 15: a staged collection keeps its id")
 def collection_keeps_its_id(replace: Replace) -> None:
-    replace(RowReader, "_staged_family", lambda _self, family: family)
+    replace(RowReader, "_staged_id", lambda _self, family: family)
 
 
 @found_in(scripts.requests_of_ended_migrations, "rule 16: a cancellation affects later migrations")

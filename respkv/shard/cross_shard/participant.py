@@ -21,7 +21,7 @@ import structlog
 
 from respkv import errors, reply_limit
 from respkv.keyspace.suspension import Abandoned
-from respkv.keyspace.system import INTENT_KEY, PARTS_BUCKET, RECORDS_BUCKET, RESERVED, TYPE, is_name
+from respkv.keyspace.system import INTENT_KEY, PAGES_BUCKET, RECORDS_BUCKET, RESERVED, TYPE, is_name
 from respkv.peers import codec
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
@@ -375,7 +375,7 @@ class Participant:
         intent, now_ms = machine.locks.intent, machine.next_timestamp_ms()
         if part.is_committed:
             records = zip(intent.writes.slots, intent.writes.keys, strict=True)
-            part.new_collections = tuple(key for bucket, key in records if bucket == PARTS_BUCKET and is_name(key))
+            part.new_collections = tuple(key for bucket, key in records if bucket == PAGES_BUCKET and is_name(key))
             columns = _committing(machine.engine, intent.writes)
             self._role.propose_records(now_ms, intent.origins, columns, part.result)
         else:

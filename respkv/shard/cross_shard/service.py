@@ -1,9 +1,4 @@
-"""Connects the cross-shard components of a node to its shards, its peer links and its timer.
-
-A *run* is a leader's execution of the commands for one Raft log entry, and a *round* is a run of shard 0 that uses
-other shards too. A round is made atomic by two-phase commit. Shard 0's leader is the round's *coordinator*, and the
-other shards' leaders are its *participants*.
-"""
+"""Connects the cross-shard components of a node to its shards, its peer links and its timer."""
 
 from __future__ import annotations
 
@@ -117,10 +112,10 @@ class CrossShard(Service):
 
 
 class _ShardHooks:
-    """The callbacks (`CrossShardHooks`) that one shard's leader calls during a run, for cross-shard work.
+    """The callbacks (`CrossShardHooks`) that one shard's leader calls during an execution, for cross-shard work.
 
-    On shard 0 they execute whole transactions, and finish or abort the round when the run ends. On other shards they
-    execute the commands that the coordinator sends.
+    On shard 0 they execute whole transactions, and finish or abort the round when the execution ends. On other shards
+    they execute the commands that the coordinator sends.
     """
 
     def __init__(self, service: CrossShard, shard: int) -> None:
@@ -128,7 +123,7 @@ class _ShardHooks:
         self._service = service
         self._shard = shard
         self._coordinator = service.coordinator if shard == COORDINATOR_SHARD else None
-        self._unanswered: list[tuple[int, list[bytes], Deferred]] = []  # the run's transactions that use other shards
+        self._unanswered: list[tuple[int, list[bytes], Deferred]] = []  # the transactions that use other shards
 
     def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
         if position is None or self._coordinator is None:

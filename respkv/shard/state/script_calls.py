@@ -338,6 +338,6 @@ def _has_block_option(words: list[bytes]) -> bool:
 
 def _unresolved(words: list[bytes], error: RespError) -> RespError:
     """Converts the error that a client gets for an unknown command or a wrong arity to the one that a script gets."""
-    if words[0] not in COMMANDS or "unknown subcommand" in error.text:
+    if errors.is_unknown_command(error):
         return errors.generic("Unknown Redis command called from script")
     return errors.generic("Wrong number of args calling Redis command from script")
