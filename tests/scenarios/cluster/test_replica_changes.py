@@ -17,6 +17,7 @@ from respkv.raft.configuration import Configuration
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import INVITATION
 from respkv.shard.replica.store import read_configuration
+from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import SHORT_LOG, is_placed, move, offer_placement
 from tests.sim.cluster import Sim
 from tests.sim.disk import AMPLE_BYTES
@@ -53,6 +54,12 @@ def test_blocked_subscribed_and_caching_clients_follow_a_move(sim: Sim) -> None:
     infos = [sim.info(name, "respkv") for name in "abc"]
     assert [(info["replicas_held"], info["epoch"]) for info in infos] == [("0", "2"), ("1", "2"), ("0", "2")]
     sim.run_until(lambda: all(node.server.readiness.problem() is None for node in sim.world.up()))
+
+
+def test_a_configuration_entry_above_the_chunk_size_takes_effect() -> None:
+    with Sim(replicas=1, tunables=Tunables(log_chunk_bytes=32)) as sim:
+        move(sim, "b")
+        assert list(sim.replica("b").group.configuration.voters) == ["b"]
 
 
 def test_replicas_and_users_survive_a_restart_after_a_move(sim: Sim) -> None:
