@@ -644,9 +644,9 @@ def waiters_not_registered_again(replace: Callable[..., None]) -> None:
 # --- directories ---
 
 
-@mutation("a directory is accepted although it lacks a run that a peer remembers")
+@mutation("a directory is accepted although it lacks a node start that a peer remembers")
 def old_copies_accepted(replace: Any) -> None:
-    replace(Claim, "includes", lambda self, run: run.directory == self.directory)
+    replace(Claim, "includes", lambda self, start: start.directory == self.directory)
 
 
 @mutation("a node takes part with the directory of another node")

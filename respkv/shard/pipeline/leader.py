@@ -452,8 +452,6 @@ class LeaderRole:
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
         self._wake()
 
-    begin_run, abandon_run = begin_execution, abandon_execution  # former names
-
     def _run(self, now_ms: int, batches: list[ClientBatch]) -> Result | None:
         """Executes `batches` at the Unix time `now_ms`, and stores the replies in each batch.
 
