@@ -2,9 +2,8 @@
 
 `maxmemory` covers the keys of all replicas on this node: each key, its location on disk and its expiry
 (`respkv.keyspace.victims.keys_bytes`). Values are on disk and do not count. The read cache, the Raft log and client
-buffers have their own limits. `max-data-bytes` covers the same replicas' *live records*: the current version of each
-key on disk, value included. Usage is polled ten times per second, so it can exceed a limit by the writes of one
-interval.
+buffers have their own limits. `max-data-bytes` covers the same replicas' live records, values included. Usage is polled
+ten times per second, so it can exceed a limit by the writes of one interval.
 
 In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
 not use, up to `collection-memory`, shared between the shards.

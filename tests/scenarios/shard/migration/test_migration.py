@@ -229,7 +229,7 @@ def test_transactions_on_all_shards_skip_a_drained_shard(sim):
 
     sim("MSET {s}left v {two}k v")
     server = sim["a"].server
-    server.cross_shard.follow(server.router.ownership._replace(owning=(0, 2)))
+    server.router.ownership = server.router.ownership._replace(owning=(0, 2))
     replies = [on_all_shards(line.split())[1] for line in (b"DBSIZE", b"SWAPDB 0 1", b"FLUSHALL")]
     assert replies == [[1], [OK], [OK]]
     assert on_all_shards(step_args(TakeSnapshot()))[0] == [0, 2]
