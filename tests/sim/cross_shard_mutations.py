@@ -19,7 +19,6 @@ from respkv.shard.cross_shard.pacer import RoundPacer
 from respkv.shard.cross_shard.participant import Participant, Phase
 from respkv.shard.cross_shard.round import Round
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
-from respkv.shard.pipeline.callers import finish
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.protocol import operations
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
@@ -226,14 +225,11 @@ def abort_after_decision(replace: Replace) -> None:
 @found_in(scripts.slow_decision, "the outcome query is a read of shard 0's applied state")
 def outcome_read_from_state(replace: Replace) -> None:
     def ask(original: Any, self: Participant, part: Any) -> None:
-        def read(caller: Any, token: int, args: list[bytes]) -> None:
-            caller._client = Mock(is_write_blocked=False)
-            caller.pending += 1
-            home.read(caller, token, args)
-            finish(caller)
+        def read(args: list[bytes], on_reply: Any) -> None:
+            home.query(args, on_reply, client=Mock(is_write_blocked=False))
 
         home = self._home
-        self._home = SimpleNamespace(write=read)  # type: ignore[assignment]
+        self._home = SimpleNamespace(submit=read)  # type: ignore[assignment]
         original(self, part)
         self._home = home
 
@@ -244,13 +240,11 @@ def outcome_read_from_state(replace: Replace) -> None:
 @found_in(scripts.abort_is_not_heard, "the decision of any round means commit")
 def any_decision_commits(replace: Replace) -> None:
     def ask(original: Any, self: Participant, part: Any) -> None:
-        def write(caller: Any, token: int, args: list[bytes]) -> None:
-            on_reply = caller._on_reply
-            caller._on_reply = lambda last: on_reply(b"%d" % part.round if isinstance(last, bytes) else last)
-            home.write(caller, token, args)
+        def submit(args: list[bytes], on_reply: Any) -> None:
+            home.submit(args, lambda last: on_reply(b"%d" % part.round if isinstance(last, bytes) else last))
 
         home = self._home
-        self._home = SimpleNamespace(write=write)  # type: ignore[assignment]
+        self._home = SimpleNamespace(submit=submit)  # type: ignore[assignment]
         original(self, part)
         self._home = home
 

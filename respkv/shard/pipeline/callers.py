@@ -90,11 +90,14 @@ class _Operation(Caller):
 
     __slots__ = ("_client", "_on_failure", "_on_outcome", "_outcome", "on_overdue")
 
-    def __init__(self, size: int, client: Any, on_reply: OnReply | None, on_failure: OnError | None) -> None:
+    def __init__(
+        self, size: int, client: Any, on_reply: OnReply | None, on_failure: OnError | None, on_overdue: OnError | None
+    ) -> None:
         super().__init__(size)
         self._client = "" if client is None else client
         self._on_outcome: OnReply | None = on_reply
         self._on_failure = on_failure or on_reply
+        self.on_overdue = on_overdue
         self._outcome: Reply = None
 
     @property
@@ -125,8 +128,7 @@ def submit(
 
     If the operation belongs to a client's pipeline, pass the pipeline's `handles`, so that later reads wait for it.
     """
-    caller = _Operation(sum(map(len, args)), client, on_reply, on_failure)
-    caller.on_overdue = on_overdue
+    caller = _Operation(sum(map(len, args)), client, on_reply, on_failure, on_overdue)
     if handles is not None:
         caller.handles = handles
     caller.pending = 1  # keeps the callback out of the read path, which would catch its exceptions and reply again

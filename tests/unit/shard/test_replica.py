@@ -254,6 +254,19 @@ def test_a_corrupt_snapshot_is_refused_and_the_replica_keeps_its_data(
     receiver.assert_refused(applied=150)
 
 
+def test_corruption_that_is_found_while_a_snapshot_is_checked_is_not_the_replicas(
+    config: Config, make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_configuration(engine: Any) -> None:
+        engine.on_damage(corruption := Damaged(engine.path, 0, "a bad checksum"))
+        raise corruption
+
+    receiver = Receiver(config, make_replica, _ignore)
+    monkeypatch.setattr("respkv.shard.replica.store.read_configuration", read_configuration)
+    receiver.run_jobs()
+    receiver.assert_refused(applied=150)
+
+
 def test_a_snapshot_in_a_newer_format_stops_the_node_and_keeps_its_data(
     config: Config, make_replica: Callable[..., Replica]
 ) -> None:
