@@ -58,6 +58,7 @@ class JournalSync:
         self._journal = journal
         self._groups = groups
         self._is_changing = False
+        self._syncs_every_frame = False
         self._requested = 0  # the last frame whose sync has been requested
         live.watch(self._configure)
 
@@ -69,7 +70,17 @@ class JournalSync:
 
     def flush(self) -> None:
         """Writes the journal's buffered records, and syncs them or counts them as durable, as the policy requires."""
-        self._journal.flush()
+        journal = self._journal
+        if not journal.flush():
+            return
+        if self._syncs_every_frame:
+            self._sync_frame()
+            return
+        for group in self._groups.values():
+            if group.needs_sync:
+                self._sync_frame()
+                return
+        self._notify(journal.count_written())
 
     def request(self) -> None:
         """Starts a background sync of everything written so far, whatever the policy is.
@@ -88,25 +99,17 @@ class JournalSync:
             self.request()
 
     def _configure(self, config: Config) -> None:
-        if config.appendfsync == "always" or self._is_changing:
-            self._journal.sync_request = self._sync_frame
+        self._syncs_every_frame = config.appendfsync == "always" or self._is_changing
+        if self._syncs_every_frame:
             self.request()
-        else:
-            self._journal.sync_request = self._count_as_durable
 
-    def _sync_frame(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        self._requested = sequence
-        if self._journal.frame_bytes <= INLINE_SYNC_BYTES_MAX:
-            self.syncer.request_inline(descriptors, sequence)
+    def _sync_frame(self) -> None:
+        journal = self._journal
+        self._requested = journal.sequence
+        if journal.frame_bytes <= INLINE_SYNC_BYTES_MAX:
+            self.syncer.request_inline(journal.start_sync(), journal.sequence)
         else:
-            self.syncer.request(descriptors, sequence)
-
-    def _count_as_durable(self, descriptors: tuple[int, ...], sequence: int) -> None:
-        for group in self._groups.values():
-            if group.needs_sync:
-                self._sync_frame(descriptors, sequence)
-                return
-        self._notify(self._journal.count_written())
+            self.syncer.request(journal.start_sync(), journal.sequence)
 
     def _synced(self, sequence: int, error: BaseException | None) -> None:
         self._notify(self._journal.sync_done(sequence, error))

@@ -12,8 +12,8 @@ the page cache is not assumed to be on the disk.
 Membership changes add and drop shards. A shard tombstone is repeated at the start of every segment until the shard is
 added again.
 
-The caller decides when to sync and on which thread: `sync_request` is called with the descriptors and the sequence
-number, and the caller then calls `sync_done` on the event loop.
+The caller decides when to sync and on which thread: it syncs the descriptors from `start_sync`, and then calls
+`sync_done` on the event loop.
 
 `respkv.raft.journal_files` manages the segment files, `respkv.raft.journal_resizer` resizes them in the background, and
 `respkv.raft.journal_reader` reads them.
@@ -43,7 +43,6 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()
 
-SyncRequest = Callable[[tuple[int, ...], int], None]
 OnFailure = Callable[[BaseException], None]
 
 
@@ -74,7 +73,6 @@ class Journal:
         self.synced_at = self._unix_s()
         self.frame_bytes = self.written_bytes = 0
         self.is_idle = False
-        self.sync_request: SyncRequest | None = None
         self.on_failure: OnFailure = _raise
         self._files = SegmentFiles(directory, segment_bytes, tunables.journal_page_bytes, disk)
         self._records: list[bytes] = []
@@ -144,8 +142,6 @@ class Journal:
             shard_log.written(sequence)
             top[shard_log.shard] = max(top.get(shard_log.shard, 0), shard_log[-1][1])
         self._dirty.clear()
-        if self.sync_request is not None:
-            self.sync_request(self.start_sync(), sequence)
         return True
 
     def start_sync(self) -> tuple[int, ...]:
@@ -182,7 +178,7 @@ class Journal:
         return len(self._files.unsynced) > 1
 
     def flush_and_wait(self) -> None:
-        """Writes the buffered records and syncs them before returning. For startup, before `sync_request` is set."""
+        """Writes the buffered records and syncs them before returning. For startup and offline tools."""
         self.flush()
         if self._failed:
             return

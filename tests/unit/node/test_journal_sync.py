@@ -26,7 +26,7 @@ def test_a_frame_whose_sync_is_in_flight_is_not_requested_again(tmp_path: Path, 
     journal = Journal.open(tmp_path / "journal", [0], segment_bytes=1 << 16)
     sync = JournalSync(Live(Config(appendfsync=policy)), journal, {}, lambda _done: syncer)
     journal.logs[0].add(b"entry", 2, 1)
-    journal.flush()
+    sync.flush()
     sync.request()
     sync.tick()
     assert requested.count(journal.sequence) == 1
