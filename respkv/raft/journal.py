@@ -73,7 +73,7 @@ class Journal:
         self.synced_at = self._unix_s()
         self.frame_bytes = self.written_bytes = 0
         self.is_idle = False
-        self.on_failure: OnFailure = _raise
+        self._on_failure: OnFailure = _raise
         self._files = SegmentFiles(directory, segment_bytes, tunables.journal_page_bytes, disk)
         self._records: list[bytes] = []
         self._dirty: list[ShardLog] = []
@@ -122,7 +122,7 @@ class Journal:
         except BaseException:
             journal.close()
             raise
-        journal.on_failure = on_failure  # only now, because an error during recovery must be raised
+        journal._on_failure = on_failure  # only now, because an error during recovery must be raised
         return journal
 
     # -- the hot path
@@ -337,4 +337,4 @@ class Journal:
         if not self._failed:
             self._failed = True
             log.error("journal_failed", error=str(error), directory=str(self.directory))
-            self.on_failure(error)
+            self._on_failure(error)
