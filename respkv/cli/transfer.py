@@ -214,7 +214,7 @@ def _import_server(address: Address, job: _Import, *, once: bool) -> None:
             with Client(address) as client:
                 client.call("INFO", "replication")  # without this permission, fail now rather than after the copy
         try:
-            first = _replicate(addresses[0])
+            first = _replicate(addresses[0], job.tunables)
         except ReplicationRefused as refusal:
             _import_by_scan(addresses, job, refusal)
         else:
@@ -222,9 +222,9 @@ def _import_server(address: Address, job: _Import, *, once: bool) -> None:
                 _import_as_replica(first, masters, job, once=once, follows=follows)
 
 
-def _replicate(address: Address) -> Replication:
+def _replicate(address: Address, tunables: Tunables) -> Replication:
     with progress(f"waiting for {address}"):
-        return Replication(address)
+        return Replication(address, tunables)
 
 
 def _import_by_scan(addresses: Sequence[Address], job: _Import, refusal: ReplicationRefused) -> None:
@@ -257,7 +257,7 @@ def _import_as_replica(
         closing.enter_context(following)
         replications: list[Replication] = []
         for each in addresses:
-            replications.append(replication := _replicate(each) if replications else first)
+            replications.append(replication := _replicate(each, job.tunables) if replications else first)
             closing.callback(replication.close)
             following.add_master(replication)
             with replication.snapshot:
