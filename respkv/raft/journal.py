@@ -65,7 +65,16 @@ class Journal:
         resizer: grows and shrinks the segment files.
     """
 
-    def __init__(self, directory: Path, *, segment_bytes: int, disk: Disk, clock: Clock, tunables: Tunables) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        segment_bytes: int,
+        disk: Disk,
+        clock: Clock,
+        tunables: Tunables,
+        on_failure: OnFailure,
+    ) -> None:
         self.directory = directory
         self._unix_s = clock.unix_s
         self.sequence = 0
@@ -73,7 +82,8 @@ class Journal:
         self.synced_at = self._unix_s()
         self.frame_bytes = self.written_bytes = 0
         self.is_idle = False
-        self._on_failure: OnFailure = _raise
+        self._on_failure = on_failure
+        self._is_recovered = False
         self._files = SegmentFiles(directory, segment_bytes, tunables.journal_page_bytes, disk)
         self._records: list[bytes] = []
         self._dirty: list[ShardLog] = []
@@ -114,7 +124,9 @@ class Journal:
         """
         disk = disk or Disk()
         directory.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
-        journal = cls(directory, segment_bytes=segment_bytes, disk=disk, clock=clock, tunables=tunables)
+        journal = cls(
+            directory, segment_bytes=segment_bytes, disk=disk, clock=clock, tunables=tunables, on_failure=on_failure
+        )
         journal._files.lock()
         try:
             locked()
@@ -122,7 +134,7 @@ class Journal:
         except BaseException:
             journal.close()
             raise
-        journal._on_failure = on_failure  # only now, because an error during recovery must be raised
+        journal._is_recovered = True
         return journal
 
     # -- the hot path
@@ -337,4 +349,6 @@ class Journal:
         if not self._failed:
             self._failed = True
             log.error("journal_failed", error=str(error), directory=str(self.directory))
+            if not self._is_recovered:
+                raise error
             self._on_failure(error)

@@ -698,3 +698,14 @@ def test_check_sees_that_a_whole_segment_is_missing(tmp_path: Path) -> None:
     assert check(tmp_path)[0] == []
     first.unlink()
     assert [finding.kind for finding in check(tmp_path)[0]] == ["damage"]
+
+
+def test_a_disk_error_while_opening_is_raised_and_not_reported(tmp_path: Path) -> None:
+    opened(tmp_path).close()
+    disk = FaultDisk()
+    disk.fail("allocate", errno.ENOSPC)  # the old segment is continued, and synced like any later write
+    disk.fail("sync")
+    told: list[BaseException] = []
+    with pytest.raises(OSError, match="Input/output error"):
+        opened(tmp_path, disk=disk, on_failure=told.append)
+    assert told == []
