@@ -35,7 +35,7 @@ redis.register_function{function_name='f', callback=function() return 1 end, fla
 
 
 class Controls:
-    """The controls of a script. A *link* is one direction between two nodes, such as `"ab"` from `a` to `b`."""
+    """The controls of a script. A `link` argument names one direction of a link, such as `"ab"` from `a` to `b`."""
 
     def __init__(self, world: World) -> None:
         self.world = world
