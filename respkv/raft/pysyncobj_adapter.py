@@ -279,7 +279,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         self._match[self.nodes[name]] = max(self.matched(name), index)
 
     def forget_match(self, name: str) -> None:
-        """Resets the match index of the replica on node `name`, which has lost entries that it acknowledged."""
+        """Resets the match index of the replica on node `name`, which may have lost entries that it acknowledged."""
         self._match[self.nodes[name]] = 0
 
     @property

@@ -117,12 +117,14 @@ class Replicator:
     def link_up(self, name: str) -> None:
         """Resumes sending to a reconnected follower, whose messages in flight were lost.
 
-        Sending starts after its match index or, if that is unknown, at the end of the log.
+        Sending starts after its match index or, if that is unknown, at the end of the log. The follower must confirm
+        that index again: unless `appendfsync` is `always`, a power failure may have destroyed acknowledged entries.
         """
         core = self._core
         self._windows[name].clear()
         if core.leader:
             core.next[core.nodes[name]] = (core.matched(name) or core.log[-1][1]) + 1
+            core.forget_match(name)
 
     def link_down(self, name: str) -> None:
         self._windows[name].clear()

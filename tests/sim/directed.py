@@ -242,7 +242,7 @@ def power_loss_on_a_follower(stage: Stage) -> None:
     """A follower loses entries that it has acknowledged without a sync. Its directory is no old copy for that."""
     stage.change_to("bcd")
     stage.world.run(2.0)
-    stage.world.nodes["d"].kill(power=True)
+    stage.world.nodes["d"].kill(power=True, keeps_some=False)
     stage.world.nodes["d"].start()
     stage.world.run(1.0)
 

@@ -165,6 +165,19 @@ def stale_rejections(replace: Callable[..., None]) -> None:
     replace(Replicator, "acknowledged", acknowledged)
 
 
+@mutation("a leader trusts the match index of a follower that has reconnected")
+def match_index_kept(replace: Callable[..., None]) -> None:
+    original = Replicator.link_up
+
+    def link_up(self: Replicator, name: str) -> None:
+        matched = self._core.matched(name) if self._core.leader else 0
+        original(self, name)
+        if matched:
+            self._core.raise_match(name, matched)
+
+    replace(Replicator, "link_up", link_up)
+
+
 @mutation("elections start without a PreVote")
 def no_prevote(replace: Callable[..., None]) -> None:
     def tick(self: Elections, now: float) -> None:

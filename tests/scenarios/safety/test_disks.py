@@ -76,6 +76,19 @@ def test_data_whose_sync_failed_is_written_again_after_the_restart():
         assert sim.call(sim.leader(), "GET key") == VALUE
 
 
+@finds("match_index_kept")
+def test_a_follower_that_has_lost_unsynced_entries_receives_them_again():
+    with Sim(appendfsync="no") as sim:
+        for number in range(5):
+            sim.call("a", f"SET key{number} value")
+        sim.wait_caught_up()
+        sim.restart("c", power=True)
+        follower, leader = sim.replica("c").group, sim.replica("a").group
+        assert follower.log.last_index < leader.log.last_index
+        sim.run_until(lambda: follower.applied == leader.applied, "c has caught up", 1)
+        sim.assert_replicas_equal()
+
+
 @finds("checksum_not_verified")
 def test_a_corrupt_record_is_repaired_instead_of_returned():
     with Sim(read_cache_bytes=0) as sim:
