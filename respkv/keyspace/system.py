@@ -196,7 +196,3 @@ def pack(record: SystemRecord) -> bytes:
 
 def unpack(value: bytes) -> SystemRecord:
     return SystemRecord(int.from_bytes(value[:_VERSION_BYTES], "little"), value[_VERSION_BYTES:])
-
-
-# Former names.
-FAMILY_BYTES, PARTS_BUCKET, part_key, part_of = COLLECTION_ID_BYTES, PAGES_BUCKET, page_key, parse_page_key

@@ -278,7 +278,3 @@ class Root(Page):
         for top, log in zip(self.tops, logs, strict=True):
             top.replay(log)
         self.due_ms = self.tops[0].due_ms
-
-
-# Former names.
-family_and_last, with_family = collection_id_and_last, with_collection_id
