@@ -43,8 +43,9 @@ from respkv.raft.journal import Journal
 from respkv.raft.messages import INTRODUCE
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.connection import Connection
+from respkv.server.components import NodeParts
 from respkv.server.host.process import NodeControl
-from respkv.server.server import NodeParts, Server, drop_connection
+from respkv.server.server import Server, drop_connection
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages

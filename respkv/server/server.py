@@ -1,161 +1,36 @@
-"""Builds the client-facing components of a node, connects them, and drives them for the node's event loop."""
+"""Drives the client-facing components of a node: passes them options, maps, replicas, ticks and loop iterations."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 
 import structlog
 
-from respkv.address import HostPort
 from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
-from respkv.cluster.map_store import MapStore
-from respkv.cluster.reports import Report
 from respkv.config import Config
 from respkv.config.live import Live
-from respkv.control.membership.changes import Changes
-from respkv.control.migration.service import Migrations
-from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning.migration import moved_slots
-from respkv.control.verification.verifier import Verifier
-from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.encodings import LIMITS, Encodings
 from respkv.keyspace.hash_slot import slot_of
-from respkv.peers.capabilities import Capabilities
-from respkv.peers.messenger import Messenger
-from respkv.peers.peers import Peers
-from respkv.peers.service import Service
-from respkv.raft.journal import Journal
-from respkv.resp.limits import Limits
 from respkv.server.auth import users
-from respkv.server.auth.access import Access
-from respkv.server.auth.renaming import PLAIN, RenamedCommands, renamed, without
-from respkv.server.auth.users import SharedUsers
 from respkv.server.clients import slow_path
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.gate import Gate
-from respkv.server.clients.registry import ClientRegistry
-from respkv.server.clients.reply_writer import ReplyWriter
-from respkv.server.commands.backup import BackupSnapshots
-from respkv.server.commands.client_lines import client_line
-from respkv.server.dispatch.batched import BatchedRoute
+from respkv.server.components import NodeParts, ServerComponents
 from respkv.server.dispatch.blocking import route_restore
-from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.dispatch.cross_shard import CrossShardRoute
-from respkv.server.dispatch.debug_flags import DebugFlags
-from respkv.server.dispatch.general import GeneralRoute
-from respkv.server.dispatch.handlers import Handlers
-from respkv.server.dispatch.hooks import Hooks
-from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.dispatch.scripts import ScriptBridge
-from respkv.server.events.changes import Feed
-from respkv.server.events.channels import Channels
-from respkv.server.events.flushes import ScriptFlushLog, log_script_flush
-from respkv.server.events.monitor import Monitors
-from respkv.server.events.notify import Notifier
-from respkv.server.events.outbox import Outbox
-from respkv.server.events.peer_messages import PeerMessages
-from respkv.server.events.pubsub import Messaging
-from respkv.server.events.tracking import Tracking
-from respkv.server.host.acks import Acks
-from respkv.server.host.endpoints import Endpoints
-from respkv.server.host.process import NodeControl, ProcessInfo
-from respkv.server.host.replicas import LocalReplicas
-from respkv.server.limits.client_limits import ClientLimits
-from respkv.server.limits.degradation import Degradation
-from respkv.server.limits.disk_space import DiskSpaceMonitor
-from respkv.server.limits.eviction import Evictor
-from respkv.server.limits.fairness import TimeSlices
-from respkv.server.limits.pause import Pause
-from respkv.server.metrics.readiness import Readiness
-from respkv.server.metrics.sources import MetricSources
-from respkv.server.metrics.stats import Stats
-from respkv.server.metrics.timekeeper import Timekeeper
-from respkv.server.metrics.traffic import Traffic
-from respkv.server.routing import SlotRouter
-from respkv.server.sentinel.service import Sentinel
-from respkv.server.session.session import Session
-from respkv.shard.cross_shard.cuts import Cuts
-from respkv.shard.cross_shard.service import CrossShard
-from respkv.shard.handle import ShardHandle
+from respkv.server.events.flushes import log_script_flush
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.replica import Replica
-from respkv.system.clock import Clock
-from respkv.system.threads import Worker
-from respkv.tunables import Tunables
 
 log = structlog.get_logger()
 
 
-@dataclass(frozen=True, kw_only=True)
-class NodeParts:
-    """What the server uses of its node.
-
-    Attributes:
-        handles: by shard number. The node extends the list before it calls `Server.follow`.
-        replicas: by shard number; updated in place. It is still empty when the server is created.
-        wake: schedules a loop iteration.
-        unix_ms: returns the cluster's estimate of Unix time.
-        cluster_id: returns the cluster id in the manifest, or "".
-        new_id: returns a random cluster id.
-        on_client_fault: handles an unexpected exception in a client's commands.
-    """
-
-    maps: MapStore
-    handles: Sequence[ShardHandle]
-    replicas: Mapping[int, Replica]
-    journal: Journal
-    incarnation: str
-    peers: Peers
-    messenger: Messenger
-    control: NodeControl
-    wake: Callable[[], None]
-    worker: Worker
-    disk: Disk
-    clock: Clock
-    tunables: Tunables
-    unix_ms: Callable[[], int]
-    cluster_id: Callable[[], str]
-    new_id: Callable[[], str]
-    on_client_fault: Callable[[Connection, Exception], None]
-
-
-class Server:
-    """Owns the components that all connections of a node share. No component imports this class.
-
-    Raises UsersError if the ACL users are invalid, and ConfigError if the configuration is invalid.
-
-    Attributes:
-        services: the node's peer services, in the order in which they receive each event.
-    """
+class Server(ServerComponents):
+    """The client-facing half of a node. Raises UsersError or ConfigError if the users or the options are invalid."""
 
     def __init__(self, config: Live, node: NodeParts) -> None:
-        self.config = config
-        self.node = config.config.node
-        self.maps, self.handles, self.journal, self.peers = node.maps, node.handles, node.journal, node.peers
-        self.replicas = LocalReplicas()
+        super().__init__(config, node)
         self._opened_replicas = node.replicas
-        self.control = node.control
-        self.clock = clock = node.clock
-        self.messenger = node.messenger
-        self._tunables = node.tunables
-        self._on_fault = node.on_client_fault
-        self.process = ProcessInfo(clock)
-        self.snapshots = BackupSnapshots()
-        self.debug_flags = DebugFlags()
-        self.stats = Stats(clock)
-        self.migration_stats = MigrationStats()
-        self.timekeeper = Timekeeper(self.stats, clock)
-        self._build_routing()
-        self._build_clients(node.wake)
-        self._build_events()
-        self._build_dispatch(node.wake)
-        self._build_control(node)
-        self.services = self._list_services()
-        self.metric_sources = self._metric_sources()
-        self.handlers = Handlers(self.timekeeper, self._handler_components())
-        self.runner = self._make_runner()
         self._known_shards = len(self.handles)
         config.watch(self._configure)
 
@@ -164,247 +39,6 @@ class Server:
         self.replicas.extend(self._opened_replicas.values())
         self._configure(self.config.config)
         self.shared_users.start(self._opened_replicas.get(users.SHARD))
-
-    def _list_services(self) -> list[Service]:
-        return [
-            self.messenger,
-            self.capabilities,
-            self.endpoints,
-            self.acks,
-            self.peer_messages,
-            self.messaging,
-            self.cross_shard,
-            self.migrations,
-            self.feed,
-            self.notifier,
-            self.script_flushes,
-            self.pause,
-            self.sentinel,
-            self.evictor,
-            self.shared_users,
-            self.changes,
-            self.verifier,
-        ]
-
-    def _metric_sources(self) -> MetricSources:
-        return MetricSources(
-            access=self.access,
-            acks=self.acks,
-            changes=self.changes,
-            channels=self.channels,
-            client_limits=self.client_limits,
-            clients=self.clients,
-            clock=self.clock,
-            config=self.config,
-            cross_shard=self.cross_shard.stats,
-            evictor=self.evictor,
-            journal=self.journal,
-            migration=self.migration_stats,
-            pause=self.pause,
-            peers=self.peers,
-            handles=self.handles,
-            readiness=self.readiness,
-            replicas=self.replicas,
-            router=self.router,
-            stats=self.stats,
-            tracking=self.tracking,
-            traffic=self.traffic,
-            verifier=self.verifier,
-            node=self.node,
-            process=self.process,
-        )
-
-    def _handler_components(self) -> dict[type, object]:
-        """Returns the components that a command handler may declare as parameters, by class."""
-        return {type(service): service for service in self.services} | {
-            Access: self.access,
-            BackupSnapshots: self.snapshots,
-            Channels: self.channels,
-            ClientRegistry: self.clients,
-            Clock: self.clock,
-            ViewRouter: self.cluster_view,
-            CrossShardRoute: self.cross_shard_route,
-            Cuts: self.cross_shard.cuts,
-            DebugFlags: self.debug_flags,
-            Hooks: self.hooks,
-            Journal: self.journal,
-            Live: self.config,
-            LocalReplicas: self.replicas,
-            MapStore: self.maps,
-            MetricSources: self.metric_sources,
-            Monitors: self.monitors,
-            NodeControl: self.control,
-            Outbox: self.outbox,
-            Peers: self.peers,
-            ProcessInfo: self.process,
-            RenamedCommands: self.renamed,
-            SlotRouter: self.router,
-            Stats: self.stats,
-            Timekeeper: self.timekeeper,
-            Tracking: self.tracking,
-            Tunables: self._tunables,
-        }
-
-    def _build_routing(self) -> None:
-        topology, handles, messenger = self.maps.current.topology, self.handles, self.messenger
-        self.capabilities = Capabilities(self.maps, messenger)
-        self.endpoints = Endpoints(topology, messenger, self._sentinel_master)
-        self.router = router = SlotRouter(
-            topology, self.node, handles, self.peers.links, self.endpoints.moved, self.capabilities.expects_transactions
-        )
-        self.cluster_view = ViewRouter(router)
-        self.cross_shard = CrossShard(handles, lambda: router.ownership, messenger, router.is_reachable)
-        self.acks = Acks(handles, messenger, self._tunables)
-
-    def _build_clients(self, wake: Callable[[], None]) -> None:
-        self.limits = Limits()
-        self.writer = ReplyWriter(self.stats, wake)
-        self.outbox = Outbox(wake, self.clock)
-        self.clients = ClientRegistry(
-            self.config,
-            self.stats,
-            self.writer,
-            self.outbox.waiting_bytes,
-            self.clock,
-            on_unsubscribe=self._unsubscribe,
-            on_remove=self._release,
-        )
-        self.client_limits = ClientLimits(self.clients, self._tunables)
-        self.traffic = Traffic(self.clients, self.peers, self.clock)
-        self.channels = Channels(self.outbox.push)
-        self.access = Access(
-            self.config,
-            self.clients,
-            self.clock,
-            subscriptions_of=self.channels.subscriptions_of,
-            line_of=partial(client_line, self.clients, self.router),
-        )
-        self.gate = Gate(self.maps, self.handles, self.clients, self.migration_stats, self.clock)
-
-    def _build_events(self) -> None:
-        clients, handles = self.clients, self.handles
-        self.peer_messages = messages = PeerMessages(self.messenger, self.clock, self._tunables)
-        self.messaging = Messaging(self.channels, messages)
-        run_id = self.process.run_id
-        self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
-        self.feed = Feed(
-            self.node,
-            handles,
-            messages,
-            self.tracking,
-            self.clock,
-            self._tunables,
-            on_subscription=self._update_subscription,
-        )
-        misses = partial(clients.set_slow_path, slow_path.MISS_EVENTS)
-        self.notifier = Notifier(
-            handles, self.channels, self.messenger, messages, self.feed, misses, self.cluster_view.is_replica_of
-        )
-        self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED), self.clock)
-        self.script_flushes = ScriptFlushLog(handles, self.messenger)
-        self.pause = Pause(messages, self._pause_changed, self.clock)
-
-    def _build_dispatch(self, wake: Callable[[], None]) -> None:
-        config = self.config.config
-        self.renamed = RenamedCommands(renamed(config.rename_command))
-        if not config.enable_scripts:
-            self.renamed.update(without("scripting"))
-        self.clients.set_slow_path(slow_path.RENAMED, on=not self.renamed.keys().isdisjoint(PLAIN))
-        self.readiness = Readiness(
-            config, self.router.topology.live_shards, self.handles, self.peers.links, self.access, self.clock
-        )
-        self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
-        self.shares = TimeSlices(wake)
-        self.cross_shard_route = CrossShardRoute(
-            self.router, self.cross_shard, self.gate, self.capabilities.has_transactions, self.clock
-        )
-
-    def _make_runner(self) -> CommandRunner:
-        general = GeneralRoute(
-            cross_shard=self.cross_shard_route,
-            view=self.cluster_view,
-            config=self.config,
-            router=self.router,
-            gate=self.gate,
-            access=self.access,
-            hooks=self.hooks,
-            timekeeper=self.timekeeper,
-            readiness=self.readiness,
-            renamed=self.renamed,
-            handlers=self.handlers,
-        )
-        batched = BatchedRoute(self.router, self.cross_shard_route, self.timekeeper, self.renamed)
-        return CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
-
-    def _build_control(self, node: NodeParts) -> None:
-        config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock
-        self.evictor = Evictor(handles, self.replicas, messenger, self.timekeeper.latency.note, clock)
-        self.disk_space = DiskSpaceMonitor(config, node.disk, handles)
-        self.degradation = Degradation(self.node, node.replicas, self.disk_space, self.evictor, clock)
-        self.shared_users = SharedUsers(
-            self.access,
-            handles[users.SHARD],
-            messenger,
-            config.config.dir / "users",
-            node.worker,
-            node.disk,
-        )
-        self.changes = Changes(
-            config.config,
-            maps,
-            handles,
-            node.journal,
-            messenger,
-            replicas=node.replicas,
-            cluster_id=node.cluster_id,
-            new_id=node.new_id,
-            incarnation=node.incarnation,
-            extend_report=self._extend_report,
-            on_progress=self._wake_migrations,
-            sync_journal=node.control.sync_journal,
-            clock=clock,
-            unix_ms=node.unix_ms,
-        )
-        self.migrations: Migrations = Migrations(
-            maps,
-            handles,
-            messenger,
-            changes=self.changes,
-            gate=self.gate,
-            transactions=self.cross_shard.coordinator,
-            stats=self.migration_stats,
-            wake=node.wake,
-            clock=clock,
-            tunables=node.tunables,
-        )
-        self.verifier = Verifier(
-            config, handles, node.replicas, messenger, worker=node.worker, clock=clock, unix_ms=node.unix_ms
-        )
-        self.sentinel: Sentinel = Sentinel(
-            config,
-            maps=maps,
-            router=self.router,
-            endpoints=self.endpoints,
-            messenger=messenger,
-            readiness=self.readiness,
-            access=self.access,
-            data_clients=self.clients,
-            clock=clock,
-        )
-
-    # -- calls from a component to one that is built after it
-
-    def _sentinel_master(self, client: Session) -> HostPort | None:
-        return self.sentinel.replica_of(client)
-
-    def _update_subscription(self) -> None:
-        self.notifier.update_subscription()
-
-    def _extend_report(self, report: Report) -> Report:
-        return self.migrations.extend_report(self.degradation.extend_report(report))
-
-    def _wake_migrations(self) -> None:
-        self.migrations.wake_if_active()
 
     # -- configuration
 
@@ -553,22 +187,6 @@ class Server:
         """Disconnects the longest-idle clients until no more than `maxclients` remain."""
         self.clients.close_surplus()
 
-    def _unsubscribe(self, connection: Connection) -> None:
-        session = connection.session
-        if session.subscriptions is not None:
-            self.channels.leave(connection)
-        if session.tracker is not None:
-            self.tracking.turn_off(connection)
-        if session.monitors:
-            self.monitors.remove(connection)
-
-    def _release(self, connection: Connection) -> None:
-        self.outbox.forget(connection)
-        self.traffic.gone(connection.socket)
-        self.snapshots.release(connection.session.id)
-        self.gate.forget(connection)
-        self.pause.forget(connection)
-
     # -- periodic work
 
     def tick(self) -> None:
@@ -581,19 +199,6 @@ class Server:
             self.remove_expired()
         self.degradation.tick(self.changes.view())
         self.readiness.tick()
-
-    def remove_expired(self) -> None:
-        """Proposes the removal of expired keys in the shards that this node leads, except during CLIENT PAUSE."""
-        if not self.pause.active:
-            began_at = self.clock.now()
-            for handle in self.handles:
-                handle.remove_expired()
-            self.stats.expire_s += self.clock.now() - began_at
-
-    def _pause_changed(self, active: bool) -> None:
-        self.clients.set_slow_path(slow_path.PAUSED, active)
-        if not active:
-            self.remove_expired()
 
     # -- one loop iteration
 
