@@ -27,7 +27,7 @@ NO_SERVER = ServerHooks(
     participant=SimpleNamespace(is_active=False, advance=lambda: False, reset=_ignore),
     step_down_recipients=list,
     script_server=NoServer(),
-    cross_shard=SimpleNamespace(is_enabled=False, discard_run=_ignore),
+    cross_shard=SimpleNamespace(is_enabled=False, discard_execution=_ignore),
     may_split_slots=lambda: True,
 )
 

@@ -61,7 +61,7 @@ class ScratchShard:
             return aborted.position, aborted.reply
         for index, reply in enumerate(result.replies):
             if isinstance(reply, RespError):
-                machine.discard_run()
+                machine.discard_execution()
                 return index, reply
         entry = decode_entry(encode_entry(FROZEN_MS, [], [written(result.changes.batch.columns())]))
         machine.apply(machine.applied + 1, 1, FROZEN_MS, columns_of(entry.writes), result)

@@ -278,7 +278,7 @@ class Participant:
         except CommandHitCorruption as hit:
             self._fail_on_corruption(part, hit.corruption)
         except Damaged as corruption:  # a patched string had to be read whole
-            machine.discard_run()
+            machine.discard_execution()
             self._fail_on_corruption(part, corruption)
         except Abandoned:
             self._fail(part, shard_unavailable())
@@ -379,7 +379,7 @@ class Participant:
             columns = _committing(machine.engine, intent.writes)
             self._role.propose_records(now_ms, intent.origins, columns, part.result)
         else:
-            machine.discard_run()
+            machine.discard_execution()
             self._role.propose_records(now_ms, [], _removal(machine.engine).columns(), None)
         part.phase = Phase.SETTLING
         queued = sum(count_commands(batch.runs) for batch in handle.inflight.queue)

@@ -163,7 +163,7 @@ class _ShardHooks:
         self._service.participants[self._shard].serve(local)
         return None
 
-    def finish_run(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
+    def finish_execution(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
         if self._coordinator is None or not self._unanswered:
             return
         unanswered, self._unanswered = self._unanswered, []
@@ -178,7 +178,7 @@ class _ShardHooks:
                 raise EarlierCommandFailed(position, errors.internal()) from fault
         self._coordinator.decide(local.db)
 
-    def discard_run(self) -> None:
+    def discard_execution(self) -> None:
         if self._coordinator is not None:
             self._unanswered = []
             self._coordinator.discard()

@@ -374,7 +374,7 @@ class LeaderRole:
                 self._group, now_ms, origins, result.changes, self._tunables.large_value_bytes
             )
         except Damaged:  # a patched string had to be read whole; without patches the next execution finds the command
-            self._machine.discard_run()
+            self._machine.discard_execution()
             self._machine.db.patches = False
             self._inflight.put_back(batches)
             self._wake()
@@ -444,7 +444,7 @@ class LeaderRole:
             return
         batches = self._running
         self._machine.suspender.abandon()
-        self._machine.discard_run()  # it may have been suspended after its last command, while encoding replies
+        self._machine.discard_execution()  # it may have been suspended after its last command, while encoding replies
         self._end_execution()
         for batch in batches:
             batch.leaders_lost += 1

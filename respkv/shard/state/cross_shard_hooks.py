@@ -43,8 +43,8 @@ class CrossShardHooks(Protocol):
     def execute(self, local: LocalShard, args: list[bytes], position: int | None) -> Reply:
         """Executes a cross-shard transaction, which is command `position` of an execution.
 
-        If other shards have yet to reply, returns None, and `finish_run` supplies the reply. Returns an error outside
-        an execution, where `position` is None, and on any shard but shard 0.
+        If other shards have yet to reply, returns None, and `finish_execution` supplies the reply. Returns an error
+        outside an execution, where `position` is None, and on any shard but shard 0.
         """
 
     def run_step(self, local: LocalShard, args: list[bytes], db: Db) -> Reply:
@@ -53,12 +53,12 @@ class CrossShardHooks(Protocol):
     def participate(self, local: LocalShard) -> Reply:
         """Executes the commands that the coordinator of a two-phase commit sends to this shard."""
 
-    def finish_run(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
+    def finish_execution(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
         """Called after an execution's last command. Waits for the other shards, if the execution has used any.
 
         Their results complete `replies`, and the decision to commit is added to the execution's writes.
         `admit(position, size)` returns whether the command at `position` may have a large reply of `size` bytes.
         """
 
-    def discard_run(self) -> None:
+    def discard_execution(self) -> None:
         """Called when an execution is discarded without a log entry. Never yields to the event loop."""

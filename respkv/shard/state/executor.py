@@ -184,7 +184,7 @@ class Executor:
             self._execute(runs, body, result, may_stop)
             result.changes = self._end(runs, len(result.replies))
         except BaseException:
-            self.discard_run()
+            self.discard_execution()
             raise
         finally:  # nothing here may be suspended
             result.served = self._wait_queues.take_served()
@@ -205,7 +205,7 @@ class Executor:
             body(self._local)
             result.changes = db.end()
         except BaseException:
-            self.discard_run()
+            self.discard_execution()
             raise
         return result
 
@@ -226,13 +226,13 @@ class Executor:
             suspects = [at for at in writes if self._db.pages.finishing in keys_of(commands[at])] or writes
             _raise_failure(fault, runs, suspects[-1])
 
-    def discard_run(self) -> None:
+    def discard_execution(self) -> None:
         """Undoes what the current or last execution changed in memory, because it gets no log entry. Never suspends."""
         self.scripts.invalidate()
         self._db.discard_transaction()
         self._wait_queues.roll_back()
         if self._settings.cross_shard is not None:
-            self._settings.cross_shard.discard_run()
+            self._settings.cross_shard.discard_execution()
 
     def _execute(
         self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
@@ -252,7 +252,7 @@ class Executor:
                     self._wait_queues.serve(db, self.run_bounded)
             cross_shard = self._settings.cross_shard
             if cross_shard is not None and cross_shard.is_enabled:
-                cross_shard.finish_run(self._local, result.replies, self._admit)
+                cross_shard.finish_execution(self._local, result.replies, self._admit)
         except BaseException as fault:  # noqa: BLE001 - raised again, or converted
             _raise_failure(fault, runs, len(result.replies))
 

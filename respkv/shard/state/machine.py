@@ -89,7 +89,7 @@ class Machine:
         )
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
-        self.run_alone, self.discard_run = executor.run_alone, executor.discard_run
+        self.run_alone, self.discard_execution = executor.run_alone, executor.discard_execution
         self.migration = executor.migration
         self.slot_epoch = self.db.slot_record.epoch
         self.serves_stale_reads = True

@@ -169,7 +169,7 @@ def test_indexes_match_the_rows_across_discarded_runs_eviction_and_leader_change
             lines, event = [random_command(rng) for _ in range(rng.randrange(1, 6))], rng.randrange(16)
             if event == 0:
                 leader.run(ops(*lines))
-                leader.machine.discard_run()
+                leader.machine.discard_execution()
             elif event == 1:
                 leader.run(ops(*lines))  # the next run discards this one
             elif event == 2:
