@@ -1,8 +1,8 @@
 """The links between nodes: one connection per pair of nodes, shared by all shards (`respkv.peers.link`).
 
 Either node may dial (`respkv.peers.connector`). Both ends prove that they know the cluster secret (`handshake`), and
-the first frame names the sender, its cluster and the hash of the initial topology (the nodes and replica placement). At
-most `HANDSHAKES_MAX` connections may be in this phase; beyond that the oldest is closed.
+the first frame names the sender, its cluster and the hash of the initial topology. At most `HANDSHAKES_MAX` connections
+may be in this phase; beyond that the oldest is closed.
 
 If both nodes dial at once, the link dialed by the lower node id is kept. A link that carries traffic is never replaced
 by one to a second process with the same node id. After a change of `tls-cluster`, a new link replaces one that differs

@@ -13,7 +13,7 @@ class StorageError(Exception):
 class Damaged(StorageError):
     """Data that was durable is corrupt. The engine has not modified or truncated anything.
 
-    `file` is the corrupt file, and `offset` is the start of its first bad record or frame (batch of records).
+    `file` is the corrupt file, and `offset` is the start of its first bad record or frame.
     """
 
     def __init__(self, file: Path, offset: int, reason: str) -> None:

@@ -85,8 +85,7 @@ def _secret_that_signed(call: Call, live: Live, data: bytes, signature: bytes) -
 def _parse(data: bytes, config: Config, cluster_map: ClusterMap) -> JoinRequest:
     """Decodes a join request. Raises RespError if it is malformed or the new node is incompatible.
 
-    The node must support the cluster version (of the peer protocol and disk formats) and agree on the election
-    timeout and on TLS between nodes.
+    The node must support the cluster version and agree on the election timeout and on TLS between nodes.
     """
     try:
         request = msgspec.msgpack.decode(data, type=JoinRequest)

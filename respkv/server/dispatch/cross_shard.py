@@ -65,9 +65,9 @@ Overdue = Callable[[RespError], None]
 class CrossShardRoute:
     """Decides which commands need cross-shard execution, and submits them.
 
-    `is_upgraded` returns whether the cluster version (of the peer protocol and disk formats) allows cross-shard
-    operations. `service` is this node's coordinator and participants of two-phase commits. Every submission waits
-    for `gate`, because it may follow an earlier step of its command.
+    `is_upgraded` returns whether the cluster version allows cross-shard operations. `service` is this node's
+    coordinator and participants of two-phase commits. Every submission waits for `gate`, because it may follow an
+    earlier step of its command.
     """
 
     def __init__(

@@ -516,7 +516,7 @@ def _removal(engine: Reader) -> Batch:
 
 
 def _committing(engine: Reader, writes: Written) -> Columns:
-    """Returns the storage records (puts and deletes) that apply the intent's `writes` and remove the intent."""
+    """Returns the storage records that apply the intent's `writes` and remove the intent."""
     batch = _removal(engine)
     if writes.fields[:1] == [CLEAR_FIELD]:
         # FLUSHALL wrote the system records again, and the Raft configuration among them may have changed since.

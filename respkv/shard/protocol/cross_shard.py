@@ -63,7 +63,7 @@ class Intent(msgspec.Struct, array_like=True, gc=False):
 
     Attributes:
         round: the id of the round.
-        writes: the storage records (new values and deletions) that the round's commands wrote on this shard.
+        writes: the storage records that the round's commands wrote on this shard.
         origins: the clients blocked in BLPOP or a similar command that these writes unblock, with their replies.
     """
 

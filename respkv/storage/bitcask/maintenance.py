@@ -381,8 +381,7 @@ class BitcaskMaintenance:
     def _is_dirty(self, file: DataFile, needed: int, dead_ratio: float) -> bool:
         """Whether the file's dead fraction exceeds `dead_ratio`. `needed` is the bytes that a merge would copy from it.
 
-        Until the file is first merged, the headers of its frames (batches of records) count as dead, because a merge
-        combines frames.
+        Until the file is first merged, the headers of its frames count as dead, because a merge combines frames.
         """
         records = file.put_bytes + file.tombstone_bytes
         total = records if file.name.generation else file.length - _EMPTY_BYTES

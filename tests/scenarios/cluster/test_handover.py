@@ -230,7 +230,7 @@ def test_a_client_that_does_not_read_its_replies_does_not_block_the_handover() -
 
 def test_a_node_that_misses_the_gate_reroutes_its_blocked_clients() -> None:
     with Sim(nodes=2, replicas=1) as sim:
-        sim{"a"}.server.migrations._coordinator._nodes = lambda: ["a"]
+        sim["a"].server.migrations._coordinator._nodes = lambda: {"a"}
         handovers = Handovers(sim)
         [queue] = handovers.keys(1)
         client = sim.send("b", f"BLPOP {queue} 0")
