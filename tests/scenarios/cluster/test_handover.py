@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.control.migration.messages import CLOSE_GATE
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.shard.pipeline.callers import Caller, finish
 from respkv.shard.protocol.messages import FORWARDED
@@ -231,6 +232,7 @@ def test_a_client_that_does_not_read_its_replies_does_not_block_the_handover() -
 def test_a_node_that_misses_the_gate_reroutes_its_blocked_clients() -> None:
     with Sim(nodes=2, replicas=1) as sim:
         sim["a"].server.migrations._coordinator._nodes = lambda: {"a"}
+        sim.hold(CLOSE_GATE, targets="b")
         handovers = Handovers(sim)
         [queue] = handovers.keys(1)
         client = sim.send("b", f"BLPOP {queue} 0")
