@@ -380,6 +380,7 @@ def _with_migrations(parameters: Parameters, seed: int) -> Parameters:
         requests={name: weight / 8 for name, weight in parameters.requests.items()} | requests,
         request_s=1.0,
         aimed=min(parameters.aimed, 0.01),
+        first_faults=("missed gate",) if seed % 2 else (),  # a random one often comes after the last handover
         faults=faults,
         steps=rng.choice((16, 24)),
         step_s=2.5,
