@@ -81,6 +81,15 @@ def test_power_loss_at_any_call_recovers_a_committed_state(tmp_path: Path, part:
         _check_power_loss(scenario)
 
 
+def test_power_loss_while_the_first_file_is_created_leaves_a_log_that_opens(tmp_path: Path) -> None:
+    """A torn header of the first file counts as corruption. One outcome per call, as above, would rarely produce it."""
+    for seed in range(120):
+        scenario = _begin(tmp_path / str(seed), seed)
+        with pytest.raises(ProcessDied), scenario.disk.die_after(seed % 8):
+            scenario.run()
+        _check_power_loss(scenario)
+
+
 @pytest.mark.parametrize("part", range(4))
 def test_writes_dropped_by_a_failed_sync_are_durable_after_reopening(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path / "whole")

@@ -151,6 +151,7 @@ class JournalMachine(RuleBasedStateMachine):
     @rule(full=st.booleans())
     def reopen(self, full: bool) -> None:
         self.journal.close()
+        self.disk.lose_power(keeps_some=False)  # closing must have synced everything
         self.disk.fail("allocate", errno.ENOSPC, times=int(full))
         self._recover([self._model()])
 
