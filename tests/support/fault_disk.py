@@ -346,7 +346,8 @@ class PowerLossDisk(FaultDisk):
 
     def rename(self, old, new):
         # `remove_tree` bypasses the disk. The files that it has deleted must not reappear in a renamed directory.
-        removed = [name for name in self._names if name.startswith((f"{old}/", f"{new}/")) and not Path(name).exists()]
+        prefixes = f"{old}/", f"{new}/"
+        removed = [name for name in self._names if name.startswith(prefixes) and not Path(name).exists()]
         super().rename(old, new)
         for name in removed:
             self._note_name(name, None)
@@ -413,7 +414,8 @@ class _File:
 
 def _change_content(content, at, data):
     """Writes `data` at the offset `at`. Without data, sets the size to `at`."""
-    content.extend(bytes(max(0, at - len(content))))
+    if at > len(content):
+        content.extend(bytes(at - len(content)))
     if data is None:
         del content[at:]
     else:
@@ -427,6 +429,8 @@ def _change_names(names, changes):
             names.pop(path, None)
         elif isinstance(change, _File):
             names[path] = change
+        elif path in names:
+            names[change] = names.pop(path)
         else:
-            for name in [name for name in names if name == path or name.startswith(f"{path}/")]:
+            for name in [name for name in names if name.startswith(f"{path}/")]:
                 names[change + name[len(path) :]] = names.pop(name)
