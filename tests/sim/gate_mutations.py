@@ -73,7 +73,7 @@ def confirmations_not_awaited(replace: Replace) -> None:
 def confirmation_of_any_closure(replace: Replace) -> None:
     original = HandoverCoordinator.on_drained
     replace(
-        HandoverCoordinator, "on_drained", lambda self, node, _: original(self, node, GateDrained(0, self._attempts))
+        HandoverCoordinator, "on_drained", lambda self, node, _: original(self, node, GateDrained(0, self._closures))
     )
 
 
