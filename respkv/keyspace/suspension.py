@@ -1,5 +1,7 @@
 """Suspends slow commands periodically, so that the event loop can serve other clients.
 
+A *slow command* runs for so long that it is suspended. The slow log has its own threshold.
+
 Code that may be slow calls `Suspender.check` for each chunk of its work. An execution runs in a greenlet: there,
 `check` suspends it until a later event loop iteration. A read outside an entry cannot be suspended, because the state
 would change meanwhile. It is aborted with `ReadTooSlow` and has to be repeated in an entry.

@@ -1,7 +1,5 @@
 """Executes membership requests on any node, and coordinates the running change on shard 0's leader.
 
-A node's *view* is the latest report of itself and of each connected peer.
-
 A *request*, such as adding a node, is a function from this node's map and view to a plan and a new map. The new map is
 written by compare-and-set. After a conflict the request is planned again from the winning map. A request that seems to
 be done already writes nothing, so the node first asks shard 0 whether its map is current.

@@ -5,8 +5,6 @@ The coordinator sends a round's commands in one or more requests, which this lea
 While the round holds the shard, the shard proposes no other writes, so nothing that the round has read or written can
 change. Reads continue, except those of keys in the intent, which are locked. Between two rounds, the shard proposes one
 entry for the writes that have waited.
-
-A *slow command* runs for so long that it is suspended periodically to let the event loop run.
 """
 
 from __future__ import annotations

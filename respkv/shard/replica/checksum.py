@@ -2,8 +2,8 @@
 
 The checksum is the sum, over all stored keys, of the SHA-1 of `key length, type, expiry, key, value`. It includes
 internal keys (pages of large collections, scripts, functions and cluster-wide state) and expired keys that no log entry
-has deleted yet, so it depends neither on clocks nor on the layout of files. It is computed from a *frozen view*: a
-point-in-time snapshot of the buckets.
+has deleted yet, so it depends neither on clocks nor on the layout of files. It is computed from a frozen view
+(`respkv.storage`).
 """
 
 from __future__ import annotations
