@@ -47,7 +47,7 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
         epoch: the slot epoch, which is the topology epoch of the shard's last handover.
         handed_over: the id of the migration of that handover.
         clock_ms: a lower bound for the shard's clock: the source's time at the last handover to this shard.
-        attempt: the open import attempt or, if `importing` is empty, the lowest one that may still be opened.
+        attempt: the open copy attempt or, if `importing` is empty, the lowest one that may still be opened.
         importing: the slots that the open attempt stages.
         parts: the number of parts that it has staged, or its bitwise complement if `flushed` is not empty. A leader
             that ignores `flushed`, as release 0.2 does, then finds parts missing and refuses the attempt.

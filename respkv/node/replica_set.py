@@ -12,9 +12,9 @@ The first replica of a new shard has no leader to invite it. The node *founds* i
 incarnation of its journal. A node that has lost its journal has another incarnation, so it cannot found a shard again
 from an outdated map, after that shard has gained replicas or slots. All replicas of a removed shard are dropped.
 
-A *tombstone* keeps a dropped replica's term and vote. The cluster map counts as *changed* from the first online
-membership change on. No replica is created or dropped before that, so until then the journal keeps the format that
-older releases can read.
+The tombstone is a shard tombstone (`respkv.raft`). The cluster map counts as *changed* from the first online membership
+change on. No replica is created or dropped before that, so until then the journal keeps the format that older releases
+can read.
 
 A replica that is empty and does not vote when the node first sees a changed map is dropped as well. The node may have
 created it from outdated startup options after losing its disk, and will be invited if it is still a member. If those

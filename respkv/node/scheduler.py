@@ -104,7 +104,7 @@ class Scheduler:
             peers.flush()
             journal_sync.flush()
             server.send_replies()
-            scheduled, self._scheduled = self._scheduled, True  # work that the sync unblocks needs no further run
+            scheduled, self._scheduled = self._scheduled, True  # work that the sync unblocks needs no further `run`
             waiting = len(self._dirty)
             journal_sync.syncer.end_iteration()
             peers.flush()

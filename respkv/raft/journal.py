@@ -313,7 +313,7 @@ class Journal:
         self._compact(frames, torn=torn is not None)
 
     def _compact(self, frames: list[Frame], *, torn: bool) -> None:
-        """Writes all live records to a fresh segment, then deletes the old segments, which contain `frames`."""
+        """Writes the needed journal records to a fresh segment, then deletes the old segments, which hold `frames`."""
         parts = self._tombstone_records()
         for shard_log in self.logs.values():
             parts += shard_log.checkpoint()

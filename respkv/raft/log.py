@@ -241,7 +241,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
     @property
     def has_gap(self) -> bool:
         """During replay, whether the log's base is unknown: the earlier entries were in a journal file that has been
-        freed, and no base record has been read yet."""
+        freed, and no log base has been read yet."""
         return self[0][2] == _UNKNOWN
 
     def replay(self, kind: int, index: int, term: int, payload: bytes) -> None:

@@ -26,7 +26,7 @@ PAGES_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
 _KEYS_PER_STEP: Final = 5000  # keys examined per step
 _READS_PER_STEP: Final = 10  # roots read per step
-_STEPS_PER_ROUND: Final = 30  # about 3 % of the CPU at one round per second
+_STEPS_PER_ROUND: Final = 30  # about 3 % of the CPU at one collection pass per second
 _Seen = tuple[int, bytes, int]  # the name page's version, the collection's key, and its root's base version
 _UNSEEN: Final[_Seen] = (-1, b"", -1)
 
@@ -44,11 +44,11 @@ class Orphans:
         self._seen: dict[bytes, _Seen] = {}  # by name page
         self._has_names = False
         self._clean_at = -1  # the last applied index at which there were no orphans
-        self._steps_owed = 0  # the cost of the last search on disk, minus what the skipped rounds have paid
+        self._steps_owed = 0  # the cost of the last search on disk, minus what the skipped passes have paid
         self._importing: tuple[int, frozenset[int]] = (-1, frozenset())  # an applied index, and its staged slots
 
     def skips_round(self) -> bool:
-        """Whether a caller that searches once a second should skip this round, because the last search was costly."""
+        """Whether a caller that searches once a second should skip this pass, because the last search was costly."""
         self._steps_owed = max(0, self._steps_owed - _STEPS_PER_ROUND)
         if self._steps_owed:
             self._new_names.clear()  # a search on disk does not use them

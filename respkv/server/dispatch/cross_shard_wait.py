@@ -1,7 +1,7 @@
 """Waits for a blocking command whose keys are on several shards, such as BLMOVE or BRPOP on several queues.
 
 The command is attempted as a cross-shard transaction, in which it does not block. If it returns nothing, a *peek* is
-registered with each of its shards: a waiter that only reports that a key has data. That report triggers the next
+registered with each of its shards: a waiter that only signals that a key has data. That signal triggers the next
 attempt. A peek pops nothing, so no element can be lost or delivered twice, but another client may take the element
 first.
 

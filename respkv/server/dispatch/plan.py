@@ -3,11 +3,11 @@
 If all keys, including watched ones, are on one shard, that shard executes the commands as one atomic operation.
 Otherwise they take the cross-shard route together. Server commands run on this node at the end.
 
-Redis Cluster clients take the cross-shard route only for scripts, and cluster version 1 has none, so all keys must be
-on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL, FLUSHDB) is then split into one part per
-shard. The shard with the keys goes first, and executes its parts atomically with the other commands. Unless it aborts
-the transaction, each other shard then executes its own parts as one operation. A transaction with only server commands
-may watch keys on several shards.
+Redis Cluster clients take the cross-shard route only for scripts, and cluster version 1 has no such route. Without it,
+all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL, FLUSHDB) is then split
+into one part per shard. The shard with the keys goes first, and executes its parts atomically with the other commands.
+Unless it aborts the transaction, each other shard then executes its own parts as one operation. A transaction with only
+server commands may watch keys on several shards.
 """
 
 from __future__ import annotations

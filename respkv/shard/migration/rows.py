@@ -1,7 +1,7 @@
 """Reads the stored records of single keys for a copy attempt, as the rows or chunks that the target writes.
 
 Values are not decoded, except for the root of a large collection, which holds the collection id of its pages. The
-target gets those pages under another id, and the collection's name part (page 0) together with each copy of its root.
+target gets those pages under another id, and the collection's name page together with each copy of its root.
 """
 
 from __future__ import annotations

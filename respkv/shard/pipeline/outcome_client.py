@@ -55,9 +55,9 @@ class _Probe(NamedTuple):
 
 
 class OutcomeClient:
-    """Sends the outcome queries of `node` for one shard, and handles the reports.
+    """Sends the outcome queries of `node` for one shard, and handles their responses.
 
-    `query_locally` returns the report of this node's own replica.
+    `query_locally` returns the response of this node's own replica.
     """
 
     def __init__(
@@ -181,7 +181,7 @@ class OutcomeClient:
     # -- reports
 
     def on_report(self, peer: str, report: OutcomeReport) -> None:
-        """Handles the report of node `peer`. Raises BadMessage, without changing anything, if it is invalid."""
+        """Handles the response of node `peer`. Raises BadMessage, without changing anything, if it is invalid."""
         self._resolve(report)
         if not self._leadership.follows_log:
             self._learn_leader(peer, report)

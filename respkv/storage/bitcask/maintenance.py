@@ -65,7 +65,7 @@ SWEEP_PASSES = 20
 _SWEPT_KEYS_PER_PASS = 20_000  # a larger keydir is swept less often
 RECLAIM_DEAD_RATIO = 0.1
 """The dead fraction that justifies a merge on a nearly full disk, if no file exceeds `merge_dead_ratio`."""
-_END_DIVISOR = 16  # the active file is rotated early only if its dead bytes exceed a segment divided by this
+_END_DIVISOR = 16  # the active file is rotated early only if its dead bytes exceed `segment_bytes` / this
 _ALL_BUT_OFFSET = -1 << NUMBER_SHIFT | SIZE_MASK  # masks the offset out of a location
 _EMPTY_BYTES = FILE_HEAD_BYTES + FRAME_HEAD_BYTES
 
