@@ -386,7 +386,7 @@ def misconf(reason: str) -> RespError:
 
 
 def batch_too_large(bytes_max: int) -> RespError:
-    """The error for a command whose batch, the commands that are replicated together, exceeds one Raft log entry.
+    """The error for a command whose batch exceeds one Raft log entry.
 
     The command may succeed if it is retried alone.
     """

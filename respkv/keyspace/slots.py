@@ -44,8 +44,8 @@ class SlotRecord(msgspec.Struct, array_like=True, frozen=True):
     """The replicated migration state of one shard. The defaults stand for an absent record.
 
     Attributes:
-        epoch: the slot epoch, which is the topology epoch of the shard's last handover.
-        handed_over: the id of the migration of that handover.
+        epoch: the shard's slot epoch.
+        handed_over: the id of the migration of its last handover.
         clock_ms: a lower bound for the shard's clock: the source's time at the last handover to this shard.
         attempt: the open copy attempt or, if `importing` is empty, the lowest one that may still be opened.
         importing: the slots that the open attempt stages.

@@ -12,8 +12,8 @@ from respkv.net.schema import Message
 class Service:
     """The events that a node passes to each of its peer services. A subclass overrides those that it needs.
 
-    An exception stops the node, because the services that missed the event would wait forever. The only exception to
-    that is BadMessage from `receive`.
+    An exception stops the node, because the services that missed the event would wait forever. Only BadMessage from
+    `receive` does not.
 
     Attributes:
         messages: the types that `receive` handles. No other service may have one with the same kind.

@@ -1,10 +1,10 @@
 """Detects replicas that differ, by comparing their checksums at the same log index.
 
-A shard's leader divides the buckets into ranges and compares one range at a time (`leader.py`). For each, it asks
-the voters for the checksum at the last index of its log. The request is sent ahead of all later entries on the same
-connection, so a follower has not passed that index when it arrives. Each replica takes a frozen view of the range
-when it has applied that index (`responder.py`). All replicas that have applied an index must hold the same data,
-whichever node was leader, so a difference is never caused by timing.
+A shard's leader divides the buckets into ranges and compares one range at a time (`leader.py`). For each, it asks the
+voters for the checksum at the last index of its log. The request is sent ahead of all later entries on the same link,
+so a follower has not passed that index when it arrives. Each replica takes a frozen view of the range when it has
+applied that index (`responder.py`). All replicas that have applied an index must hold the same data, whichever node was
+leader, so a difference is never caused by timing.
 
 Nothing is written to the log or to disk. The leader sends a *comparison report*, with its progress and results, to all
 nodes (`verifier.py`), so that any node can show them and a new leader can continue. Peers of cluster version 1 receive

@@ -1,4 +1,4 @@
-"""Reads and writes stamps. A stamp is the checksummed file `shard-N/owner`.
+"""Reads and writes stamps, the checksummed files `shard-N/owner`.
 
 A stamp reveals a shard directory that was copied in from another node, cluster or shard. It must match the manifest. A
 stamp is written after the manifest and removed before the manifest's owner changes, so the two agree even after a

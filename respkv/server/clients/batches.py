@@ -1,4 +1,4 @@
-"""Pipeline batches that wait for replies from shards.
+"""The pipeline batches of one client, and their counterpart for several clients, which wait for replies from shards.
 
 A shard delivers each reply with `put(token, reply)`, where the token is the command's index in the batch. A plain SET
 gets a provisional OK when it is submitted, which `fail` replaces if the write fails.

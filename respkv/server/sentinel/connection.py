@@ -27,7 +27,7 @@ class Owner(Protocol):
     """The node's Sentinel service (`respkv.server.sentinel.service.Sentinel`), as a connection uses it.
 
     `admit` registers a new connection or returns the error to reject it with, and `remove` forgets a closed one.
-    `refresh` updates the choice of master, the node that clients are sent to.
+    `refresh` updates the choice of master.
     """
 
     def admit(self, connection: SentinelConnection) -> RespError | None: ...

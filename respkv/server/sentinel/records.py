@@ -22,7 +22,7 @@ class Records:
 
     Attributes:
         name: the master name that clients ask for.
-        master: the node that clients are sent to, or None while this node cannot name one. The caller sets it.
+        master: None while this node cannot name one. The caller sets it.
         down_since_ms: when each instance that is down, by role and node, was first seen so, in Unix milliseconds.
     """
 

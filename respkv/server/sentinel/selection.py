@@ -1,8 +1,8 @@
 """Selects the master.
 
 The master is the node that has been available for longest. It therefore changes only when it becomes unavailable, and a
-node that returns does not displace it. Every node can serve every key, so the choice needs no
-consensus: a brief disagreement costs clients a reconnection and cannot harm data.
+node that returns does not displace it. Every node can serve every key, so the choice needs no consensus: a brief
+disagreement costs clients a reconnection and cannot harm data.
 
 A node that becomes available takes a timestamp that is later than all those it knows, so that clock skew cannot put it
 ahead of the current master. It sends the timestamp to its peers in a `Status` message. A node that is being removed

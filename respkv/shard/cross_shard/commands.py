@@ -5,9 +5,6 @@ command runs unchanged on the shard of its destination key, with temporary copie
 
 A command must return the same errors as when all its keys are on one shard. Arguments are therefore validated by
 executing the command, or a part of it, on a shard on which it can have no effect.
-
-`spec` is the command's metadata from
-the command table.
 """
 
 from __future__ import annotations

@@ -97,9 +97,9 @@ class _Part:
         silent_ticks, patience: the ticks since the coordinator's last message, and the limit at which a round that is
             not yet prepared is abandoned.
         is_asking: the outcome has been requested from shard 0.
-        new_collections: the storage key of the first record of each large collection (a hash, list or the like that
-            spans several records) that the intent creates. They are registered for garbage collection once the intent
-            is applied, so that those records are freed if the collection is later deleted.
+        new_collections: the key of the name page of each large collection that the intent creates. They are registered
+            for garbage collection once the intent is applied, so that the pages are freed if the collection is later
+            deleted.
     """
 
     round: int

@@ -59,7 +59,7 @@ class Caller:
         return value
 
     def fail(self, ok: bytes, error: RespError) -> None:
-        """Replaces the provisional replies of plain SETs, which are the object `ok`, with `error`."""
+        """Replaces each provisional reply of a plain SET, which is the object `ok`, with `error`."""
 
     def done(self) -> None:
         """Called when every command has its reply."""

@@ -9,7 +9,7 @@
 
 A batch is queued, part of a `Proposal` on the leader, or a `ForwardedBatch` on any other node. A forwarded batch learns
 its outcome from the leader's response, from the local log, or by an outcome query
-(`respkv.shard.pipeline.outcome_client`). Its state (`Awaiting`) names those on which it can still rely.
+(`respkv.shard.pipeline.outcome_client`). Its state (`Awaiting`) names the sources on which it can still rely.
 
 | state             | event                                             | next state                           |
 | ----------------- | ------------------------------------------------- | ------------------------------------ |
@@ -38,7 +38,7 @@ its outcome from the leader's response, from the local log, or by an outcome que
 | LOG_OR_QUERY      | the log cannot tell                               | QUERY                                |
 
 The log cannot tell once it is replaced by a snapshot or removed, or if the replies were too large for the entry.
-A batch that another node forwarded here is refused instead of queued again, so that that node retries it.
+A batch that another node forwarded here is refused instead of queued again, so that its sender retries it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The internal operations and the stored intent of cross-shard transactions (`respkv.shard.cross_shard`).
 
-These operations need cluster version 2. A `Transaction` is the watched keys and the commands of a MULTI/EXEC, and a
-command step is what one shard executes of a multi-key command.
+These operations need cluster version 2. A `Transaction` is the watched keys and the commands of a MULTI/EXEC.
 
 | operation        | arguments                        | reply                                                          |
 | ---------------- | -------------------------------- | -------------------------------------------------------------- |

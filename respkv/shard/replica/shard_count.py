@@ -53,8 +53,7 @@ class _Content(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def refuse_newer(directory: Path) -> None:
-    """Raises NewerFormat if the directory is marked for a cluster version that
-    this build does not support."""
+    """Raises NewerFormat if the directory is marked for a cluster version that this build does not support."""
     content = checkedfile.read(directory / NAME, _Content)
     if content is not None and content.shards == 0 and not 0 < content.version <= NEWEST_VERSION:
         raise NewerFormat(directory / NAME, str(content.version or "unknown"), str(NEWEST_VERSION))

@@ -51,7 +51,7 @@ class Machine:
     `unix_ms` returns the time of day; by default it reads the wall clock of `clock`. The tunables are the engine's.
 
     Attributes:
-        slot_epoch: the topology epoch of the last slot handover that this replica has applied; 0 if there was none.
+        slot_epoch: the slot epoch that this replica has applied; 0 before its first handover.
         serves_stale_reads: false while the node routes commands by another slot epoch.
     """
 

@@ -73,8 +73,7 @@ class Bitcask(KeydirQueries):
         path: the directory, which is created if it is missing.
         buckets: the number of tables in the keydir. It is not stored, so it may differ at each opening.
         bucket_of: maps a key to its bucket, `0 <= bucket < buckets`; by default its crc32 modulo `buckets`.
-        hidden: the buckets (a range, or a count from the end) for the caller's internal keys, which are neither
-            counted nor listed.
+        hidden: the hidden buckets, as a range or as a count from the end.
         groups: ranges of buckets that can be cleared together (`Batch.clear`). Once a group has been cleared, the
             directory must be opened with the same groups, or `UnknownGroup` is raised.
         segment_bytes: the size at which a new data file is started; a larger batch gets a larger file.
