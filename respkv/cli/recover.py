@@ -28,7 +28,7 @@ from respkv.fileio.disk import Disk
 from respkv.node.identity import manifest
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.recovery import report, rewrite
-from respkv.node.recovery.plan import Plan, make_plan
+from respkv.node.recovery.plan import RecoveryPlan, make_plan
 from respkv.node.recovery.rewrite import Pending
 from respkv.node.recovery.survey import Contents, Survivor, read_contents, survey
 from respkv.printable import counted
@@ -142,7 +142,7 @@ def _recover(configs: dict[Path, Config], flags: Flags) -> int:
     return 0
 
 
-def _refuse_lost_slots(plan: Plan) -> None:
+def _refuse_lost_slots(plan: RecoveryPlan) -> None:
     """Raises Refused if the plan gives up a lost shard, or keys that a survivor still has."""
     if lost := [shard for shard in plan.recreated if shard == 0 or shard in plan.slots.unclaimed]:
         raise Refused(
@@ -157,7 +157,7 @@ def _refuse_lost_slots(plan: Plan) -> None:
         )
 
 
-def _is_repeated(local: dict[Path, Survivor], plan: Plan) -> bool:
+def _is_repeated(local: dict[Path, Survivor], plan: RecoveryPlan) -> bool:
     """Whether an earlier `respkv recover` rebuilt exactly these directories, and no node has run in them since."""
     return all(
         each.map.node_ids == plan.map.node_ids and rewrite.is_unused_since_recovery(directory)
@@ -214,7 +214,7 @@ def _resume(configs: dict[Path, Config]) -> int:
     return 0
 
 
-def _rewrite(plan: Plan, directories: dict[Path, tuple[str, Contents]]) -> None:
+def _rewrite(plan: RecoveryPlan, directories: dict[Path, tuple[str, Contents]]) -> None:
     """Applies the recovery `plan` to `directories`, which maps each path to its node id and its Raft state.
 
     The plan is first stored in every directory, so that an interrupted recovery can resume.

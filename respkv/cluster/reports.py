@@ -82,7 +82,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True)
-class ClusterView:
+class ReportView:
     """What one node knows about itself and the nodes that it is connected to.
 
     Attributes:

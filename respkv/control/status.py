@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from respkv.cluster.map import Change, ClusterMap
-from respkv.cluster.reports import ClusterView
+from respkv.cluster.reports import ReportView
 from respkv.control.planning import migration, steps
 from respkv.control.planning.planner import zone_warnings
 
@@ -117,7 +117,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 def status_of(
     cluster_map: ClusterMap,
-    view: ClusterView,
+    view: ReportView,
     node: str,
     since_ms: Callable[[str], int],
     leader_hint: Callable[[int], str | None],
@@ -173,7 +173,7 @@ def status_of(
     )
 
 
-def _change_status(cluster_map: ClusterMap, change: Change, view: ClusterView) -> ChangeStatus:
+def _change_status(cluster_map: ClusterMap, change: Change, view: ReportView) -> ChangeStatus:
     total = sum(before != after for before, after in zip(change.previous, change.goal, strict=True))
     done, copied_percent = total - len(steps.pending_shards(cluster_map)), 0
     shard = change.shard

@@ -23,7 +23,7 @@ from respkv.keyspace.collection_ops import CollectionOps
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.page_cache import PageCache
-from respkv.keyspace.collections.tree import Node, Root
+from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.collections.values import C, Collection
 from respkv.keyspace.events import Observer
 from respkv.keyspace.keys import Keys
@@ -177,7 +177,7 @@ class Db(StringOps, CollectionOps):
         return usage
 
 
-def _sample_leaves(collection: Collection, root: Root, order: int, samples: int) -> Iterator[tuple[Node, int]]:
+def _sample_leaves(collection: Collection, root: Root, order: int, samples: int) -> Iterator[tuple[TreeNode, int]]:
     """Yields about `samples` evenly spaced leaf pages of one of the collection's trees, each as its parent node and its
     index in that node."""
     count = root.tops[order].items  # for a stream: entries, or the rows of its groups

@@ -10,7 +10,7 @@ import structlog
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.config.advice import overridden_warning
-from respkv.peers.link_failures import Failure
+from respkv.peers.link_failures import LinkFailure
 from respkv.raft.group import Group
 from respkv.server.auth.access import Access
 from respkv.tunables import Tunables
@@ -19,7 +19,7 @@ log = structlog.get_logger()
 
 REPEAT_S: Final = 300.0
 PREPARED_FIRST_S: Final = 5.0  # longer than an election in shard 0
-_UNKNOWN: Final = Failure("not connected", may_be_lost=True)
+_UNKNOWN: Final = LinkFailure("not connected", may_be_lost=True)
 _RECONNECT: Final = "start or reconnect the unreachable nodes"
 _RECOVER: Final = (
     "if the nodes are lost for good, stop the surviving nodes and run `respkv recover`, which may lose acknowledged"
@@ -48,7 +48,7 @@ class MajorityLog:
         topology: Topology,
         groups: Mapping[int, Group],
         peers: Collection[str],
-        failures: Mapping[str, Failure],
+        failures: Mapping[str, LinkFailure],
         now: float,
     ) -> None:
         """Checks whether a majority of each shard's Raft voters is reachable.
@@ -57,7 +57,7 @@ class MajorityLog:
         others are not connected.
         """
         shards, may_be_lost = [], False
-        unreachable: dict[str, Failure] = {}
+        unreachable: dict[str, LinkFailure] = {}
         for shard in topology.owning_shards:
             group = groups.get(shard.id)
             voters = (group.configuration.voters if group is not None else None) or shard.replicas
@@ -77,7 +77,7 @@ class MajorityLog:
             _log_no_majority(shards, dict(sorted(unreachable.items())), may_be_lost=may_be_lost)
 
 
-def _log_no_majority(shards: list[int], unreachable: dict[str, Failure], *, may_be_lost: bool) -> None:
+def _log_no_majority(shards: list[int], unreachable: dict[str, LinkFailure], *, may_be_lost: bool) -> None:
     remedies = dict.fromkeys(failure.remedy or _RECONNECT for failure in unreachable.values())
     log.error(
         "no_majority",

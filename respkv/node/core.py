@@ -423,10 +423,7 @@ class NodeCore:
 
         Call it every `MAINTENANCE_S`; any exception is fatal.
         """
-        self.server.close_idle()
-        self.server.outbox.tick()
-        self.server.stats.sample()
-        self.server.client_limits.poll()
+        self.server.maintain()
         self.gossip.tick()
         self._majority_log.poll(
             self.topology,

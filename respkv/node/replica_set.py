@@ -167,7 +167,7 @@ class ReplicaSet:
         for replica in self.replicas.values():
             replica.link_down(peer)
         for handle in self._scheduler.remote:
-            handle.link_lost(peer)
+            handle.link_down(peer)
 
     def tick(self) -> None:
         """Founds a new shard, drops removed replicas, and completes the changes whose journal records are now synced.

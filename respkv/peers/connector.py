@@ -32,7 +32,7 @@ from respkv.net.listener import cannot_listen, connect, listen
 from respkv.net.tls import PeerTls
 from respkv.peers.acceptor import Acceptor
 from respkv.peers.link import Link
-from respkv.peers.link_failures import ALIGN_TLS, Failure, FailureLog, connect_failure, tls_failure
+from respkv.peers.link_failures import ALIGN_TLS, FailureLog, LinkFailure, connect_failure, tls_failure
 from respkv.tunables import Tunables
 
 log = structlog.get_logger()
@@ -210,7 +210,7 @@ class Connector:
         if failures and self._link_to(name) is current:
             self._failures.dial_failed(name, failures)
 
-    async def _dial(self, name: str, address: HostPort, current: Link | None) -> Failure | None:
+    async def _dial(self, name: str, address: HostPort, current: Link | None) -> LinkFailure | None:
         """Dials one address, and again without TLS if `tls-cluster` allows that and there is no link to replace."""
         tls = self.tls
         failure = await self._connect(name, address, tls.dials, current)
@@ -221,7 +221,7 @@ class Connector:
 
     async def _connect(
         self, name: str, address: HostPort, context: ssl.SSLContext | None, current: Link | None
-    ) -> Failure | None:
+    ) -> LinkFailure | None:
         """Opens one connection to node `name`, and waits for its handshake. Returns why that failed, if it did."""
         timeout_s = self._tunables.link_handshake_s
         try:
@@ -245,5 +245,5 @@ class Connector:
         return link.failure
 
 
-def _is_about_tls(failure: Failure | None) -> bool:
+def _is_about_tls(failure: LinkFailure | None) -> bool:
     return failure is not None and failure.remedy == ALIGN_TLS

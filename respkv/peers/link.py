@@ -37,7 +37,7 @@ from respkv.peers.frames import (
     shard_of,
 )
 from respkv.peers.handshake import Handshake, HandshakeError
-from respkv.peers.link_failures import ALIGN_TLS, Failure, FailureLog
+from respkv.peers.link_failures import ALIGN_TLS, FailureLog, LinkFailure
 from respkv.peers.messages import CONTROL_KINDS, HELLO, LEAVING, LEFT, PING, Greeting, Hello, greeting_in, parse_ping
 from respkv.system.clock import Clock
 
@@ -117,7 +117,7 @@ class Link(asyncio.Protocol):
         self.name: str | None = None
         self.dialed = dialed
         self.greeting = Greeting()
-        self.failure: Failure | None = None
+        self.failure: LinkFailure | None = None
         self.is_tls = False
         self.is_leaving = False
         self.is_blocked = False  # only pings and control messages are delivered
@@ -184,7 +184,7 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         if self._handshake is not None and self.failure is None:
-            self.failure = Failure("the peer closed the connection during the handshake", ALIGN_TLS)
+            self.failure = LinkFailure("the peer closed the connection during the handshake", ALIGN_TLS)
         self.handshake_done.set()
         self.closed.set()
         self._owner.lost(self)
@@ -198,7 +198,7 @@ class Link(asyncio.Protocol):
             self._handshake.feed(data)
         except HandshakeError as error:
             self._owner.failures.refused(str(error), self._transport.get_extra_info("peername"))
-            self.failure = Failure(str(error), "check the peer's address, and cluster.secret on both nodes")
+            self.failure = LinkFailure(str(error), "check the peer's address, and cluster.secret on both nodes")
             self.abort()
             return b""
         self._transport.write(self._handshake.take_output())
@@ -378,7 +378,7 @@ class Link(asyncio.Protocol):
     def time_out(self) -> None:
         """Closes a connection whose handshake has taken too long."""
         if not self.handshake_done.is_set():
-            self.failure = Failure("the handshake timed out", may_be_lost=True)
+            self.failure = LinkFailure("the handshake timed out", may_be_lost=True)
         self.abort()
 
     def abort(self) -> None:

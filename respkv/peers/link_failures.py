@@ -25,7 +25,7 @@ ALIGN_TLS: Final = "check tls-cluster, the certificates and the CA on both nodes
 _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
-class Failure(NamedTuple):
+class LinkFailure(NamedTuple):
     """Why there is no link to a peer.
 
     Attributes:
@@ -38,22 +38,22 @@ class Failure(NamedTuple):
     may_be_lost: bool = False
 
 
-def connect_failure(error: OSError) -> Failure:
+def connect_failure(error: OSError) -> LinkFailure:
     """Describes an error of the name lookup or of the TCP connection."""
     if isinstance(error, LookupFailed):
         is_unknown = error.errno in {socket.EAI_NONAME, socket.EAI_NODATA}
         remedy = "check the host name and its DNS record" if is_unknown else "check this machine's name servers"
-        return Failure(str(error.strerror), remedy, may_be_lost=is_unknown)
+        return LinkFailure(str(error.strerror), remedy, may_be_lost=is_unknown)
     if error.errno in _LOCAL_ERRORS:
-        return Failure(_describe(error), "check this node's limits on open files and memory")
-    return Failure(_describe(error), may_be_lost=True)
+        return LinkFailure(_describe(error), "check this node's limits on open files and memory")
+    return LinkFailure(_describe(error), may_be_lost=True)
 
 
-def tls_failure(error: OSError) -> Failure:
+def tls_failure(error: OSError) -> LinkFailure:
     """Describes an error of the TLS handshake."""
     if isinstance(error, TimeoutError):  # the kernel accepts connections for a frozen process
-        return Failure("the TLS handshake timed out", may_be_lost=True)
-    return Failure(f"the TLS handshake failed: {_describe(error)}", ALIGN_TLS)
+        return LinkFailure("the TLS handshake timed out", may_be_lost=True)
+    return LinkFailure(f"the TLS handshake failed: {_describe(error)}", ALIGN_TLS)
 
 
 def _describe(error: OSError) -> str:
@@ -70,7 +70,7 @@ class _Dials(NamedTuple):
     """The log state of consecutive failed dials to one peer."""
 
     since: float  # the first failure, or the last time that they were logged
-    logged: Mapping[HostPort, Failure]
+    logged: Mapping[HostPort, LinkFailure]
 
 
 class FailureLog:
@@ -83,7 +83,7 @@ class FailureLog:
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
-        self.latest: dict[str, Failure] = {}
+        self.latest: dict[str, LinkFailure] = {}
         self._now = now
         self._broken: dict[str | None, tuple[str, float]] = {}  # by peer: the last failure and when it was logged
         self._refused: dict[str, tuple[float, int]] = {}  # by reason: when last logged, and the count since
@@ -110,9 +110,9 @@ class FailureLog:
             log.warning("peer_link_broken", peer=peer, reason=reason)
             self._broken[peer] = reason, now
         if once and peer is not None:
-            self.latest[peer] = Failure(reason, "correct what the reason names")
+            self.latest[peer] = LinkFailure(reason, "correct what the reason names")
 
-    def dial_failed(self, peer: str, failures: Mapping[HostPort, Failure]) -> None:
+    def dial_failed(self, peer: str, failures: Mapping[HostPort, LinkFailure]) -> None:
         """Records why no address of `peer` could be dialed.
 
         That is logged once it has lasted `DIAL_LOG_DELAY_S`, and again when it changes or after a minute.

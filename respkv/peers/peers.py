@@ -35,7 +35,7 @@ from respkv.peers.admission import rejection_reason
 from respkv.peers.connector import Connector
 from respkv.peers.frames import Message
 from respkv.peers.link import Counts, Link
-from respkv.peers.link_failures import Failure, FailureLog
+from respkv.peers.link_failures import FailureLog, LinkFailure
 from respkv.peers.messages import DUPLICATE, HELLO, LEAVING, LEFT, PING, Hello, Ping
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -178,7 +178,7 @@ class Peers:
             if not link.is_tls and not tls.allows_plaintext:
                 self.close(name, "tls-cluster has changed to yes")
 
-    def latest_failures(self) -> Mapping[str, Failure]:
+    def latest_failures(self) -> Mapping[str, LinkFailure]:
         """Returns, by peer, why the last attempt to establish a link has failed."""
         return self.failures.latest
 

@@ -224,7 +224,7 @@ class Elections:
                     self._send(name, message)
 
 
-class Transfer:
+class LeadershipTransfer:
     """A leadership transfer: the target catches up while nothing new is proposed, and is then told to campaign."""
 
     def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None]) -> None:

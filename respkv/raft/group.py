@@ -33,7 +33,7 @@ from typing import Any
 from respkv.raft.apply import Apply, ApplyChunked, ApplyLoop
 from respkv.raft.chunking import Body, ChunkedAppend
 from respkv.raft.configuration import Configuration, ConfigurationHistory, Indexed
-from respkv.raft.elections import Elections, Transfer
+from respkv.raft.elections import Elections, LeadershipTransfer
 from respkv.raft.follower import Follower, LogDivergence
 from respkv.raft.lease import Lease
 from respkv.raft.log import Entry, ShardLog, VoterStatus
@@ -170,7 +170,7 @@ class Group:
         if tunables.first_election_s is not None and core.term == 0:
             self.elections.hasten_first_election(tunables.first_election_s, eager=eager)
         self.lease = Lease((), timing.election_min, clock=clock, used=lease)
-        self._transfer = Transfer(shard, core, send)
+        self._transfer = LeadershipTransfer(shard, core, send)
         self._apply_loop = ApplyLoop(
             core,
             apply=apply,

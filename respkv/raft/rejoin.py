@@ -82,7 +82,7 @@ def is_voting(group: Group | None) -> bool:
     return group is not None and group.votes and group.is_voter
 
 
-class Report(NamedTuple):
+class Introduction(NamedTuple):
     """The incarnation and voter status that another replica has sent in an `Introduce` message."""
 
     incarnation: str
@@ -104,7 +104,7 @@ class VoterRecovery:
         send: Callable[[str, Message], object],
         repaired: Callable[[], None] = lambda: None,
     ) -> None:
-        self.reports: dict[str, Report] = {}
+        self.reports: dict[str, Introduction] = {}
         self._group = group
         self._identity = identity
         self._send = send
@@ -214,7 +214,7 @@ class VoterRecovery:
             self._identity.incarnation_of(group.shard, peer) not in {None, incarnation}
             and voter_status == VoterStatus.NEW
         )
-        self.reports[peer] = Report(incarnation, VoterStatus(voter_status))
+        self.reports[peer] = Introduction(incarnation, VoterStatus(voter_status))
         if not knows_other and peer in group.nodes:
             self._identity.remember(group.shard, peer, incarnation)
         if voter_status == VoterStatus.VOTER:

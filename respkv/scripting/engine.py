@@ -81,7 +81,7 @@ class Host(Protocol):
 
 
 class Function(NamedTuple):
-    """A function that a library has registered. `function` is the Lua object to pass to `Engine.run`."""
+    """A function that a library has registered. `function` is the Lua object to pass to `ScriptEngine.run`."""
 
     name: bytes
     function: Any
@@ -146,7 +146,7 @@ def sha_of(body: bytes) -> bytes:
     return sha1(body, usedforsecurity=False).hexdigest().encode()
 
 
-class Engine:
+class ScriptEngine:
     """One Lua runtime, limited to `memory_bytes`. `now` returns a time in seconds, for the timeout of `load`.
 
     Attributes:

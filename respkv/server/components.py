@@ -10,7 +10,7 @@ from respkv.address import HostPort
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report
 from respkv.config.live import Live
-from respkv.control.membership.changes import Changes
+from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.service import Migrations
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.verification.verifier import Verifier
@@ -328,7 +328,7 @@ class ServerComponents:
             node.worker,
             node.disk,
         )
-        self.changes = Changes(
+        self.changes = MembershipChanges(
             config.config,
             maps,
             handles,

@@ -179,10 +179,6 @@ class Server(ServerComponents):
         """Disconnects the clients that are in a blocking command, as Redis does at shutdown."""
         self.clients.close_blocked()
 
-    def close_idle(self) -> None:
-        """Disconnects the clients that have been idle for longer than `timeout`."""
-        self.clients.close_idle(exempt=self.snapshots)  # an export reads its snapshots one after the other
-
     def close_surplus(self) -> None:
         """Disconnects the longest-idle clients until no more than `maxclients` remain."""
         self.clients.close_surplus()
@@ -199,6 +195,13 @@ class Server(ServerComponents):
             self.remove_expired()
         self.degradation.tick(self.changes.view())
         self.readiness.tick()
+
+    def maintain(self) -> None:
+        """Disconnects idle and slow clients, and samples the statistics. The node calls this twice per second."""
+        self.clients.close_idle(exempt=self.snapshots)  # an export reads its snapshots one after the other
+        self.outbox.tick()
+        self.stats.sample()
+        self.client_limits.poll()
 
     # -- one loop iteration
 

@@ -448,8 +448,8 @@ class ShardHandle:
                 if not self.leadership.follows_log:
                     self.blocked.register_again()
 
-    def link_lost(self, peer: str) -> None:
-        self.forwarding.link_lost(peer)
+    def link_down(self, peer: str) -> None:
+        self.forwarding.link_down(peer)
         if self.machine is not None:
             self.machine.wait_queues.lose(peer)
         self.blocked.register_again()

@@ -15,7 +15,7 @@ from lupa import lua51
 from respkv.reply import RespError
 from respkv.scripting import Ended
 from respkv.scripting.bytecode import can_pass_many_arguments
-from respkv.scripting.engine import Engine
+from respkv.scripting.engine import ScriptEngine
 from tests.support.running import stable_cluster
 from tests.support.wire import Wire
 
@@ -53,15 +53,15 @@ class Host:
             raise Ended(RespError("ERR killed"))
 
 
-def run(engine: Engine, script: str, *args: bytes, checks: float = float("inf")) -> Any:
+def run(engine: ScriptEngine, script: str, *args: bytes, checks: float = float("inf")) -> Any:
     return engine.run(engine.compile(script.encode()), b"name", (), args, Host(checks))
 
 
 @pytest.fixture
-def engine() -> Iterator[Engine]:
+def engine() -> Iterator[ScriptEngine]:
     """Yields a Lua engine with a small memory limit, and asserts that it still works after the test."""
     faulthandler.dump_traceback_later(HANG_S, exit=True, file=2)  # a deadlock in lupa holds the GIL
-    engine = Engine(time.perf_counter, LIMIT_BYTES)
+    engine = ScriptEngine(time.perf_counter, LIMIT_BYTES)
     yield engine
     assert run(engine, "return cjson.encode(redis.call('small'))") == b'["a",["b"]]'
     faulthandler.cancel_dump_traceback_later()
@@ -86,7 +86,7 @@ TOO_LARGE = {
 
 
 @pytest.mark.parametrize("case", TOO_LARGE)
-def test_exceeding_the_memory_limit_is_a_script_error(engine: Engine, case: str) -> None:
+def test_exceeding_the_memory_limit_is_a_script_error(engine: ScriptEngine, case: str) -> None:
     assert "not enough memory" in run(engine, TOO_LARGE[case]).text
 
 
@@ -105,7 +105,7 @@ def test_exceeding_the_memory_limit_is_a_script_error(engine: Engine, case: str)
         "tables",
     ],
 )
-def test_a_call_with_almost_no_memory_left_terminates(engine: Engine, call: str) -> None:
+def test_a_call_with_almost_no_memory_left_terminates(engine: ScriptEngine, call: str) -> None:
     """Fills the heap to several distances from the memory limit and from the allocator's hard limit, then calls."""
     script = f"""
         local tables = {{}}
@@ -125,7 +125,7 @@ def test_a_call_with_almost_no_memory_left_terminates(engine: Engine, call: str)
 
 
 @pytest.mark.parametrize("element", ["s", "{ok = s}", "{err = s}", "{verbatim_string = {format = 'txt', string = s}}"])
-def test_a_reply_that_repeats_a_string_is_refused_before_it_is_copied(engine: Engine, element: str) -> None:
+def test_a_reply_that_repeats_a_string_is_refused_before_it_is_copied(engine: ScriptEngine, element: str) -> None:
     with pytest.raises(Ended, match="reply exceeds maximum allowed size"):
         run(engine, MEGABYTE + f"local t = {{}} for i = 1, 1e3 do t[i] = {element} end return t")
 
@@ -150,7 +150,7 @@ REPEATING_CALLS = [
 
 @pytest.mark.parametrize("source", LARGE_STRINGS)
 def test_a_string_repeated_as_many_arguments_is_refused_before_it_is_copied(source: str) -> None:
-    engine = Engine(time.perf_counter, 8 * LIMIT_BYTES)
+    engine = ScriptEngine(time.perf_counter, 8 * LIMIT_BYTES)
     args = [COMMANDS[b"large"]] if source == "argument" else []
     for call in REPEATING_CALLS:
         run(engine, "collectgarbage() for i = 1, 1e4 do end")  # with a small heap, the call hook is removed
@@ -187,7 +187,7 @@ LONG_LISTS = {
 @pytest.mark.parametrize("case", LONG_LISTS)
 @pytest.mark.parametrize("is_function", [False, True], ids=["script", "function"])
 def test_a_long_argument_list_is_checked_although_the_heap_is_small(case: str, is_function: bool) -> None:
-    engine, body = Engine(time.perf_counter, 2 * LIMIT_BYTES), SMALL_HEAP + LONG_LISTS[case]
+    engine, body = ScriptEngine(time.perf_counter, 2 * LIMIT_BYTES), SMALL_HEAP + LONG_LISTS[case]
     if is_function:
         function = engine.load(f"redis.register_function('f', function() {body} end)".encode(), HANG_S)[b"f"].function
     else:
@@ -223,13 +223,13 @@ def test_ordinary_scripts_do_not_need_the_call_hook() -> None:
         ("select(0)", "bad argument #1 to 'select' (index out of range)"),
     ],
 )
-def test_errors_of_assert_and_select_have_the_line_of_the_call(engine: Engine, call: str, error: str) -> None:
+def test_errors_of_assert_and_select_have_the_line_of_the_call(engine: ScriptEngine, call: str, error: str) -> None:
     assert run(engine, f"return select(2, pcall(function()\n{call}\nend))") == f"user_script:2: {error}".encode()
 
 
 @pytest.mark.parametrize("use", ["pcall(bit.tobit, s)", "return {map = {[{s}] = 1}}", "redis.log(0, s, s)"])
 def test_a_large_string_is_not_quoted(use: str) -> None:
-    engine = Engine(time.perf_counter, 8 * LIMIT_BYTES)
+    engine = ScriptEngine(time.perf_counter, 8 * LIMIT_BYTES)
     tracemalloc.start()
     try:
         run(engine, f"local s = string.rep('\\255', {LIMIT_BYTES}) {use}")
@@ -238,12 +238,12 @@ def test_a_large_string_is_not_quoted(use: str) -> None:
         tracemalloc.stop()
 
 
-def test_arguments_may_exceed_the_memory_limit(engine: Engine) -> None:
+def test_arguments_may_exceed_the_memory_limit(engine: ScriptEngine) -> None:
     assert run(engine, "return #ARGV[1]", b"x" * 2 * LIMIT_BYTES) == 2 * LIMIT_BYTES
     assert run(engine, "return #ARGV", *[b"%d" % number for number in range(200_000)]).text == NO_MEMORY
 
 
-def test_garbage_does_not_count_against_the_limit(engine: Engine) -> None:
+def test_garbage_does_not_count_against_the_limit(engine: ScriptEngine) -> None:
     script = (
         "local kept = {} for i = 1, 30 do kept[i] = string.rep('x', 1e5) .. i end"
         " for i = 1, 2e5 do local garbage = {i} end return #kept"
@@ -251,7 +251,7 @@ def test_garbage_does_not_count_against_the_limit(engine: Engine) -> None:
     assert run(engine, script) == 30
 
 
-def test_code_that_exceeds_the_memory_limit_is_refused(engine: Engine) -> None:
+def test_code_that_exceeds_the_memory_limit_is_refused(engine: ScriptEngine) -> None:
     code = b"return '%b'" % (b"x" * 2 * LIMIT_BYTES)
     for load in (
         lambda: engine.compile(code),
@@ -276,7 +276,7 @@ ENDLESS = {
 
 
 @pytest.mark.parametrize("case", ENDLESS)
-def test_a_slow_script_can_be_killed(engine: Engine, case: str) -> None:
+def test_a_slow_script_can_be_killed(engine: ScriptEngine, case: str) -> None:
     with pytest.raises(Ended):
         run(engine, ENDLESS[case], checks=60)
 
@@ -306,7 +306,7 @@ HAZARDS = {
 
 
 @pytest.mark.parametrize("case", HAZARDS)
-def test_hazardous_scripts_get_a_reply(engine: Engine, case: str) -> None:
+def test_hazardous_scripts_get_a_reply(engine: ScriptEngine, case: str) -> None:
     script, expected = HAZARDS[case]
     reply = run(engine, script)
     if isinstance(expected, str):

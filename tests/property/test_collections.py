@@ -22,7 +22,7 @@ from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.collections.pages import Fields
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
-from respkv.keyspace.collections.tree import Node, Root
+from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import PAGES_BUCKET, parse_page_key
 from respkv.tunables import Tunables
@@ -161,11 +161,11 @@ class World:
                 count += 1 + sum(self._below(root, top, order) for order, top in enumerate(root.tops))
         return count
 
-    def _below(self, root: Root, node: Node, order: int) -> int:
+    def _below(self, root: Root, node: TreeNode, order: int) -> int:
         if not node.height:
             return len(node)
         children = [self.db.pages.child(root, order, node, at) for at in range(len(node))]
-        return len(node) + sum(self._below(root, child, order) for child in children if isinstance(child, Node))
+        return len(node) + sum(self._below(root, child, order) for child in children if isinstance(child, TreeNode))
 
 
 def walk(value: HashValue | SortedSetValue) -> list[tuple[bytes, Any]]:

@@ -16,7 +16,7 @@ import pytest
 
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.page_cache import PageCache
-from respkv.keyspace.collections.tree import Node, Root
+from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.digest import digest
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import BUCKETS, PAGES_BUCKET, page_key
@@ -230,7 +230,7 @@ def _checksum(engine: Any) -> bytes:
 
 
 def _reachable_pages(machine: Machine) -> Iterator[bytes]:
-    def below(root: Root, order: int, node: Node) -> Iterator[bytes]:
+    def below(root: Root, order: int, node: TreeNode) -> Iterator[bytes]:
         for at, number in enumerate(node.numbers):
             yield page_key(root.collection_id, number)
             if node.height:

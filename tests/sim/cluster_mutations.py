@@ -8,7 +8,7 @@ from msgspec.structs import replace as changed
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
-from respkv.control.membership.changes import Changes
+from respkv.control.membership.changes import MembershipChanges
 from respkv.control.membership.record import MapRecord
 from respkv.control.planning import planner, steps
 from respkv.keyspace.system import SystemRecord
@@ -27,8 +27,8 @@ from tests.sim.membership_mutations import Replace, found_in
 
 @found_in(scripts.concurrent_requests, "the version is raised before every directory is marked")
 def upgrade_without_marks(replace: Replace) -> None:
-    original = Changes._prepare
-    replace(Changes, "_prepare", lambda self, current, _changed, view: original(self, current, current, view))
+    original = MembershipChanges._prepare
+    replace(MembershipChanges, "_prepare", lambda self, current, _changed, view: original(self, current, current, view))
 
 
 @found_in(scripts.concurrent_requests, "a map overwrites one that it was not derived from")
@@ -188,7 +188,7 @@ def recovered_in_old_term(replace: Replace) -> None:
 
 @found_in(scripts.majority_is_lost_and_returns, "a recovery does not fence off the old members", **_RECOVERY)
 def old_members_not_fenced(replace: Replace) -> None:
-    def make_plan(survivors: Any) -> plan.Plan:
+    def make_plan(survivors: Any) -> plan.RecoveryPlan:
         made = original(survivors)
         return changed(made, map=changed(made.map, former_clusters=()))
 

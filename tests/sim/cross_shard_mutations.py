@@ -11,7 +11,7 @@ from msgspec.structs import replace as changed
 
 from respkv.reply import NULL_ARRAY
 from respkv.server.dispatch.call import Call
-from respkv.server.dispatch.execution import Execution
+from respkv.server.dispatch.exec_call import ExecCall
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.messages import Executed, Outcome
@@ -344,8 +344,8 @@ def later_commands_not_held(replace: Replace) -> None:
 
 @found_in(scripts.mixed_pipelines, "a client's later commands overtake its cross-shard EXEC")
 def commands_after_exec_not_held(replace: Replace) -> None:
-    def initialize(original: Any, self: Execution, *args: Any, **options: Any) -> None:
+    def initialize(original: Any, self: ExecCall, *args: Any, **options: Any) -> None:
         original(self, *args, **options)
         self.exclusive = False
 
-    _wrap(replace, Execution, "__init__", initialize)
+    _wrap(replace, ExecCall, "__init__", initialize)

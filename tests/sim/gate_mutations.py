@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from respkv.control.membership.changes import Changes
+from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration import coordinator
 from respkv.control.migration.coordinator import HandoverCoordinator
 from respkv.control.migration.messages import GateDrained, OpenGate
@@ -19,7 +19,7 @@ from respkv.server.dispatch.blocking import BlockedCall, ShardWait
 from respkv.server.dispatch.cross_shard import CrossShardRoute, _Submission
 from respkv.server.dispatch.cross_shard_read import OptimisticRead
 from respkv.server.dispatch.hooks import Hooks
-from respkv.server.dispatch.plan import Plan
+from respkv.server.dispatch.plan import ExecPlan
 from respkv.server.limits.pause import Pause
 from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
@@ -95,7 +95,7 @@ def gate_without_timeout(replace: Replace) -> None:
     **REPLICATED,
 )
 def gates_opened_before_new_map(replace: Replace) -> None:
-    replace(Changes, "is_map_pending", property(lambda _self: False))
+    replace(MembershipChanges, "is_map_pending", property(lambda _self: False))
 
 
 @found_in(scripts.coordinator_is_deposed, "a deposed coordinator opens the gates", timeout_ms=3000, **REPLICATED)
@@ -218,7 +218,7 @@ def unsubmitted_parts_not_awaited(replace: Replace) -> None:
 
 @found_in(scripts.exec_misses_the_gate, "EXEC submits its parts after slots have moved", timeout_ms=5000, **REPLICATED)
 def outdated_parts_submitted(replace: Replace) -> None:
-    replace(Plan, "is_outdated", property(lambda _self: False))
+    replace(ExecPlan, "is_outdated", property(lambda _self: False))
 
 
 # --- blocked clients ---

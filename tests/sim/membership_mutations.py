@@ -13,7 +13,7 @@ from respkv.node.journal_sync import JournalSync
 from respkv.node.replica_set import ReplicaSet
 from respkv.raft import reconfiguration
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
-from respkv.raft.elections import Elections, Transfer
+from respkv.raft.elections import Elections, LeadershipTransfer
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import VoterStatus
@@ -272,9 +272,9 @@ def transfer_to_non_voter(replace: Replace) -> None:
         core.other_voters = voters
         return result
 
-    may_lead, begin = Group.may_lead, Transfer.begin
+    may_lead, begin = Group.may_lead, LeadershipTransfer.begin
     replace(Group, "may_lead", lambda self, name: with_all_as_voters(self.core, lambda: may_lead(self, name)))
-    replace(Transfer, "begin", lambda self, name: with_all_as_voters(self._core, lambda: begin(self, name)))
+    replace(LeadershipTransfer, "begin", lambda self, name: with_all_as_voters(self._core, lambda: begin(self, name)))
     _report_lag_of_non_voters(replace)
 
 

@@ -309,15 +309,15 @@ def reads_left_behind(replace: Callable[..., None]) -> None:
 
 @mutation("a request sent to a lost leader is proposed again")
 def proposes_twice(replace: Callable[..., None]) -> None:
-    original = ShardHandle.link_lost
+    original = ShardHandle.link_down
 
-    def link_lost(self: ShardHandle, peer: str) -> None:
+    def link_down(self: ShardHandle, peer: str) -> None:
         original(self, peer)
         forwards = self.inflight.forwards
         for request in [request for request, forward in forwards.items() if forward.leader == peer]:
             self.inflight.retry([forwards.pop(request)])
 
-    replace(ShardHandle, "link_lost", link_lost)
+    replace(ShardHandle, "link_down", link_down)
 
 
 @mutation("a forwarded batch is accepted in any term")

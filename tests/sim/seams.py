@@ -28,7 +28,7 @@ from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.forward_client import ForwardClient
-from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches, Timing
+from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches, Lateness
 from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
 from respkv.shard.state import machine as machine_module
@@ -186,7 +186,7 @@ def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:
         fail_batch(self, batch, error)
 
     def on_failed(self: ForwardClient, forward: ForwardedBatch, error: RespError) -> None:
-        if forward.timing is not Timing.ON_TIME:  # a delay notice extends the deadline beyond the leader's
+        if forward.lateness is not Lateness.ON_TIME:  # a delay notice extends the deadline beyond the leader's
             delayed.append(forward.batch)
         relay_failure(self, forward, error)
         delayed.clear()

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from respkv import errors
 from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.reports import ClusterView, Report, ShardReport
+from respkv.cluster.reports import Report, ReportView, ShardReport
 from respkv.cluster.topology import Node
 from respkv.config import Config
 from respkv.control.membership.record import Conflict, MapRecord, WriteOutcome
@@ -76,7 +76,7 @@ class _Job:
     waiting_for: str = _UNPUBLISHED
 
 
-class Changes(Service):
+class MembershipChanges(Service):
     """Plans and commits this node's membership requests, and coordinates changes while it leads shard 0.
 
     Args:
@@ -172,7 +172,7 @@ class Changes(Service):
         status = status_of(self._maps.current, view, self._config.node, self._reports.since_ms, leader_hint, members)
         return replace(status, history_id=self._record.cluster)
 
-    def view(self) -> ClusterView:
+    def view(self) -> ReportView:
         """Returns the latest reports of this node and its connected peers."""
         return self._reports.view()
 
@@ -186,11 +186,11 @@ class Changes(Service):
         self._durable = committed
         self._on_progress()
 
-    def _state(self) -> tuple[ClusterMap, ClusterView]:
+    def _state(self) -> tuple[ClusterMap, ReportView]:
         view = self._reports.view()
         return steps.with_reported_zones(self._maps.current, view), view
 
-    def _is_founding(self, view: ClusterView) -> bool:
+    def _is_founding(self, view: ReportView) -> bool:
         """Returns whether the cluster is new and fully connected, so it will raise the cluster version by itself."""
         return self._maps.is_new and all(map(view.is_alive, self._maps.current.node_ids))
 
@@ -233,7 +233,7 @@ class Changes(Service):
             is_synced = self._handles[0].leads and migration.is_durable_once_committed(current, view)
             self._record.write(changed, partial(self._written, job, plan, is_synced=is_synced))
 
-    def _prepare(self, current: ClusterMap, changed: ClusterMap, view: ClusterView) -> str:
+    def _prepare(self, current: ClusterMap, changed: ClusterMap, view: ReportView) -> str:
         """Checks the preconditions for writing the map `changed`. Returns what is still missing, or "".
 
         Before a version upgrade, it asks each node to mark its data directory so that older releases refuse to open it.
@@ -344,7 +344,7 @@ class Changes(Service):
 
     # -- the coordinator
 
-    def _coordinate(self, view: ClusterView) -> None:
+    def _coordinate(self, view: ReportView) -> None:
         current = self._maps.current
         if self._now() < self._retry_at:
             return
@@ -405,12 +405,12 @@ def _copied_percent(member: MemberProgress) -> int:
     return 100 * member.copied_entries // max(member.total_entries, 1)
 
 
-def _record_zones(cluster_map: ClusterMap, _view: ClusterView) -> Decision:
+def _record_zones(cluster_map: ClusterMap, _view: ReportView) -> Decision:
     """Plans a write of the zones that nodes report. `cluster_map` already includes them."""
     return Decision(Plan(title="record zones", lines=()), cluster_map)
 
 
-def _take_step(cluster_map: ClusterMap, view: ClusterView) -> Decision:
+def _take_step(cluster_map: ClusterMap, view: ReportView) -> Decision:
     step = "" if cluster_map.change is None else steps.next_step(cluster_map, view)
     if isinstance(step, str):
         return Decision(Plan(title="next step", state="done", lines=()), cluster_map)

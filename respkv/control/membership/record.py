@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.reports import ClusterView
+from respkv.cluster.reports import ReportView
 from respkv.control.system_record import SystemRecordClient
 from respkv.keyspace.system import CLUSTER_MAP, NONE, SystemRecord
 from respkv.raft.journal import Journal
@@ -139,7 +139,7 @@ class MapRecord:
             self._applied, self._log_index, self._frame = record, None, None
             self.synced_revision = 0
 
-    def publish_if_durable(self, view: ClusterView) -> None:
+    def publish_if_durable(self, view: ReportView) -> None:
         """On shard 0's leader, adopts the applied map once a majority of the voters have synced it.
 
         `view` holds the latest state that each connected node has reported, including its `synced_revision`.

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from respkv.cluster.map import NEWEST_VERSION
-from respkv.cluster.reports import ClusterView, Report
+from respkv.cluster.reports import Report, ReportView
 from respkv.net.schema import MessageV2, decode_field
 from respkv.peers.messenger import Announced, Messenger
 
@@ -46,9 +46,9 @@ class Reports:
         self._started_ms = unix_ms()
         self._since_ms: dict[str, int] = {}
 
-    def view(self) -> ClusterView:
+    def view(self) -> ReportView:
         versions = {peer: self._messenger.version_of(peer) for peer in self._messenger.peers}
-        return ClusterView(versions | {self._node: NEWEST_VERSION}, dict(self._reports))
+        return ReportView(versions | {self._node: NEWEST_VERSION}, dict(self._reports))
 
     def since_ms(self, node: str) -> int:
         """Returns when the link to `node` last came up or went down, or else when this node started, in Unix ms."""

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from respkv.cluster.map import ClusterMap, Migration
 from respkv.cluster.map_store import MapStore
-from respkv.cluster.reports import ClusterView
-from respkv.control.membership.changes import Changes
+from respkv.cluster.reports import ReportView
+from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, affected_shards
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning import steps
@@ -85,7 +85,7 @@ class HandoverCoordinator:
         self,
         maps: MapStore,
         handles: Sequence[ShardHandle],
-        changes: Changes,
+        changes: MembershipChanges,
         transactions: TransactionCoordinator,
         stats: MigrationStats,
         *,
@@ -202,6 +202,6 @@ class HandoverCoordinator:
         log.info("handover_postponed", migration=closure.request.migration, reason=reason)
 
 
-def _busy_shard(migration: Migration, view: ClusterView) -> int | None:
+def _busy_shard(migration: Migration, view: ReportView) -> int | None:
     """Returns a shard whose running script would keep the gates closed, if there is one. All must have a leader."""
     return next((shard for shard in affected_shards(migration) if view.leaders[shard][1].is_busy), None)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from respkv.cluster.map import Change, ClusterMap, Migration
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ShardReport
-from respkv.control.membership.changes import Changes
+from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.coordinator import HandoverCoordinator, move_of
 from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send
 from respkv.control.migration.stats import MigrationStats
@@ -74,7 +74,7 @@ class Migrations(Service):
         handles: Sequence[ShardHandle],
         messenger: Messenger,
         *,
-        changes: Changes,
+        changes: MembershipChanges,
         gate: LocalGate,
         transactions: TransactionCoordinator,
         stats: MigrationStats,

@@ -17,7 +17,7 @@ from operator import ne
 from msgspec.structs import replace
 
 from respkv.cluster.map import Change, ClusterMap, Migration, Transfer
-from respkv.cluster.reports import ClusterView, ShardReport
+from respkv.cluster.reports import ReportView, ShardReport
 from respkv.cluster.topology import Topology
 from respkv.printable import counted
 
@@ -57,7 +57,7 @@ def _owner(migration: Migration) -> int:
     return migration.target if migration.state == "handed_over" else migration.source
 
 
-def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterView) -> str:
+def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ReportView) -> str:
     """Returns what the migration waits for, or "" if it has ended."""
     if migration.state == "copying":
         return _copying_reason(migration, view)
@@ -75,7 +75,7 @@ def waiting_reason(cluster_map: ClusterMap, migration: Migration, view: ClusterV
     return ""
 
 
-def _copying_reason(migration: Migration, view: ClusterView) -> str:
+def _copying_reason(migration: Migration, view: ReportView) -> str:
     what = f"{counted(len(migration.slots), 'slot')} from shard {migration.source} to shard {migration.target}"
     report = source_report(migration, view)
     if report is None or not report.is_ready:
@@ -84,13 +84,13 @@ def _copying_reason(migration: Migration, view: ClusterView) -> str:
     return f"handing over {what}" + (f"; postponed because {problem}" if problem else "")
 
 
-def source_report(migration: Migration, view: ClusterView) -> ShardReport | None:
+def source_report(migration: Migration, view: ReportView) -> ShardReport | None:
     """Returns the report of the source's leader if it is copying this migration."""
     _, report = view.leaders.get(migration.source, (None, None))
     return report if report is not None and report.migration == migration.id else None
 
 
-def percent_done(migration: Migration, view: ClusterView) -> int:
+def percent_done(migration: Migration, view: ReportView) -> int:
     """Returns how much of the migration's data has reached the target."""
     if migration.state != "copying":
         return 100 if migration.state == "handed_over" else 0
@@ -98,7 +98,7 @@ def percent_done(migration: Migration, view: ClusterView) -> int:
     return 0 if report is None else 100 * report.copied_keys // max(report.keys, 1)
 
 
-def keys_copied(change: Change, view: ClusterView) -> int:
+def keys_copied(change: Change, view: ReportView) -> int:
     """Returns about how many keys the change has handed over, or has copied in its current migration."""
     migration = change.migration
     report = source_report(migration, view) if migration is not None and migration.state == "copying" else None
@@ -112,7 +112,7 @@ def moved_slots(before: Topology, after: Topology) -> frozenset[int]:
     return frozenset(compress(count(), map(ne, before.slots, after.slots)))
 
 
-def is_durable_once_committed(cluster_map: ClusterMap, view: ClusterView) -> bool:
+def is_durable_once_committed(cluster_map: ClusterMap, view: ReportView) -> bool:
     """Whether a change that moves slots is running, and all connected nodes are known to have it in their maps.
 
     Such nodes sync every write before they acknowledge it. A node that connects later receives the map before any Raft

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from respkv.address import is_loopback
 from respkv.cluster.map import MEMBERSHIP_VERSION, NEWEST_VERSION, Change, ClusterMap, Placement
-from respkv.cluster.reports import ClusterView, Report
+from respkv.cluster.reports import Report, ReportView
 from respkv.cluster.topology import Node
 from respkv.control.planning.placement import Choice, balance_leaders, choose_replicas
 from respkv.control.planning.steps import unsafe_reason
@@ -57,11 +57,11 @@ class Decision(NamedTuple):
     map: ClusterMap
 
 
-Request = Callable[[ClusterMap, ClusterView], Decision]
+Request = Callable[[ClusterMap, ReportView], Decision]
 """A planning function such as `remove` or `move`, with the operator's arguments bound."""
 
 
-def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, first_host: str = "") -> Decision:
+def join(cluster_map: ClusterMap, view: ReportView, *, node: Node, zone: str, first_host: str = "") -> Decision:
     """Adds a node that holds no replica yet. This is allowed while another membership change is running.
 
     A member that is not connected may join again at its address: it has lost its disk, or is retrying. `zone` is the
@@ -97,7 +97,7 @@ def join(cluster_map: ClusterMap, view: ClusterView, *, node: Node, zone: str, f
     return decide(cluster_map, joined, title, [f"add node {node.id} at {node.address}"])
 
 
-def remove(cluster_map: ClusterMap, view: ClusterView, *, node: str) -> Decision:
+def remove(cluster_map: ClusterMap, view: ReportView, *, node: str) -> Decision:
     """Moves a node's replicas to other nodes, and then removes it."""
     title = f"node remove {node}"
     if node in cluster_map.removed:
@@ -111,7 +111,7 @@ def remove(cluster_map: ClusterMap, view: ClusterView, *, node: str) -> Decision
     return _begin(cluster_map, view, title, goal, leaving=(node,))
 
 
-def replace_node(cluster_map: ClusterMap, view: ClusterView, *, old: str, new: str) -> Decision:
+def replace_node(cluster_map: ClusterMap, view: ReportView, *, old: str, new: str) -> Decision:
     """Moves the replicas of node `old` to node `new`, and then removes `old`.
 
     If `new` already has a replica of a shard, the replica on `old` moves to a third node.
@@ -133,7 +133,7 @@ def replace_node(cluster_map: ClusterMap, view: ClusterView, *, old: str, new: s
     return _begin(cluster_map, view, title, goal, leaving=(old,))
 
 
-def set_replicas(cluster_map: ClusterMap, view: ClusterView, *, count: int) -> Decision:
+def set_replicas(cluster_map: ClusterMap, view: ReportView, *, count: int) -> Decision:
     """Adds or removes replicas until every shard has `count`."""
     title = f"shard replicas {count}"
     if not 1 <= count <= REPLICAS_MAX:
@@ -157,7 +157,7 @@ def set_replicas(cluster_map: ClusterMap, view: ClusterView, *, count: int) -> D
     return _begin(cluster_map, view, title, _choose(cluster_map, view, choices))
 
 
-def move(cluster_map: ClusterMap, view: ClusterView, *, shard: int, source: str, target: str) -> Decision:
+def move(cluster_map: ClusterMap, view: ReportView, *, shard: int, source: str, target: str) -> Decision:
     """Moves the replica of `shard` from node `source` to node `target`.
 
     If `source` is the shard's preferred leader, `target` takes over that role.
@@ -181,7 +181,7 @@ def move(cluster_map: ClusterMap, view: ClusterView, *, shard: int, source: str,
     return _begin(cluster_map, view, title, goal)
 
 
-def set_address(cluster_map: ClusterMap, view: ClusterView, *, node: Node) -> Decision:
+def set_address(cluster_map: ClusterMap, view: ReportView, *, node: Node) -> Decision:
     """Changes a node's address. Raft identifies nodes by id, so only the map changes."""
     title = f"node address {node.id} {node.address}"
     _require_member(cluster_map, node.id)
@@ -205,7 +205,7 @@ def set_address(cluster_map: ClusterMap, view: ClusterView, *, node: Node) -> De
     return decide(cluster_map, replace(cluster_map, topology=topology.with_nodes(nodes)), title, [line], warnings)
 
 
-def cancel(cluster_map: ClusterMap, _view: ClusterView, *, rolls_back: bool) -> Decision:
+def cancel(cluster_map: ClusterMap, _view: ReportView, *, rolls_back: bool) -> Decision:
     """Stops the running change after its current step. With `rolls_back`, that step is abandoned too.
 
     A migration that has not been handed over is always aborted, because its source still has all keys.
@@ -229,7 +229,7 @@ def cancel(cluster_map: ClusterMap, _view: ClusterView, *, rolls_back: bool) -> 
     return Decision(plan, replace(cluster_map, change=replace(change, is_cancelled=True, rolls_back=rolls_back)))
 
 
-def upgrade(cluster_map: ClusterMap, view: ClusterView, *, dead: Collection[str] = ()) -> Decision:
+def upgrade(cluster_map: ClusterMap, view: ReportView, *, dead: Collection[str] = ()) -> Decision:
     """Raises the cluster version.
 
     Before that is committed, all nodes except those that the operator has declared `dead` must mark their data
@@ -278,7 +278,7 @@ def _require_version(cluster_map: ClusterMap) -> None:
         )
 
 
-def require_coordinator(cluster_map: ClusterMap, view: ClusterView) -> None:
+def require_coordinator(cluster_map: ClusterMap, view: ReportView) -> None:
     """Raises `Refused` unless shard 0, which stores the map, has a quorum.
 
     Call it before any check whose error message suggests a remedy that needs this quorum.
@@ -286,7 +286,7 @@ def require_coordinator(cluster_map: ClusterMap, view: ClusterView) -> None:
     require_quorum(cluster_map, view, 0)
 
 
-def require_quorum(cluster_map: ClusterMap, view: ClusterView, shard: int) -> None:
+def require_quorum(cluster_map: ClusterMap, view: ReportView, shard: int) -> None:
     """Raises `Refused` unless a majority of the shard's replicas is on nodes that are up."""
     replicas = cluster_map.placement[shard]
     if reason := unsafe_reason(shard, replicas, replicas, view):
@@ -336,7 +336,7 @@ def _holders(cluster_map: ClusterMap, node: Node) -> dict[str, str]:
     }
 
 
-def _take_address(cluster_map: ClusterMap, view: ClusterView, node: Node) -> list[str]:
+def _take_address(cluster_map: ClusterMap, view: ReportView, node: Node) -> list[str]:
     """Returns a warning for each other node that the map lists at the address of `node`, but that may have left it.
 
     Nodes that exchange addresses are recorded one at a time, so two of them share an address in between. Raises
@@ -396,7 +396,7 @@ def _vacate(cluster_map: ClusterMap, node: str, successor: str | None) -> list[C
     return choices
 
 
-def _choose(cluster_map: ClusterMap, view: ClusterView, choices: list[Choice]) -> Placement:
+def _choose(cluster_map: ClusterMap, view: ReportView, choices: list[Choice]) -> Placement:
     goal = choose_replicas(choices, cluster_map.zone_of, view.is_alive)
     return balance_leaders(goal, [shard for shard, choice in enumerate(choices) if choice.count], view.is_alive)
 
@@ -413,7 +413,7 @@ def _substitute(replicas: tuple[str, ...], old: str, new: str) -> tuple[str, ...
 
 
 def _begin(
-    cluster_map: ClusterMap, view: ClusterView, title: str, goal: Placement, leaving: tuple[str, ...] = ()
+    cluster_map: ClusterMap, view: ReportView, title: str, goal: Placement, leaving: tuple[str, ...] = ()
 ) -> Decision:
     previous = cluster_map.placement
     lines = describe_replica_steps(previous, goal, view)
@@ -423,7 +423,7 @@ def _begin(
     return decide(cluster_map, replace(cluster_map, change=change), title, lines, warnings)
 
 
-def describe_replica_steps(previous: Placement, goal: Placement, view: ClusterView) -> list[str]:
+def describe_replica_steps(previous: Placement, goal: Placement, view: ReportView) -> list[str]:
     """Returns a line for each shard whose replicas change. Raises `Refused` if too few nodes are up for one of them."""
     lines = []
     for shard, (before, after) in enumerate(zip(previous, goal, strict=True)):
@@ -434,7 +434,7 @@ def describe_replica_steps(previous: Placement, goal: Placement, view: ClusterVi
     return lines
 
 
-def placement_warnings(cluster_map: ClusterMap, view: ClusterView, goal: Placement) -> list[str]:
+def placement_warnings(cluster_map: ClusterMap, view: ReportView, goal: Placement) -> list[str]:
     """Returns a warning for each way in which the placement `goal` lacks redundancy."""
     warnings = zone_warnings(cluster_map, goal)
     if (fewest := min(len(replicas) for replicas in goal if replicas)) < 3:
@@ -446,7 +446,7 @@ def placement_warnings(cluster_map: ClusterMap, view: ClusterView, goal: Placeme
     return warnings
 
 
-def _remedy(replicas: tuple[str, ...], view: ClusterView) -> str:
+def _remedy(replicas: tuple[str, ...], view: ReportView) -> str:
     if 2 * sum(map(view.is_alive, replicas)) > len(replicas):
         return "start the nodes that are down, or replace or remove them first"
     return "start the nodes that are down; if they are lost, see `respkv recover --help`"

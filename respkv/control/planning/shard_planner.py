@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from respkv.cluster.map import MIGRATION_SLOTS_MAX, Change, ClusterMap, Placement, Transfer
-from respkv.cluster.reports import ClusterView, Report
+from respkv.cluster.reports import Report, ReportView
 from respkv.cluster.ring import SHARDS_MAX
 from respkv.cluster.topology import SHARD_IDS
 from respkv.control.planning import slot_plans
@@ -46,7 +46,7 @@ _SLOWER = (
 )
 
 
-def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
+def add(cluster_map: ClusterMap, view: ReportView, *, shard: int, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
     """Creates the shard with the number `shard`, with as many replicas as shard 0 and an equal share of the slots.
 
     The number must be the next unused one. The request names it so that a retry cannot add a second shard.
@@ -95,7 +95,7 @@ def add(cluster_map: ClusterMap, view: ClusterView, *, shard: int, slots_max: in
     return decide(cluster_map, changed, title, lines, warnings)
 
 
-def remove(cluster_map: ClusterMap, view: ClusterView, *, shard: int, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
+def remove(cluster_map: ClusterMap, view: ReportView, *, shard: int, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
     """Distributes a shard's slots among the other shards, and then deletes its replicas."""
     title, topology = f"shard remove {shard}", cluster_map.topology
     if shard == 0:
@@ -113,7 +113,7 @@ def remove(cluster_map: ClusterMap, view: ClusterView, *, shard: int, slots_max:
     return decide(cluster_map, _with_change(cluster_map, change), title, [*_describe(transfers), last])
 
 
-def rebalance(cluster_map: ClusterMap, view: ClusterView, *, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
+def rebalance(cluster_map: ClusterMap, view: ReportView, *, slots_max: int = MIGRATION_SLOTS_MAX) -> Decision:
     """Evens out the replicas and preferred leaders per node, and the slots per shard."""
     title = "shard rebalance"
     if running := admit(cluster_map, title):
@@ -143,7 +143,7 @@ def _with_change(cluster_map: ClusterMap, change: Change) -> ClusterMap:
     return replace(cluster_map, topology=replace(topology, epoch=topology.epoch + 1), change=change)
 
 
-def _place_new_shard(cluster_map: ClusterMap, view: ClusterView) -> Placement:
+def _place_new_shard(cluster_map: ClusterMap, view: ReportView) -> Placement:
     placement = cluster_map.placement
     choices = [*map(Choice, placement), Choice((), cluster_map.node_ids, len(placement[0]))]
     alive = tuple(filter(view.is_alive, cluster_map.node_ids))
@@ -157,19 +157,17 @@ def _place_new_shard(cluster_map: ClusterMap, view: ClusterView) -> Placement:
     return balance_leaders(goal, [len(placement)], view.is_alive)
 
 
-def _check_transfers(
-    cluster_map: ClusterMap, view: ClusterView, goal: Placement, transfers: Sequence[Transfer]
-) -> None:
+def _check_transfers(cluster_map: ClusterMap, view: ReportView, goal: Placement, transfers: Sequence[Transfer]) -> None:
     _check_shards(cluster_map, view, {shard for each in transfers for shard in (each.source, each.target)})
     _check_room(goal, view, {each.target for each in transfers})
 
 
-def _check_shards(cluster_map: ClusterMap, view: ClusterView, shards: Iterable[int]) -> None:
+def _check_shards(cluster_map: ClusterMap, view: ReportView, shards: Iterable[int]) -> None:
     for shard in sorted(shards):
         require_quorum(cluster_map, view, shard)
 
 
-def _check_room(goal: Placement, view: ClusterView, targets: Iterable[int]) -> None:
+def _check_room(goal: Placement, view: ReportView, targets: Iterable[int]) -> None:
     for shard in sorted(targets):
         if reason := no_room_reason(shard, goal[shard], view):
             raise Refused(f"{reason}; free space or raise the limit first")

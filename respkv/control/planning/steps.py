@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from respkv.cluster.map import Change, ClusterMap, Migration
-from respkv.cluster.reports import ClusterView
+from respkv.cluster.reports import ReportView
 from respkv.control.planning import migration
 
 
-def next_step(cluster_map: ClusterMap, view: ClusterView) -> ClusterMap | str:
+def next_step(cluster_map: ClusterMap, view: ReportView) -> ClusterMap | str:
     """Returns the map that advances the running change, or a sentence that says what the change waits for."""
     change = cluster_map.change
     assert change is not None
@@ -45,7 +45,7 @@ def next_step(cluster_map: ClusterMap, view: ClusterView) -> ClusterMap | str:
     return _refill_reason(cluster_map, view) or _finish(cluster_map, change)
 
 
-def _move_replicas(cluster_map: ClusterMap, change: Change, pending: list[int], view: ClusterView) -> ClusterMap | str:
+def _move_replicas(cluster_map: ClusterMap, change: Change, pending: list[int], view: ReportView) -> ClusterMap | str:
     reasons = []
     for shard in pending:
         reasons.append(unsafe_reason(shard, cluster_map.placement[shard], change.goal[shard], view))
@@ -63,7 +63,7 @@ def _is_abandoning_new_shard(cluster_map: ClusterMap, change: Change) -> bool:
     return not change.previous[shard] and not cluster_map.topology.shards[shard].tokens
 
 
-def _follow_founder(cluster_map: ClusterMap, change: Change, view: ClusterView) -> ClusterMap | None:
+def _follow_founder(cluster_map: ClusterMap, change: Change, view: ReportView) -> ClusterMap | None:
     """Returns the map that lets a founder which has lost its journal found the shard again, or None.
 
     That is safe only while `change.founder` is set, because no other node has been given a replica yet.
@@ -76,7 +76,7 @@ def _follow_founder(cluster_map: ClusterMap, change: Change, view: ClusterView) 
     return replace(cluster_map, change=replace(change, founder=report.incarnation))
 
 
-def blocked_by(cluster_map: ClusterMap, view: ClusterView) -> str:
+def blocked_by(cluster_map: ClusterMap, view: ReportView) -> str:
     """Returns the missing majority or lack of room that stops a change which moves slots, or "" if nothing does."""
     change = cluster_map.change
     if change is None or not change.transfers:
@@ -99,7 +99,7 @@ def blocked_by(cluster_map: ClusterMap, view: ClusterView) -> str:
     return _copy_obstacle(cluster_map, view, transfers[0].source, transfers[0].target) if transfers else ""
 
 
-def _migration_obstacle(cluster_map: ClusterMap, current: Migration, view: ClusterView) -> str:
+def _migration_obstacle(cluster_map: ClusterMap, current: Migration, view: ReportView) -> str:
     if current.state == "aborted":
         return _outage(cluster_map, view, 0, current.target)
     if current.state == "handed_over":
@@ -110,11 +110,11 @@ def _migration_obstacle(cluster_map: ClusterMap, current: Migration, view: Clust
     return "" if report is None else report.blocked_by
 
 
-def _copy_obstacle(cluster_map: ClusterMap, view: ClusterView, source: int, target: int) -> str:
+def _copy_obstacle(cluster_map: ClusterMap, view: ReportView, source: int, target: int) -> str:
     return _outage(cluster_map, view, 0, source, target) or no_room_reason(target, cluster_map.placement[target], view)
 
 
-def _outage(cluster_map: ClusterMap, view: ClusterView, *shards: int) -> str:
+def _outage(cluster_map: ClusterMap, view: ReportView, *shards: int) -> str:
     """Returns a sentence about the first of `shards` that has no quorum or no leader, or ""."""
     for shard in shards:
         voters = view.leaders[shard][1].voters if shard in view.leaders else cluster_map.placement[shard]
@@ -125,7 +125,7 @@ def _outage(cluster_map: ClusterMap, view: ClusterView, *shards: int) -> str:
     return ""
 
 
-def no_room_reason(shard: int, nodes: Sequence[str], view: ClusterView) -> str:
+def no_room_reason(shard: int, nodes: Sequence[str], view: ReportView) -> str:
     """Returns a sentence about the first of `nodes` that has no room for more data of `shard`, or ""."""
     for node in nodes:
         if not view.has_room(node):
@@ -140,7 +140,7 @@ def pending_shards(cluster_map: ClusterMap) -> list[int]:
     return [shard.id for shard in cluster_map.topology.shards if shard.replicas != goal[shard.id]]
 
 
-def unsafe_reason(shard: int, before: Sequence[str], after: Sequence[str], view: ClusterView) -> str:
+def unsafe_reason(shard: int, before: Sequence[str], after: Sequence[str], view: ReportView) -> str:
     """Returns why too few nodes are alive for a shard to move from the nodes `before` to `after`, or "" if it can."""
 
     def down(nodes: Sequence[str]) -> str:
@@ -157,11 +157,11 @@ def unsafe_reason(shard: int, before: Sequence[str], after: Sequence[str], view:
     return ""
 
 
-def _has_quorum(voters: Sequence[str], view: ClusterView) -> bool:
+def _has_quorum(voters: Sequence[str], view: ReportView) -> bool:
     return 2 * sum(map(view.is_alive, voters)) > len(voters)
 
 
-def why_not_at_target(cluster_map: ClusterMap, view: ClusterView, shard: int) -> str:
+def why_not_at_target(cluster_map: ClusterMap, view: ReportView, shard: int) -> str:
     """Returns what keeps a shard's Raft configuration from matching its replicas in the map, or "" if it matches."""
     target = cluster_map.topology.shards[shard].replicas
     down = [node for node in target if not view.is_alive(node)]
@@ -177,7 +177,7 @@ def why_not_at_target(cluster_map: ClusterMap, view: ClusterView, shard: int) ->
     return f"shard {shard}: {report.waiting_for or 'its leader is changing the Raft configuration'}"
 
 
-def _refill_reason(cluster_map: ClusterMap, view: ClusterView) -> str:
+def _refill_reason(cluster_map: ClusterMap, view: ReportView) -> str:
     """Returns a sentence about a replica on a connected node that may not be a Raft voter yet, or "" if none exists."""
     for shard in cluster_map.topology.shards:
         for node in filter(view.is_alive, shard.replicas):
@@ -188,7 +188,7 @@ def _refill_reason(cluster_map: ClusterMap, view: ClusterView) -> str:
     return ""
 
 
-def _roll_back(cluster_map: ClusterMap, change: Change, view: ClusterView) -> ClusterMap | None:
+def _roll_back(cluster_map: ClusterMap, change: Change, view: ReportView) -> ClusterMap | None:
     """Returns the map that abandons the current step of a cancelled change, or None if the step should complete.
 
     The shard returns to its previous replicas. If it has already removed one of them, it keeps its current voters
@@ -225,7 +225,7 @@ def _finish(cluster_map: ClusterMap, change: Change) -> ClusterMap:
     )
 
 
-def with_reported_zones(cluster_map: ClusterMap, view: ClusterView) -> ClusterMap:
+def with_reported_zones(cluster_map: ClusterMap, view: ReportView) -> ClusterMap:
     """Returns the map with the zones that its nodes report, or the same object if none changed."""
     reported = {node: report.zone for node, report in view.reports.items() if node in cluster_map.node_ids}
     zones = {node: zone for node, zone in (cluster_map.zones | reported).items() if zone}

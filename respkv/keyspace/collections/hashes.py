@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.pages import Fields, earliest
-from respkv.keyspace.collections.tree import Node, Root, count_items
+from respkv.keyspace.collections.tree import Root, TreeNode, count_items
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.values import HASH, ReadNeedsLog
 from respkv.reply_limit import Meter
@@ -92,7 +92,7 @@ class HashValue(Mapping):
         self._removed()
         return removed, examined
 
-    def _remove_expired(self, root: Root, node: Node, fields_max: int) -> tuple[int, int]:
+    def _remove_expired(self, root: Root, node: TreeNode, fields_max: int) -> tuple[int, int]:
         """Does `remove_expired` for the subtree of `node`, starting with the child with the earliest field expiry."""
         removed = examined = 0
         now_ms = self._db.now_ms
@@ -100,7 +100,7 @@ class HashValue(Mapping):
             if examined >= fields_max:
                 break
             child: Any = self._db.pages.child(root, 0, node, at)
-            is_node = isinstance(child, Node)
+            is_node = isinstance(child, TreeNode)
             here = self._remove_expired(root, child, fields_max - examined) if is_node else self._remove_from(child)
             count_items([(node, at)], -here[0])
             node.log_child(at, child.due_ms)

@@ -26,7 +26,7 @@ PAGES_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
 _KEYS_PER_STEP: Final = 5000  # keys examined per step
 _READS_PER_STEP: Final = 10  # roots read per step
-_STEPS_PER_ROUND: Final = 30  # about 3 % of the CPU at one collection pass per second
+_STEPS_PER_PASS: Final = 30  # about 3 % of the CPU at one collection pass per second
 _Seen = tuple[int, bytes, int]  # the name page's version, the collection's key, and its root's base version
 _UNSEEN: Final[_Seen] = (-1, b"", -1)
 
@@ -49,7 +49,7 @@ class Orphans:
 
     def skips_round(self) -> bool:
         """Whether a caller that searches once a second should skip this pass, because the last search was costly."""
-        self._steps_owed = max(0, self._steps_owed - _STEPS_PER_ROUND)
+        self._steps_owed = max(0, self._steps_owed - _STEPS_PER_PASS)
         if self._steps_owed:
             self._new_names.clear()  # a search on disk does not use them
         return self._steps_owed > 0

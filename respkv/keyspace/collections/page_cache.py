@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
 from respkv.keyspace.collections.rows import Rows, StreamRoot
-from respkv.keyspace.collections.tree import Node, Root, count_items, items_in
+from respkv.keyspace.collections.tree import Root, TreeNode, count_items, items_in
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import COLLECTION_ID_BYTES, TYPE, page_key, timer_key
 from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
@@ -270,7 +270,7 @@ class PageCache:
         self._newer_bytes += root.held_bytes
         self._account(root, root)
 
-    def child(self, root: Root, order: int, node: Node, at: int) -> Page:
+    def child(self, root: Root, order: int, node: TreeNode, at: int) -> Page:
         """Returns child number `at` of `node` in tree number `order`, loading it if necessary.
 
         Raises `Damaged` if its record is corrupt.
@@ -311,10 +311,10 @@ class PageCache:
             self._engine.on_damage(corruption)
             raise corruption
         record_type = records[0].type
-        kind: type[Page] = Node if is_node else _page_class(record_type, order)
+        kind: type[Page] = TreeNode if is_node else _page_class(record_type, order)
         return kind.load(record_type, key, records)
 
-    def empty(self, root: Root, node: Node, at: int) -> Page:
+    def empty(self, root: Root, node: TreeNode, at: int) -> Page:
         """Replaces the list page that is child `at` of `node` with an empty one, without loading it. Returns the new
         page."""
         number = node.numbers[at]
@@ -447,7 +447,7 @@ class PageCache:
             assert isinstance(page, Fields)
             orders.append(page.ranked(self.check))
         for each in orders:
-            top = Node(page.type, b"", 0, [], [], [], [])
+            top = TreeNode(page.type, b"", 0, [], [], [], [])
             top.replace(0, 0, *self._split(batch, root, each, pieces))
             top.due_ms = each.due_ms
             root.tops.append(top)
@@ -472,7 +472,7 @@ class PageCache:
             found.append(piece)
         return bounds, numbers, found
 
-    def _finish_node(self, batch: Batch, root: Root, node: Node) -> None:
+    def _finish_node(self, batch: Batch, root: Root, node: TreeNode) -> None:
         """Writes the changed pages below `node`, splitting, merging and removing its children as needed."""
         expires = node.due_ms
         left = sorted(node.changed)
@@ -483,7 +483,7 @@ class PageCache:
             before, number = node.changed.pop(at), node.numbers[at]
             child = root.newer[number]
             if node.height:
-                assert isinstance(child, Node)
+                assert isinstance(child, TreeNode)
                 self._finish_node(batch, root, child)
             expires = expires or child.due_ms
             if child.is_underfull and (not len(child) or self._merge_left(root, node, at, child)):
@@ -504,13 +504,13 @@ class PageCache:
         if expires:
             node.due_ms = earliest(node.child_due_ms)
 
-    def _merge_left(self, root: Root, node: Node, at: int, child: Page) -> bool:
+    def _merge_left(self, root: Root, node: TreeNode, at: int, child: Page) -> bool:
         """Moves the items of an underfull child into its left sibling, if that is cached and has room. Returns whether
         it did."""
         before = root.newer.get(node.numbers[at - 1]) if at else None
         if before is None or not before.has_capacity(child, self._tunables):
             return False
-        if isinstance(child, Node):
+        if isinstance(child, TreeNode):
             child.bounds[0] = node.bounds[at]  # lower than the child's own bound if its first page was removed
         before.absorb(child)
         count_items([(node, at - 1)], items_in(child))
@@ -519,7 +519,7 @@ class PageCache:
     def _add_level(self, batch: Batch, root: Root, order: int) -> None:
         """Adds a level to tree number `order` by splitting its top node."""
         top = root.tops[order]
-        higher = Node(top.type, b"", top.height + 1, [], [], [], [])
+        higher = TreeNode(top.type, b"", top.height + 1, [], [], [], [])
         higher.replace(0, 0, *self._split(batch, root, top, max(2, top.split_count(self._tunables))))
         higher.due_ms = top.due_ms
         root.tops[order] = higher

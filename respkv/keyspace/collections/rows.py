@@ -14,7 +14,7 @@ from msgspec import field
 
 from respkv.keyspace.collections.pages import Bound, Page, cuts, decode, encode, replayed
 from respkv.keyspace.collections.pending import PendingIndex
-from respkv.keyspace.collections.tree import Node, Root
+from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import COLLECTION_ID_BYTES, page_key
 from respkv.keyspace.values import STREAM
@@ -108,10 +108,10 @@ class StreamRoot(Root):
 
     @classmethod
     def new(cls, key: bytes) -> StreamRoot:
-        tops = [Node(STREAM, b"", 0, [], [], [], []) for _ in range(2)]
+        tops = [TreeNode(STREAM, b"", 0, [], [], [], []) for _ in range(2)]
         return cls(STREAM, key, os.urandom(COLLECTION_ID_BYTES), 0, tops)
 
-    def add_first(self, top: Node, keys: list[bytes], rows: list[Any]) -> None:
+    def add_first(self, top: TreeNode, keys: list[bytes], rows: list[Any]) -> None:
         """Adds the first leaf page to the empty tree whose top node is `top`."""
         number = self.next_number()
         page = self.newer[number] = Rows(STREAM, page_key(self.collection_id, number), keys, rows)
@@ -129,7 +129,7 @@ class StreamRoot(Root):
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> StreamRoot:
         collection_id, last, head, *tops = decode(records[0].value)
-        root = cls(STREAM, key, collection_id, last, [Node.of(STREAM, b"", top) for top in tops])
+        root = cls(STREAM, key, collection_id, last, [TreeNode.of(STREAM, b"", top) for top in tops])
         root.head = head
         for record in records[1:]:
             if record.value:

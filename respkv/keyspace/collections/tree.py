@@ -1,9 +1,9 @@
 """Large collections, stored as counted B+ trees of pages.
 
 Each node has a bounded number of items or children. A `Root` is stored under the collection's key. It holds the top
-`Node` of each of the collection's trees. For each child, a node lists its lower bound, its page number, the number of
-items below it, and the earliest expiry among them. So finding an item by position is as fast as by field, and a change
-touches one leaf page and its ancestors.
+`TreeNode` of each of the collection's trees. For each child, a node lists its lower bound, its page number, the number
+of items below it, and the earliest expiry among them. So finding an item by position is as fast as by field, and a
+change touches one leaf page and its ancestors.
 
 | record | image                                             | operations                                  |
 | ------ | ------------------------------------------------- | ------------------------------------------- |
@@ -37,8 +37,8 @@ from respkv.storage.record import Record
 _decode_root = msgspec.msgpack.Decoder(list[Any]).decode
 
 END_SCAN_CHILDREN: Final = 16
-"""The number of children at each end of a node that `Node.find` scans before it computes prefix sums."""
-Path = list[tuple["Node", int]]
+"""The number of children at each end of a node that `TreeNode.find` scans before it computes prefix sums."""
+Path = list[tuple["TreeNode", int]]
 """The nodes from the top of a tree to a leaf page, each with the index of the child taken."""
 
 
@@ -46,7 +46,7 @@ def _bounds(values: list[Any]) -> list[Bound]:
     return [tuple(value) if type(value) is list else value for value in values]
 
 
-class Node(Page):
+class TreeNode(Page):
     """An interior page of a tree.
 
     Attributes:
@@ -146,12 +146,12 @@ class Node(Page):
         return encode(self.as_list())
 
     @classmethod
-    def of(cls, record_type: int, key: bytes, content: list[Any]) -> Node:
+    def of(cls, record_type: int, key: bytes, content: list[Any]) -> TreeNode:
         height, bounds, numbers, counts, child_due_ms = content
         return cls(record_type, key, height, _bounds(bounds), numbers, counts, child_due_ms)
 
     @classmethod
-    def load(cls, record_type: int, key: bytes, records: list[Record]) -> Node:
+    def load(cls, record_type: int, key: bytes, records: list[Record]) -> TreeNode:
         return replayed(cls.of(record_type, key, decode(records[0].value)), records)
 
     def replay(self, words: list[Any]) -> None:
@@ -165,7 +165,7 @@ class Node(Page):
         self.due_ms = earliest(self.child_due_ms)
 
     def absorb(self, other: Page) -> None:
-        assert isinstance(other, Node)
+        assert isinstance(other, TreeNode)
         super().absorb(other)
         self.bounds += other.bounds
         self.numbers += other.numbers
@@ -173,11 +173,11 @@ class Node(Page):
         self.items, self.ends, self.earlier_ends = self.items + other.items, [], []
         self.child_due_ms += other.child_due_ms
 
-    def pieces(self, count: int, check: Check) -> list[tuple[Bound, Node]]:
+    def pieces(self, count: int, check: Check) -> list[tuple[Bound, TreeNode]]:
         found = []
         for start, end in cuts(len(self), count):
             bounds, numbers, counts = self.bounds[start:end], self.numbers[start:end], self.counts[start:end]
-            piece = Node(self.type, b"", self.height, bounds, numbers, counts, self.child_due_ms[start:end])
+            piece = TreeNode(self.type, b"", self.height, bounds, numbers, counts, self.child_due_ms[start:end])
             found.append((piece.bounds[0], piece))
         return found
 
@@ -200,7 +200,7 @@ def count_items(path: Path, difference: int) -> None:
 
 def items_in(page: Page) -> int:
     """The number of the collection's items in or below `page`."""
-    return page.items if isinstance(page, Node) else len(page)
+    return page.items if isinstance(page, TreeNode) else len(page)
 
 
 def collection_id_and_last(records: list[Record]) -> tuple[bytes, int]:
@@ -228,7 +228,7 @@ class Root(Page):
 
     collection_id: bytes
     last: int
-    tops: list[Node]
+    tops: list[TreeNode]
     newer: dict[int, Page] = field(default_factory=dict)
     older: dict[int, Page] = field(default_factory=dict)
     older_bytes: int = 0
@@ -267,7 +267,7 @@ class Root(Page):
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Root:
         collection_id, last, *tops = _decode_root(records[0].value)
         kind = record_type & ~TREE_FLAG
-        root = cls(kind, key, collection_id, last, [Node.of(kind, b"", top) for top in tops])
+        root = cls(kind, key, collection_id, last, [TreeNode.of(kind, b"", top) for top in tops])
         for record in records[1:]:
             if record.value:
                 root.replay(decode(record.value))

@@ -18,7 +18,7 @@ from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.pages import Bound, Fields, Page
-from respkv.keyspace.collections.tree import Node, Path, Root, count_items
+from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
 from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import TREE_FLAG
 from respkv.reply_limit import Meter
@@ -160,7 +160,7 @@ class Collection:
             at += 1
             path.append((node, at))
             child = self._db.pages.child(root, order, node, at)
-            while isinstance(child, Node):
+            while isinstance(child, TreeNode):
                 path.append((child, 0))
                 child = self._db.pages.child(root, order, child, 0)
             yield child, 0
@@ -259,7 +259,7 @@ class Mapping(Collection):
         """A uniformly random field."""
         root = self.root
         page: Any = root.tops[0] if isinstance(root, Root) else root
-        while type(page) is Node:
+        while type(page) is TreeNode:
             page = self._db.pages.child(root, 0, page, page.pick(rng))  # type: ignore[arg-type]
         field: bytes = page.pick(rng)
         return field
@@ -337,7 +337,7 @@ class Mapping(Collection):
             if at + 1 < len(node):
                 following = node.bounds[at + 1]
             child = self._db.pages.child(root, 0, node, at)
-            if not isinstance(child, Node):
+            if not isinstance(child, TreeNode):
                 assert isinstance(child, Fields)
                 return child, following
             node = child

@@ -21,7 +21,7 @@ from respkv.node.recovery.slot_state import slots_in
 from respkv.node.recovery.survey import Survivor
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     """What every surviving directory is rewritten to.
 
     Attributes:
@@ -45,7 +45,7 @@ def newest_map(survivors: Sequence[Survivor]) -> ClusterMap:
     return max(survivors, key=lambda each: (each.map.revision, each.node)).map
 
 
-def make_plan(survivors: Sequence[Survivor]) -> Plan:
+def make_plan(survivors: Sequence[Survivor]) -> RecoveryPlan:
     """Returns the plan for these survivors, in whatever order they are given.
 
     Raises Refused unless they are distinct members of one cluster.
@@ -80,7 +80,7 @@ def make_plan(survivors: Sequence[Survivor]) -> Plan:
         zones={node: zone for node, zone in before.zones.items() if node in by_node},
         removed=(*before.removed, *(node for node in before.node_ids if node not in by_node)),
     )
-    return Plan(
+    return RecoveryPlan(
         map=cluster_map,
         term=max(each.contents.term for each in survivors) + 1,
         recreated=tuple(sorted(kept - held)),
@@ -126,7 +126,7 @@ def _candidates(shard: Shard, survivors: Sequence[Survivor], known: Sequence[Top
 def _passed_over(
     topology: Topology, slots: SlotPlan, survivors: Sequence[Survivor]
 ) -> tuple[tuple[str, int, int], ...]:
-    """Returns `Plan.passed_over`. A shard keeps only one replica, and an older one may predate a handover."""
+    """Returns `RecoveryPlan.passed_over`. A shard keeps only one replica, and an older one may predate a handover."""
     empty, known = (
         {slot for ranges in slots.unclaimed.values() for slot in slots_in(ranges)},
         known_topologies(survivors),

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from respkv.node.recovery.plan import Plan, last_replicas, newest_map
+from respkv.node.recovery.plan import RecoveryPlan, last_replicas, newest_map
 from respkv.node.recovery.slot_state import Ranges, slots_in
 from respkv.node.recovery.survey import ReplicaSummary, Survivor
 from respkv.printable import counted
@@ -30,7 +30,7 @@ def findings(survivors: Sequence[Survivor]) -> list[str]:
     return lines
 
 
-def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
+def actions(plan: RecoveryPlan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns one line for each thing that the plan does."""
     before = newest_map(survivors)
     lines = [f"keep node {node.id} at {node.address}" for node in plan.map.topology.nodes]
@@ -54,7 +54,7 @@ def actions(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     return lines
 
 
-def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
+def warnings(plan: RecoveryPlan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns what may be lost, and the reasons not to carry out the plan."""
     lines, has_majorities = _slot_warnings(plan), not plan.recreated and not any(each.is_fenced for each in survivors)
     for shard in (each.id for each in plan.map.topology.live_shards):
@@ -96,7 +96,7 @@ def warnings(plan: Plan, survivors: Sequence[Survivor]) -> list[str]:
     return lines
 
 
-def _slot_warnings(plan: Plan) -> list[str]:
+def _slot_warnings(plan: RecoveryPlan) -> list[str]:
     """Returns what may be lost because shards have returned to different moments of a slot migration."""
     lines = []
     for shard, (own, expected) in plan.slots.mismatched.items():
@@ -117,7 +117,7 @@ def _slot_warnings(plan: Plan) -> list[str]:
     return lines
 
 
-def _except_moved(plan: Plan, shard: int) -> str:
+def _except_moved(plan: RecoveryPlan, shard: int) -> str:
     has_moved = any(old == shard for old, _, _ in plan.slots.moved)
     return ", except older copies in the slots that other shards take over" if has_moved else ""
 

@@ -21,7 +21,7 @@ from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk, make_directory
 from respkv.node.identity import manifest, stamps
 from respkv.node.identity.manifest import Manifest, WrongDirectory
-from respkv.node.recovery.plan import Plan
+from respkv.node.recovery.plan import RecoveryPlan
 from respkv.node.recovery.slot_state import rewrite_slots
 from respkv.node.recovery.survey import Contents, ReplicaSummary
 from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
@@ -41,7 +41,7 @@ _HEADROOM_BYTES: Final = 256 << 20  # the default of `disk-headroom-bytes`
 class Pending(msgspec.Struct, frozen=True):
     """The content of `journal/recovery`: the plan, and the id of the node that will own the directory."""
 
-    plan: Plan
+    plan: RecoveryPlan
     node: str
 
 

@@ -23,7 +23,7 @@ from respkv.node import layout, startup
 from respkv.node.identity import manifest, refounding
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.recovery import rewrite
-from respkv.node.recovery.plan import Plan
+from respkv.node.recovery.plan import RecoveryPlan
 from respkv.node.recovery.rewrite import Pending
 from respkv.node.recovery.slot_owners import latest_topology, reconcile
 from respkv.node.recovery.survey import Contents, read_contents
@@ -87,7 +87,7 @@ def _check_restored_copy(config: Config, cluster_map: ClusterMap) -> None:
             )
 
 
-def _plan_alone(config: Config, before: ClusterMap, contents: Contents) -> Plan:
+def _plan_alone(config: Config, before: ClusterMap, contents: Contents) -> RecoveryPlan:
     if contents.problems:
         raise WrongDirectory(f"{config.dir} cannot run as a single node: {contents.problems[0]}")
     live = before.topology.live_shards
@@ -104,4 +104,4 @@ def _plan_alone(config: Config, before: ClusterMap, contents: Contents) -> Plan:
         topology=topology,
     )
     missing = tuple(shard.id for shard in live if shard.id not in contents.replicas)
-    return Plan(map=cluster_map, term=contents.term + 1, recreated=missing, slots=slots)
+    return RecoveryPlan(map=cluster_map, term=contents.term + 1, recreated=missing, slots=slots)

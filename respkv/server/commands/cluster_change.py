@@ -19,7 +19,7 @@ from respkv.cluster.topology import Node
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.config.values import HOST, NODE_ID, Parser
-from respkv.control.membership.changes import Changes
+from respkv.control.membership.changes import MembershipChanges
 from respkv.control.planning import planner, shard_planner
 from respkv.control.planning.planner import Decision, Request
 from respkv.reply import Reply, RespError
@@ -44,7 +44,7 @@ _WORD_BYTES_MAX = 255
     complexity="O(N * M) for N nodes and M shards",
     syntax="[mode: PLAN | CONFIRM token] request [argument...]",
 )
-def cluster_change(call: Call, changes: Changes, tunables: Tunables) -> Reply | Later:
+def cluster_change(call: Call, changes: MembershipChanges, tunables: Tunables) -> Reply | Later:
     args = call.args[2:]
     if len(args) > _WORDS_MAX or any(len(word) > _WORD_BYTES_MAX for word in args):
         raise errors.bad_subcommand_syntax(*call.args[:2])

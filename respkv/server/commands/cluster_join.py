@@ -19,7 +19,7 @@ from respkv.commands.core.table import command
 from respkv.config import Config, ConfigError
 from respkv.config.example import is_example_secret
 from respkv.config.live import Live
-from respkv.control.membership.changes import Changes
+from respkv.control.membership.changes import MembershipChanges
 from respkv.peers.peers import Peers
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
@@ -39,7 +39,7 @@ log = structlog.get_logger()
     syntax="request signature",
 )
 def cluster_join(
-    call: Call, live: Live, changes: Changes, maps: MapStore, peers: Peers, access: Access
+    call: Call, live: Live, changes: MembershipChanges, maps: MapStore, peers: Peers, access: Access
 ) -> Reply | Later:
     data, signature = call.args[2:]
     config = live.config

@@ -20,10 +20,10 @@ from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
-from respkv.server.dispatch.execution import Execution, MultiStepCall
+from respkv.server.dispatch.exec_call import ExecCall, MultiStepCall
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
-from respkv.server.dispatch.plan import Plan
+from respkv.server.dispatch.plan import ExecPlan
 from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
 from respkv.server.events.monitor import Monitors
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -88,7 +88,7 @@ def exec_(
     _end(call)
     if queue.aborted:
         raise _abort_error(router)
-    plan = Plan(
+    plan = ExecPlan(
         call.connection,
         queue.requests,
         watched.values(),
@@ -109,7 +109,7 @@ def exec_(
                 monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
-    return Execution(call, _batch(call), plan, queue.bytes, router.handles, timekeeper, handlers).start()
+    return ExecCall(call, _batch(call), plan, queue.bytes, router.handles, timekeeper, handlers).start()
 
 
 def _abort_error(router: SlotRouter) -> RespError:

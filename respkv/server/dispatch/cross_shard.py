@@ -33,7 +33,7 @@ from respkv.server.events.flushes import FLUSHES, flush_logger
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
-from respkv.shard.cross_shard.messages import BYTES_PER_TICK, TICK_S
+from respkv.shard.cross_shard.messages import BYTES_PER_TICK, TICK_INTERVAL_S
 from respkv.shard.cross_shard.ownership import changes_data
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
@@ -281,7 +281,7 @@ class _Submission:
         """Encodes the transaction for shard 0, and makes the first attempt."""
         operation = exec_args(list(self._watched), self._commands, CROSS_OP, explains_refusal=True)
         self._operation = for_shard(self._connection.session, operation, 0)
-        self._deadline += len(operation[1]) / BYTES_PER_TICK * TICK_S
+        self._deadline += len(operation[1]) / BYTES_PER_TICK * TICK_INTERVAL_S
         self._send()
 
     def _send(self) -> None:

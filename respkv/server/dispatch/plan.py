@@ -53,7 +53,7 @@ class ShardWork:
         return len(self.commands) - 1
 
 
-class Plan:
+class ExecPlan:
     """The assignment of a transaction's commands to shards. A position is an index into `requests`.
 
     Raises CROSSSLOT, MOVED or EXECABORT if the transaction as a whole cannot run.

@@ -26,7 +26,7 @@ import structlog
 from msgspec.structs import replace
 
 from respkv import errors
-from respkv.cluster.reports import ClusterView, Report
+from respkv.cluster.reports import Report, ReportView
 from respkv.commands.core.table import Growth
 from respkv.raft.group import Group
 from respkv.server.limits.disk_space import DiskSpaceMonitor
@@ -85,7 +85,7 @@ class Degradation:
         cause = " and ".join(CAUSES[resource] for resource in shortages)
         return replace(report, no_room=cause, shortages=shortages, is_disk_critical=self._disk.is_critical)
 
-    def tick(self, view: ClusterView) -> None:
+    def tick(self, view: ReportView) -> None:
         """Applies the rules to the latest reports. Call it about ten times per second."""
         now = self._now()
         self._track(view, now)
@@ -106,7 +106,7 @@ class Degradation:
             handle.refuse("disk", _disk_restriction(group, view, short) if protects else None, "majority")
             handle.refuse("memory", _memory_restriction(group, short) if protects else None, "majority")
 
-    def _track(self, view: ClusterView, now: float) -> None:
+    def _track(self, view: ReportView, now: float) -> None:
         for node, report in view.reports.items():
             if report.no_room:
                 if node not in self._episodes:
@@ -119,13 +119,13 @@ class Degradation:
                     log.info("node_recovered", node=node)
 
 
-def _has_healthy_voter(group: Group, view: ClusterView) -> bool:
+def _has_healthy_voter(group: Group, view: ReportView) -> bool:
     """Returns whether another voter is connected, and reports that it is healthy and not being refilled."""
     healthy = (view.reports.get(node) for node in group.other_voters if node not in group.degraded)
     return any(report is not None and group.shard not in report.refilling for report in healthy)
 
 
-def _disk_restriction(group: Group, view: ClusterView, short: Mapping[str, Report]) -> Restriction | None:
+def _disk_restriction(group: Group, view: ReportView, short: Mapping[str, Report]) -> Restriction | None:
     """Returns a restriction if the shard can commit only with a voter whose disk is about to fill up."""
     voters = group.configuration.voters
     critical = [node for node in voters if node in short and short[node].is_disk_critical]

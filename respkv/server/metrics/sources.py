@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from respkv.config.live import Live
-from respkv.control.membership.changes import Changes
+from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.verification.verifier import Verifier
 from respkv.peers.peers import Peers
@@ -36,7 +36,7 @@ class MetricSources:
 
     access: Access
     acks: Acks
-    changes: Changes
+    changes: MembershipChanges
     channels: Channels
     client_limits: ClientLimits
     clients: ClientRegistry

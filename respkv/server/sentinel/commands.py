@@ -15,7 +15,7 @@ from respkv.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, 
 from respkv.resp.encoder import encode
 from respkv.server.commands.connection import is_printable, parse_protocol
 from respkv.server.sentinel.events import CHANNELS, EventSource
-from respkv.server.sentinel.records import Records
+from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.session.session import Session
 from respkv.version import REDIS_VERSION, __version__
 
@@ -47,7 +47,7 @@ class SentinelClient:
         has_quit: the connection must be closed after the last reply.
     """
 
-    def __init__(self, session: Session, records: Records) -> None:
+    def __init__(self, session: Session, records: SentinelRecords) -> None:
         self.session = session
         self.records = records
         self.channels: dict[bytes, list[bytes]] = {}
@@ -223,14 +223,14 @@ def _master_address(client: SentinelClient, args: Args) -> Reply:
     return NULL_ARRAY if address is None else [address.host.encode(), b"%d" % address.port]
 
 
-def _master(records: Records, session: Session) -> Reply:
+def _master(records: SentinelRecords, session: Session) -> Reply:
     # node-redis asks the next sentinel only after an error. It would wait for a master that is flagged as down.
     if records.master is None and records.sentinel_records(session):
         raise RespError("IDONTKNOW this node is not ready and cannot name the master; ask another Sentinel port")
     return records.master_record(session)
 
 
-def _by_name(describe: Callable[[Records, Session], Reply]) -> Callable[[SentinelClient, Args], Reply]:
+def _by_name(describe: Callable[[SentinelRecords, Session], Reply]) -> Callable[[SentinelClient, Args], Reply]:
     """Returns the handler of a subcommand that takes the master name and fails for any other name."""
 
     def run(client: SentinelClient, args: Args) -> Reply:
@@ -275,9 +275,9 @@ _SUBCOMMANDS: Final = {
         "master": _Command(3, _by_name(_master)),
         "masters": _Command(2, lambda client, _: [client.records.master_record(client.session)]),
         "myid": _Command(2, lambda client, _: client.records.own_id.encode()),
-        "replicas": _Command(3, _by_name(Records.replica_records)),
-        "sentinels": _Command(3, _by_name(Records.sentinel_records)),
-        "slaves": _Command(3, _by_name(Records.replica_records)),
+        "replicas": _Command(3, _by_name(SentinelRecords.replica_records)),
+        "sentinels": _Command(3, _by_name(SentinelRecords.sentinel_records)),
+        "slaves": _Command(3, _by_name(SentinelRecords.replica_records)),
     },
 }
 

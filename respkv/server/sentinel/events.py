@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from respkv.address import HostPort
-from respkv.server.sentinel.records import Records
+from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.session.session import Session
 
 CHANNELS: Final = (b"+switch-master", b"+slave", b"+sentinel", b"+sdown", b"-sdown")
@@ -37,7 +37,7 @@ class _Instance(NamedTuple):
 class EventSource:
     """Produces the events of one subscriber, starting from the state of the cluster at its creation."""
 
-    def __init__(self, records: Records, client: Session) -> None:
+    def __init__(self, records: SentinelRecords, client: Session) -> None:
         self._records = records
         self._client = client
         self._master = records.master_address(client)  # the last one that this node has named

@@ -16,7 +16,7 @@ from respkv.system.clock import Clock
 Record = dict[bytes, bytes]
 
 
-class Records:
+class SentinelRecords:
     """Builds the records from the cluster's current nodes and from `selection`, which holds the ports and the
     availability that each node last reported.
 

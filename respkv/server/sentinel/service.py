@@ -22,7 +22,7 @@ from respkv.server.metrics.readiness import Readiness
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.commands import SentinelClient
 from respkv.server.sentinel.connection import SentinelConnection
-from respkv.server.sentinel.records import Records
+from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.sentinel.selection import Candidate, MasterSelection, Status
 from respkv.server.session.session import Session
 from respkv.system.clock import Clock
@@ -61,7 +61,7 @@ class Sentinel(Service):
         self._user = user.with_password(settings.sentinel_password)
         tls_port = 0 if settings.tls_port == settings.port else settings.tls_port
         self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
-        self._records = Records(settings.sentinel_master_name, router, endpoints, self._selection, clock)
+        self._records = SentinelRecords(settings.sentinel_master_name, router, endpoints, self._selection, clock)
         self.replica_of = self._records.replica_of
         self._connections: set[SentinelConnection] = set()
         self._published: object = None  # the state of the cluster when subscribers were last notified

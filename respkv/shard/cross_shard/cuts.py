@@ -11,7 +11,7 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from respkv.shard.cross_shard.messages import TICK_S
+from respkv.shard.cross_shard.messages import TICK_INTERVAL_S
 from respkv.storage.engine import Reader, Snapshot
 
 CLAIM_S: Final = 30.0
@@ -34,7 +34,7 @@ class Cuts:
         if len(unclaimed) >= UNCLAIMED_MAX:
             self._snapshots.pop(unclaimed[0])[0].close()
         token = random.getrandbits(62)
-        self._snapshots[shard, token] = engine.snapshot(), self._ticks + round(CLAIM_S / TICK_S)
+        self._snapshots[shard, token] = engine.snapshot(), self._ticks + round(CLAIM_S / TICK_INTERVAL_S)
         return token
 
     def claim(self, shard: int, token: int) -> Snapshot | None:

@@ -18,9 +18,9 @@ from respkv.shard.protocol.messages import Hint, check_replies
 from respkv.shard.protocol.operations import can_run
 from respkv.shard.protocol.validation import check_commands
 
-TICK_S: Final = 0.1
+TICK_INTERVAL_S: Final = 0.1
 SILENT_TICKS: Final = 10  # after which the other side of a round is presumed dead
-SLOW_TICKS: Final = round(ELECTION_EXTENSION_S / TICK_S)  # the same, while it executes a slow command
+SLOW_TICKS: Final = round(ELECTION_EXTENSION_S / TICK_INTERVAL_S)  # the same, while it executes a slow command
 BYTES_PER_TICK: Final = 100 << 10  # each timeout grows by one tick for this many bytes that the round has transferred
 SLOW_BYTES: Final = 4 << 20  # processing this much at once may block the event loop for longer than a heartbeat
 CHUNK_ARGUMENTS: Final = 4000  # how many arguments of a large MSET or DEL are processed without a suspension

@@ -24,7 +24,7 @@ from respkv.shard.cross_shard.messages import (
     SILENT_TICKS,
     SLOW_BYTES,
     SLOW_TICKS,
-    TICK_S,
+    TICK_INTERVAL_S,
     CoordinatorAlive,
     Execute,
     Outcome,
@@ -275,9 +275,9 @@ class Round:
         awaited = [branch for branch in opened if branch.awaited is not None]
         self._idle_ticks = 0 if is_working else self._idle_ticks + 1
         for ticks, limit_s in ((self._idle_ticks, timeout_s), (self._ticks, max(timeout_s, HOLD_S_MAX))):
-            if ticks > self._patience(max(SILENT_TICKS, round(limit_s / TICK_S))):
+            if ticks > self._patience(max(SILENT_TICKS, round(limit_s / TICK_INTERVAL_S))):
                 late = (awaited or opened)[0]
-                self.fail(late.position_of(len(late.replies)), errors.held_too_long(ticks * TICK_S))
+                self.fail(late.position_of(len(late.replies)), errors.held_too_long(ticks * TICK_INTERVAL_S))
         for branch in awaited:
             branch.patience -= 1
         return [branch for branch in awaited if branch.patience <= 0]

@@ -17,7 +17,7 @@ from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.cuts import Cuts
-from respkv.shard.cross_shard.messages import SLOW_BYTES, TICK_S, ToCoordinator, ToParticipant
+from respkv.shard.cross_shard.messages import SLOW_BYTES, TICK_INTERVAL_S, ToCoordinator, ToParticipant
 from respkv.shard.cross_shard.ownership import Ownership
 from respkv.shard.cross_shard.participant import Participant
 from respkv.shard.cross_shard.round import Deferred
@@ -42,7 +42,7 @@ class CrossShard(Service):
     """
 
     messages = (*ToParticipant.__args__, *ToCoordinator.__args__)
-    tick_interval_s = TICK_S
+    tick_interval_s = TICK_INTERVAL_S
 
     def __init__(
         self,

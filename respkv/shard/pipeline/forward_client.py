@@ -180,9 +180,9 @@ class ForwardClient:
                 return
         self._inflight.fail(forward.batch, error)
 
-    def link_lost(self, peer: str) -> None:
+    def link_down(self, peer: str) -> None:
         """Handles a broken link to `peer`, which may or may not have executed the requests that it was sent."""
-        self._reads.link_lost(peer)
+        self._reads.link_down(peer)
         self._outcomes.forget_position(peer)
-        self._inflight.link_lost(peer)
+        self._inflight.link_down(peer)
         self._leadership.no_leader_at(peer)

@@ -98,7 +98,7 @@ _WITH_LOG: Final = tuple(_ON_LOG_LOST)
 _WITH_QUERY: Final = (Awaiting.RESPONSE_OR_QUERY, Awaiting.LOG_OR_QUERY, Awaiting.QUERY)
 
 
-class Timing(Enum):
+class Lateness(Enum):
     """How late the outcome of a forwarded batch is."""
 
     ON_TIME = auto()
@@ -115,7 +115,7 @@ class ForwardedBatch:
     term: int  # the only term in which it may be proposed; -1 for any
     sent_after: int  # a log index that precedes its entry; -1 if none is known, which rules out a query
     awaiting: Awaiting
-    timing: Timing = Timing.ON_TIME
+    lateness: Lateness = Lateness.ON_TIME
     is_overtaken: bool = False  # a later batch may have been applied
 
     @property
@@ -137,7 +137,7 @@ class ForwardedBatch:
 
     @property
     def is_overdue(self) -> bool:
-        return self.timing is Timing.OVERDUE
+        return self.lateness is Lateness.OVERDUE
 
     @property
     def may_retry(self) -> bool:
@@ -146,7 +146,7 @@ class ForwardedBatch:
     @property
     def delays_later_writes(self) -> bool:
         """Whether it counts towards the limit on batches in flight, and so holds back later writes."""
-        return self.awaiting in _WITH_RESPONSE and self.timing is Timing.ON_TIME
+        return self.awaiting in _WITH_RESPONSE and self.lateness is Lateness.ON_TIME
 
 
 @dataclass(slots=True, eq=False)
@@ -320,10 +320,10 @@ class InFlightBatches:
     def delayed(self, forward: ForwardedBatch, deadline: float) -> None:
         """Moves the deadline of a batch whose leader has reported a delay."""
         forward.batch.deadline = deadline
-        if forward.timing is Timing.ON_TIME:
-            forward.timing = Timing.DELAYED
+        if forward.lateness is Lateness.ON_TIME:
+            forward.lateness = Lateness.DELAYED
 
-    def link_lost(self, peer: str) -> None:
+    def link_down(self, peer: str) -> None:
         """Stops expecting responses from node `peer`."""
         self._advance([forward for forward in self.forwards.values() if forward.leader == peer], _ON_LINK_LOST)
 
@@ -480,7 +480,7 @@ class InFlightBatches:
         if not forward.batch.is_tracked or forward.sent_after < 0:
             return False
         if not forward.is_overdue:
-            forward.timing = Timing.OVERDUE
+            forward.lateness = Lateness.OVERDUE
             forward.awaiting = Awaiting.RESPONSE_OR_QUERY if forward.expects_response else Awaiting.QUERY
             self._keep(forward.batch, errors.timeout())
         return True

@@ -207,7 +207,7 @@ class OutcomeClient:
         self._position, self._term, self._probe = position, position.term, None
         self._leadership.confirm(position.leader, position.term)
         if asked is not None and asked.name != position.leader and asked.request in self._stalled:
-            self._reads.recall(link_lost=transferred_term != position.term - 1)
+            self._reads.recall(link_down=transferred_term != position.term - 1)
         if 0 <= previous_term != position.term:
             self._blocked.register_again()
 

@@ -425,19 +425,19 @@ class Reads:
         for read in filter(None, [*self.waiting, *(self.asked.reads if self.asked is not None else ())]):
             read.deadline = max(read.deadline, until)
 
-    def link_lost(self, peer: str) -> None:
+    def link_down(self, peer: str) -> None:
         """Requeues the reads that were sent to `peer`, whose connection has broken."""
         if self.asked is not None and self.asked.name == peer:
-            self.recall(link_lost=True)
+            self.recall(link_down=True)
 
-    def recall(self, *, link_lost: bool = False) -> None:
+    def recall(self, *, link_down: bool = False) -> None:
         """Requeues the forwarded reads after a leader change or a broken connection.
 
         If the leader may have failed, the scripts among them get an error instead, because one of them may have made it
         hang.
         """
         if self.asked is not None:
-            may_have_hung = link_lost or self._leadership.may_have_failed(self.asked.term)
+            may_have_hung = link_down or self._leadership.may_have_failed(self.asked.term)
             reads, self.asked = self.asked.reads, None
             for index, read in enumerate(reads):
                 if may_have_hung and read is not None and runs_scripts(read.args):

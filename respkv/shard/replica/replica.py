@@ -320,7 +320,7 @@ class Replica:
             self.voter_recovery.introduce(peer)
 
     def link_down(self, peer: str) -> None:
-        self.handle.link_lost(peer)
+        self.handle.link_down(peer)
         self.group.disconnected(peer)
         self.voter_recovery.link_down(peer)
         self.receiver.drop(peer)

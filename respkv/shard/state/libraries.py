@@ -20,7 +20,7 @@ from respkv.system.clock import Clock
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
-    from respkv.scripting.engine import Engine, Function
+    from respkv.scripting.engine import Function, ScriptEngine
 
 LOAD_S: Final = 0.2
 BYTES_MAX: Final = 16 << 20
@@ -61,7 +61,7 @@ class Libraries:
     def __init__(self, db: Db, clock: Clock) -> None:
         self._db = db
         self._clock = clock
-        self._engine: Engine | None = None
+        self._engine: ScriptEngine | None = None
         self._compiled: dict[bytes, Library] = {}  # by code; survives a reload from the records
         self._by_name: dict[bytes, Library] | None = None  # None: reload from the records
         self._functions: dict[bytes, Function] = {}  # of all libraries
@@ -97,11 +97,11 @@ class Libraries:
         self._by_name = None
 
     @property
-    def engine(self) -> Engine:
+    def engine(self) -> ScriptEngine:
         if self._engine is None:
-            from respkv.scripting.engine import Engine
+            from respkv.scripting.engine import ScriptEngine
 
-            self._engine = Engine(self._clock.now, tunables=self._db.tunables)
+            self._engine = ScriptEngine(self._clock.now, tunables=self._db.tunables)
         return self._engine
 
     def _compile(self, code: bytes) -> Library:

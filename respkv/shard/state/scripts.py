@@ -30,7 +30,7 @@ from respkv.system.clock import Clock
 
 if TYPE_CHECKING:
     from respkv.keyspace.db import Db
-    from respkv.scripting.engine import Engine, Function
+    from respkv.scripting.engine import Function, ScriptEngine
 
 TEXTS_BYTES_MAX: Final = 16 << 20
 """The limit on the total size of a shard's scripts. Beyond it, the least recently run scripts are evicted."""
@@ -97,7 +97,7 @@ class CachedScript:
         self.function: Any = None
         self.flags: frozenset[bytes] | None = None
 
-    def compile(self, body: bytes, engine: Engine) -> None:
+    def compile(self, body: bytes, engine: ScriptEngine) -> None:
         """Compiles the script. Raises RespError if it is invalid."""
         self.flags = _flags(body)
         header = split_header(body)
@@ -120,17 +120,17 @@ class Scripts:
         self._settings = settings
         self._db = db
         self._now = clock.now
-        self._engine: Engine | None = None
+        self._engine: ScriptEngine | None = None
         self._texts: dict[bytes, CachedScript] | None = None
         self._bytes = 0
 
     @property
-    def engine(self) -> Engine:
+    def engine(self) -> ScriptEngine:
         """The Lua engine. It is created on first use, because most shards run no scripts."""
         if self._engine is None:
-            from respkv.scripting.engine import Engine
+            from respkv.scripting.engine import ScriptEngine
 
-            self._engine = Engine(self._now, tunables=self._db.tunables)
+            self._engine = ScriptEngine(self._now, tunables=self._db.tunables)
         return self._engine
 
     def _discard_exhausted_engine(self) -> None:
@@ -272,7 +272,9 @@ class Scripts:
         running = Running(function.name, keys, args, self._now, self._now(), is_function=True)
         return self._run(db, self.libraries.engine, function, running, reads=reads)
 
-    def _run(self, db: Db, engine: Engine, code: CachedScript | Function, running: Running, *, reads: bool) -> Reply:
+    def _run(
+        self, db: Db, engine: ScriptEngine, code: CachedScript | Function, running: Running, *, reads: bool
+    ) -> Reply:
         settings = self._settings
         script = Script(self.host, settings.script_server, running, db, settings.restriction(), reads)
         self.host.allows_oom = code.flags is not None and ALLOW_OOM in code.flags

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import rocksdict
 
 from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, StorageError, ignore_damage
-from respkv.storage.rocksdb.manifest import Manifest
+from respkv.storage.rocksdb.manifest import RocksManifest
 
 MEMTABLE_BYTES: Final = 32 << 20
 _MULTI_GET_MIN: Final = 8
@@ -187,9 +187,9 @@ class Database:
         self._cache.set_capacity(0)
         self._cache.set_capacity(self._cache_bytes)
 
-    def read_manifest(self) -> Manifest | None:
+    def read_manifest(self) -> RocksManifest | None:
         """Reads the current MANIFEST; None if it cannot be read. Raises `Damaged` if a record has an invalid type."""
-        return Manifest.read(self.path, self._reported_path or self.path)
+        return RocksManifest.read(self.path, self._reported_path or self.path)
 
     def verify_manifest(self) -> None:
         """Verifies the checksums in RocksDB's MANIFEST file, which it otherwise reads only when opening."""

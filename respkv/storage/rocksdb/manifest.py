@@ -18,7 +18,7 @@ _HEADER: Final = Struct("<4xHB")  # checksum, length, type
 _PADDING, _WHOLE, _FIRST, _MIDDLE, _LAST = range(5)
 
 
-class Manifest(NamedTuple):
+class RocksManifest(NamedTuple):
     """A MANIFEST file's path and size, and the concatenated contents of its complete records."""
 
     path: Path
@@ -26,7 +26,7 @@ class Manifest(NamedTuple):
     records: bytes
 
     @classmethod
-    def read(cls, store: Path, reported_path: Path) -> Manifest | None:
+    def read(cls, store: Path, reported_path: Path) -> RocksManifest | None:
         """Reads the current MANIFEST in the directory `store`, and names it as if it were in `reported_path`.
 
         Raises `Damaged` if a record has an invalid type. Returns None if the file cannot be read; that and wrong

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
-from respkv.cluster.reports import ClusterView, Report, ShardReport
+from respkv.cluster.reports import Report, ReportView, ShardReport
 from respkv.cluster.topology import Node, Topology
 from respkv.control.planning import planner, steps
 from respkv.control.planning.planner import Plan, Refused, Request
@@ -36,7 +36,7 @@ class Model:
             self.submit(partial(planner.join, node=node(number), zone=self.zones.get(f"n{number}", "")))
 
     @property
-    def view(self) -> ClusterView:
+    def view(self) -> ReportView:
         alive = [name for name in self.map.node_ids if name not in self.dead]
         led: dict[str, list[ShardReport]] = {name: [] for name in alive}
         for shard, voters in enumerate(self.voters):
@@ -46,7 +46,7 @@ class Model:
                 led[leader].append(ShardReport(shard=shard, term=1, voters=voters, is_at_target=is_at_target))
         epoch = self.map.topology.epoch
         reports = {name: Report(epoch=epoch, zone=self.zones.get(name, ""), shards=tuple(led[name])) for name in alive}
-        return ClusterView({name: 1 if name in self.old else NEWEST_VERSION for name in alive}, reports)
+        return ReportView({name: 1 if name in self.old else NEWEST_VERSION for name in alive}, reports)
 
     @property
     def status(self) -> ClusterStatus:

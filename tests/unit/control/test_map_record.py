@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore, StoredMap
-from respkv.cluster.reports import ClusterView, Report, ShardReport
+from respkv.cluster.reports import Report, ReportView, ShardReport
 from respkv.cluster.topology import Node, Topology
 from respkv.control.membership.record import Conflict, MapRecord, WriteOutcome
 from respkv.fileio.disk import Disk
@@ -56,7 +56,7 @@ class Leader:
         self.record.poll(this)
         shard = ShardReport(shard=0, term=1, voters=("n1", "n2", "n3"))
         own = Report(synced_revision=self.record.synced_revision, shards=(shard,))
-        self.record.publish_if_durable(ClusterView({}, {"n1": own, "n2": Report(synced_revision=follower_synced)}))
+        self.record.publish_if_durable(ReportView({}, {"n1": own, "n2": Report(synced_revision=follower_synced)}))
         return self.maps.current.revision
 
 

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
-from respkv.cluster.reports import ClusterView, Report
+from respkv.cluster.reports import Report, ReportView
 from respkv.cluster.topology import Node
 from respkv.control.planning import planner, steps
 from respkv.control.planning.planner import Refused, Request
@@ -271,7 +271,7 @@ def test_a_change_does_not_complete_while_a_replica_of_any_shard_is_being_refill
     model.step()
     model.settle()
     versions, reports = model.view.versions, dict(model.view.reports)
-    view, report = ClusterView(versions, reports), reports.pop("n3")
+    view, report = ReportView(versions, reports), reports.pop("n3")
     assert steps.next_step(model.map, view) == "node n3 has not reported the state of its replicas yet"
     reports["n3"] = replace(report, refilling=(1,))
     assert steps.next_step(model.map, view) == "shard 1: its replica on n3 is being refilled"
@@ -379,7 +379,7 @@ def test_two_nodes_exchange_their_addresses_one_at_a_time(evidence: str) -> None
     model.dead = {"n3"} if evidence == "down" else set()
     view = model.view
     if evidence == "moved":
-        view = ClusterView(view.versions, {**view.reports, "n3": Report(has_moved=True)})
+        view = ReportView(view.versions, {**view.reports, "n3": Report(has_moved=True)})
     plan, changed = first(model.map, view)
     assert "respkv node address n3" in plan.warnings[0]
     model.commit(changed)

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.cluster.map import MIGRATION_SLOTS_MAX, ClusterMap, Migration, Transfer
-from respkv.cluster.reports import ClusterView
+from respkv.cluster.reports import ReportView
 from respkv.cluster.topology import Shard, Topology
 from respkv.control.planning import migration, planner, shard_planner, slot_plans
 from respkv.control.planning.placement import even_out_leaders
@@ -41,7 +41,7 @@ class Cluster(Model):
         super().__init__(*args, **options)
 
     @property
-    def view(self) -> ClusterView:
+    def view(self) -> ReportView:
         view, shards, reports = super().view, self.map.topology.shards, {}
         for name, report in view.reports.items():
             led = tuple(
@@ -50,7 +50,7 @@ class Cluster(Model):
             )
             fields = {"revision": self.map.revision, "incarnation": f"journal of {name}", "shards": led}
             reports[name] = replace(report, **fields | self.node_fields.get(name, {}))
-        return ClusterView(view.versions, reports)
+        return ReportView(view.versions, reports)
 
     @property
     def counts(self) -> dict[int, int]:

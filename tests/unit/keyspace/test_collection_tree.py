@@ -8,13 +8,13 @@ from collections import Counter
 import pytest
 
 from respkv.keyspace.collections.pages import Fields
-from respkv.keyspace.collections.tree import END_SCAN_CHILDREN, Node, count_items
+from respkv.keyspace.collections.tree import END_SCAN_CHILDREN, TreeNode, count_items
 from respkv.keyspace.values import SET
 
 
-def node_of(counts: list[int]) -> Node:
+def node_of(counts: list[int]) -> TreeNode:
     places = list(range(len(counts)))
-    return Node(SET, b"", 0, list(places), list(places), list(counts), [0] * len(counts))
+    return TreeNode(SET, b"", 0, list(places), list(places), list(counts), [0] * len(counts))
 
 
 @pytest.mark.parametrize("children", [1, 3, 2 * END_SCAN_CHILDREN + 5])

@@ -90,7 +90,7 @@ def test_a_costly_orphan_search_postpones_the_next(shard: OneShard) -> None:
     add_large_sets(shard, 700)
     search = Orphans(shard.engine, shard.db.pages.new_names)
     assert not search.skips_round()
-    rounds = math.ceil(len(list(search.find())) / orphans._STEPS_PER_ROUND)
+    rounds = math.ceil(len(list(search.find())) / orphans._STEPS_PER_PASS)
     assert rounds >= 3
     assert [search.skips_round() for _ in range(rounds)] == [True] * (rounds - 1) + [False]
 

@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 from respkv.cluster.topology import Node, Topology
 from respkv.net.resolver import LookupFailed
 from respkv.node.alerts import PREPARED_FIRST_S, REPEAT_S, MajorityLog, PreparedLog
-from respkv.peers.link_failures import Failure, connect_failure, tls_failure
+from respkv.peers.link_failures import LinkFailure, connect_failure, tls_failure
 from respkv.tunables import DEFAULT_TUNABLES
 
 FIRST_S = DEFAULT_TUNABLES.no_majority_log_after_s
@@ -47,7 +47,7 @@ NO_TLS = tls_failure(ConnectionResetError())
         (NO_TLS, REFUSED, "check tls-cluster", False),
     ],
 )
-def test_the_remedy_follows_the_cause(n2: Failure, n3: Failure, first: str, suggests_recovery: bool) -> None:
+def test_the_remedy_follows_the_cause(n2: LinkFailure, n3: LinkFailure, first: str, suggests_recovery: bool) -> None:
     watcher = MajorityLog("n1", DEFAULT_TUNABLES)
     with capture_logs() as logs:
         for now in (0, FIRST_S):

@@ -18,7 +18,7 @@ from respkv.cluster.topology import Node, Topology
 from respkv.config import ConfigError
 from respkv.net import resolver
 from respkv.net.listener import connect, listen
-from respkv.peers.link_failures import DIAL_LOG_DELAY_S, DIAL_LOG_INTERVAL_S, Failure, FailureLog
+from respkv.peers.link_failures import DIAL_LOG_DELAY_S, DIAL_LOG_INTERVAL_S, FailureLog, LinkFailure
 from respkv.server.metrics.prometheus import Metrics
 from tests.support.clock import LONG_S
 from tests.support.loop import in_a_loop, until
@@ -173,7 +173,7 @@ def test_failed_dials_are_logged_when_they_last_and_then_rarely() -> None:
         nonlocal now
         now += after_s
         with capture_logs() as logs:
-            failures.dial_failed("n2", {HostPort("n2.test", 1): Failure(reason)})
+            failures.dial_failed("n2", {HostPort("n2.test", 1): LinkFailure(reason)})
         return bool(logs)
 
     assert [is_logged(0, "a"), is_logged(DIAL_LOG_DELAY_S, "a"), is_logged(0, "b")] == [False, True, False]

@@ -17,7 +17,7 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import BUSY, HELD, READ_AHEAD_COMMANDS, WRITE_BLOCKED, YIELDED
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.dispatch.call import Call
-from respkv.server.dispatch.execution import MultiStepCall
+from respkv.server.dispatch.exec_call import MultiStepCall
 from respkv.server.dispatch.fanout import FanOutCall
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.session.session import REPLY_OFF

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from respkv.server.sentinel.events import EventSource
-from respkv.server.sentinel.records import Records
+from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.sentinel.selection import MasterSelection, Status
 from tests.support.clock import stopped_clock
 
@@ -23,7 +23,7 @@ class NodeB:
         self.topology = SimpleNamespace(redis_id=str.upper, node=lambda node: SimpleNamespace(port=PORTS[node]))
         router = SimpleNamespace(node="b", topology=self.topology, is_reachable=self.links.__contains__)
         endpoints = SimpleNamespace(of=lambda _node, _client: SimpleNamespace(ip="h", hostname=""))
-        self.records = Records("m", router, endpoints, self.selection, stopped_clock())
+        self.records = SentinelRecords("m", router, endpoints, self.selection, stopped_clock())
         self.members += ["a", "b", "c"]
         self.connect("a", since_ms=1)
         self.connect("c", since_ms=2)

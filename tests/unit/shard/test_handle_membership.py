@@ -108,7 +108,7 @@ def test_a_batch_is_not_retried_if_its_link_breaks_after_the_replica_is_detached
     node.attach("a", "b", "x")
     client = node.write(b"1")
     node.handle.detach()
-    node.handle.link_lost("a")
+    node.handle.link_down("a")
     node.handle.pump()
     assert (outcome(client), len(node.sent)) == ("TIMEOUT", 1)
 

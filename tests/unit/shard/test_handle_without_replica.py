@@ -45,7 +45,7 @@ def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
     outside.handle.read(read, 0, [b"READ"])
     outside.handle.pump()
     outside.links.discard("a")
-    outside.handle.link_lost("a")
+    outside.handle.link_down("a")
     assert outcome(client) == "TIMEOUT"
     outside.run_iteration()
     assert [(peer, message[0]) for peer, message in outside.sent] == [("a", FORWARD), ("a", READ), ("b", READ)]
@@ -77,7 +77,7 @@ def moved_on() -> tuple[NonReplica, Client]:
 def test_a_batch_fails_with_the_link_to_its_target_and_blocks_nothing() -> None:
     outside, first = moved_on()
     outside.links.discard("a")
-    outside.handle.link_lost("a")
+    outside.handle.link_down("a")
     assert outcome(first) == "TIMEOUT"
     second = outside.write(b"2")
     assert (outside.sent[-1][0], outside.sent[-1][1][0]) == ("c", FORWARD)
@@ -89,7 +89,7 @@ def test_a_batch_fails_with_the_link_to_its_target_and_blocks_nothing() -> None:
 def test_a_batch_survives_a_lost_link_to_another_presumed_leader() -> None:
     outside, client = moved_on()
     outside.links.discard("c")
-    outside.handle.link_lost("c")
+    outside.handle.link_down("c")
     assert client.ended == 0
     outside.handle.receive("a", [FORWARDED, 0, outside.sent[0][1][2], APPLIED, [1]])
     assert outcome(client) == "applied"
@@ -101,7 +101,7 @@ def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> Non
     outside.handle.read(old, 0, [b"READ", b"1"])
     outside.run_iteration(outside.handle.timeout_s - 0.2)
     outside.links.discard("a")
-    outside.handle.link_lost("a")
+    outside.handle.link_down("a")
     outside.handle.read(new, 0, [b"READ", b"2"])
     outside.handle.pump()
     outside.run_iteration(0.3)

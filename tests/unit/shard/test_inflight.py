@@ -51,8 +51,8 @@ class Node:
     def happen(self, events):
         inflight = self.inflight
         actions = {
-            "link": lambda: inflight.link_lost("a"),
-            "other-link": lambda: inflight.link_lost("c"),
+            "link": lambda: inflight.link_down("a"),
+            "other-link": lambda: inflight.link_down("c"),
             "snapshot": inflight.installed,
             "large": lambda: inflight.complete_forwarded(1, TOO_LARGE),
             "query": lambda: inflight.begin_query(inflight.forwards[1]),

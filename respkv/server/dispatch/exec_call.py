@@ -20,7 +20,7 @@ from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
-from respkv.server.dispatch.plan import Plan
+from respkv.server.dispatch.plan import ExecPlan
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
 from respkv.shard.handle import ShardHandle
@@ -91,7 +91,7 @@ class MultiStepCall(Caller):
         finish(self._batch)
 
 
-class Execution(MultiStepCall):
+class ExecCall(MultiStepCall):
     """One EXEC: submits the queued commands to their shards, runs the server commands, and puts the replies in order.
 
     `plan` says which shard executes each command. A transaction that only reads needs no Raft log entry. The token of a
@@ -102,7 +102,7 @@ class Execution(MultiStepCall):
         self,
         call: Call,
         batch: PipelineBatch,
-        plan: Plan,
+        plan: ExecPlan,
         size: int,
         handles: Sequence[ShardHandle],
         timekeeper: Timekeeper,
