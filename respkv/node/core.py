@@ -36,6 +36,7 @@ from respkv.node.scheduler import Scheduler
 from respkv.peers.handlers import HandlerRegistry
 from respkv.peers.messenger import Messenger
 from respkv.peers.peers import Peers
+from respkv.peers.service import TICK_S
 from respkv.raft import validation as raft_messages
 from respkv.raft.follower import LogDivergence
 from respkv.raft.identity import Identity
@@ -57,7 +58,6 @@ from respkv.system.clock import Clock
 from respkv.system.threads import Worker
 from respkv.tunables import Tunables
 
-TICK_S: Final = 0.025
 SLOW_TICK_EVERY: Final = 4  # Raft runs on every tick, the server and the handles on every fourth
 MAINTENANCE_S: Final = 0.5
 

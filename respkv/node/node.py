@@ -30,7 +30,7 @@ from respkv.log import set_level
 from respkv.net import tls
 from respkv.node import engines, journal_sync, redis_files, standalone, startup
 from respkv.node.alerts import CredentialsLog
-from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, TICK_S, DataDirectory, Environment, NodeCore
+from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
 from respkv.node.heap import free_closed_engines
 from respkv.node.identity import manifest
 from respkv.node.identity.claims import State
@@ -39,6 +39,7 @@ from respkv.node.recovery.start import prepare_directory
 from respkv.node.reset_users import ResetRequests
 from respkv.node.secret_reload import SecretReloader
 from respkv.peers.peers import Peers
+from respkv.peers.service import TICK_S
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from respkv.cluster.map import ClusterMap
 from respkv.net.schema import Message
+from respkv.peers.messages import CONTROL_KINDS
+
+TICK_S: Final = 0.025
+"""The interval of the node's timer."""
 
 
 class Service:
@@ -17,11 +22,21 @@ class Service:
 
     Attributes:
         messages: the types that `receive` handles. No other service may have one with the same kind.
-        tick_interval_s: how often `tick` is called; a multiple of the node's tick of 25 ms.
+        tick_interval_s: how often `tick` is called; a multiple of `TICK_S`.
     """
 
     messages: ClassVar[Sequence[type[Message]]] = ()
     tick_interval_s: ClassVar[float] = 0.1
+
+    def __init_subclass__(cls) -> None:
+        """Refuses a declaration that would otherwise fail only later, on another node."""
+        if bool(cls.messages) == (cls.receive is Service.receive):
+            raise TypeError(f"{cls.__name__} must define both `messages` and `receive`, or neither")
+        kinds: list[Any] = [each.__struct_config__.tag for each in cls.messages]
+        if not all(kind in range(CONTROL_KINDS.start) for kind in kinds):
+            raise TypeError(f"the messages of {cls.__name__} need tags below {CONTROL_KINDS.start}, not {kinds}")
+        if not math.isclose(cls.tick_interval_s, TICK_S * max(1, round(cls.tick_interval_s / TICK_S))):
+            raise TypeError(f"{cls.__name__}.tick_interval_s must be a multiple of {TICK_S}")
 
     def receive(self, sender: str, message: Any, /) -> None:
         """Handles one of `messages`, from a peer or from this node. Its field types and its shard are valid.

@@ -260,7 +260,7 @@ class ShardHandle:
         submit(self.write, args, on_reply, client, on_failure, on_overdue)
 
     def query(self, args: list[bytes], on_reply: OnReply, *, client: Any = None) -> None:
-        """Submits one linearizable read. `on_reply` gets the reply or an error, possibly before this returns."""
+        """Submits a read-only command. `on_reply` gets its linearizable reply or an error, possibly at once."""
         submit(self.read, args, on_reply, client)
 
     def route(self, slot_epoch: int) -> None:

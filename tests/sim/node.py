@@ -17,9 +17,10 @@ from respkv.config import Config
 from respkv.config.live import Live
 from respkv.config.tree import Cluster
 from respkv.node import startup
-from respkv.node.core import MAINTENANCE_S, TICK_S, DataDirectory, Environment, NodeCore
+from respkv.node.core import MAINTENANCE_S, DataDirectory, Environment, NodeCore
 from respkv.node.identity import manifest
 from respkv.node.journal_sync import INTERVAL_S
+from respkv.peers.service import TICK_S
 from respkv.raft.journal import Journal
 from respkv.reply import RespError
 from respkv.server.server import Server

@@ -27,7 +27,7 @@ from respkv.control.verification.messages import (
 from respkv.control.verification.responder import Responder
 from respkv.net.schema import Message, decode_field
 from respkv.peers.messenger import Messenger
-from respkv.peers.service import Service
+from respkv.peers.service import TICK_S, Service
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
@@ -59,7 +59,7 @@ class Verifier(Service):
     """
 
     messages = (ChecksumRequest, ChecksumResponse, ComparisonReportMessage, Start)
-    tick_interval_s = 0.025
+    tick_interval_s = TICK_S
 
     def __init__(
         self,

@@ -53,7 +53,7 @@ class Handlers:
         try:
             return tuple(self._components[needed] for needed in _component_classes(handler))
         except KeyError as missing:
-            raise TypeError(f"{handler.__name__} needs {missing}; pass an instance to Handlers") from None
+            raise TypeError(f"{handler.__name__} needs {missing}; list it in ServerComponents") from None
 
 
 @cache

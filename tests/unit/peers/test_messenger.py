@@ -52,6 +52,26 @@ def test_two_services_cannot_share_a_kind(peers):
         peers.add(Recorder(), Recorder())
 
 
+class Reserved(Message, tag=245):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("members", "error"),
+    [
+        ({"messages": (Old,)}, "both `messages` and `receive`"),
+        ({"receive": print}, "both `messages` and `receive`"),
+        ({"messages": (Reserved,), "receive": print}, "tags below 240"),
+        ({"messages": (Message,), "receive": print}, "tags below 240"),
+        ({"tick_interval_s": 0.06}, "multiple of 0.025"),
+        ({"tick_interval_s": 0.01}, "multiple of 0.025"),
+    ],
+)
+def test_a_faulty_service_is_refused_when_it_is_defined(members, error):
+    with pytest.raises(TypeError, match=error):
+        type("Faulty", (Service,), members)
+
+
 def test_a_message_to_the_own_node_is_handled_at_once(peers):
     peers.add(service := Recorder())
     assert peers.messenger.send("me", New(0, 7))

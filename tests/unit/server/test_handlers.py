@@ -35,5 +35,5 @@ def test_a_handler_receives_only_the_components_that_it_declares(monkeypatch: py
 
 
 def test_a_missing_component_is_reported_at_startup() -> None:
-    with pytest.raises(TypeError, match=r"needs .* pass an instance to Handlers"):
+    with pytest.raises(TypeError, match=r"needs .* list it in ServerComponents"):
         Handlers(Timekeeper(Stats(stopped_clock()), stopped_clock()), {})
