@@ -72,12 +72,16 @@ class ReplicaMaintenance:
         """Whether all files passed verification within the last `snapshot_verified_for_s`."""
         return self._now() - self._verified_at < self._tunables.snapshot_verified_for_s
 
+    def expire_verification(self) -> None:
+        """Makes the next snapshot wait for a new verification."""
+        self._verified_at = float("-inf")
+
     def use(self, engine: Maintenance) -> None:
         """Switches to the storage engine that replaces the current one after a snapshot or repair. Call `stop`
         first."""
         self.engine = engine
         self._synced_bytes = self._seen_bytes = engine.written_bytes
-        self._verified_at = float("-inf")
+        self.expire_verification()
 
     def start(self) -> None:
         """Starts a pass unless one is in progress."""

@@ -435,6 +435,7 @@ class Replica:
             return
         if self._may_send_snapshot():
             self.snapshots.begin(wanted, self.engine)
+            self.maintenance.expire_verification()  # otherwise a new fault could reach one replica after the other
         else:
             self.maintenance.verify_requested = True
 

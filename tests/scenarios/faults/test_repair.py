@@ -183,3 +183,16 @@ def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(sim):
     wait_repaired(sim, "c")
     assert "corrupt" not in str(sim.call("c", "DEBUG DIGEST"))
     assert sim.call("b", ["GET", key]) == OLD[key]
+
+
+def test_a_leader_verifies_its_files_again_for_the_next_snapshot(sim):
+    key = next(key for key in OLD if sim.shard_of(key) == 1)
+    replace_directory(sim, "c", {})
+    sim.start("c")
+    sim.run_until(lambda: any(event["shard"] == 1 for event in sim.events("snapshot_installed", on="c")))
+    flip_value(sim, "b", key)
+    replace_directory(sim, "c", {})
+    sim.start("c")
+    assert_repairs_itself(sim, "b")
+    wait_repaired(sim, "c")
+    assert "corrupt" not in str(sim.call("c", "DEBUG DIGEST"))
