@@ -83,12 +83,12 @@ def test_the_prometheus_exporter_scrapes_every_node(cluster: TestCluster) -> Non
     for node in cluster.nodes:
         with exporter(node.port, "-check-keys", "key:1*") as address:
             wait_until(lambda at=address: scraped(at)['redis_db_keys{db="db0"}'] == 21, "the written data is reported")
+            wait_until(lambda at=address: scraped(at)["redis_uptime_in_seconds"] > 0, "a second of uptime is reported")
             found = scraped(address)
         assert found["redis_up"] == 1
         assert not any(value for name, value in found.items() if name.startswith("redis_exporter_last_scrape_error"))
         assert found['redis_key_size{db="db0",key="key:1"}'] == 50
         assert found["redis_connected_clients"] >= 1
-        assert found["redis_uptime_in_seconds"] > 0
         assert found["redis_memory_used_bytes"] > 1_000_000
         assert found['redis_db_keys_expiring{db="db0"}'] == 1
         assert found['redis_commands_total{cmd="info"}'] > 0
