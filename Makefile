@@ -37,7 +37,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Together these tests exercise every runtime dependency; test_replace_file starts real nodes.
 LOWEST := unit/shard/test_messages integration/test_cli unit/peers/test_codec \
 	unit/commands/test_conditional unit/config/test_config unit/storage/test_deadlines integration/test_listener \
-	unit/test_metrics_and_log unit/cluster/test_peers unit/raft/test_pysyncobj_adapter unit/keyspace/test_rdb \
+	unit/test_metrics_and_log unit/peers/test_peers unit/raft/test_pysyncobj_adapter unit/keyspace/test_rdb \
 	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension
 
 # These compatibility tests run a second time, against Redis 8.
