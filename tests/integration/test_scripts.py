@@ -208,9 +208,9 @@ def test_a_misbehaving_script_leaves_the_shard_working(shard: Shard, title: str)
 def test_the_watchdog_exits_a_process_stuck_in_a_script(tmp_path: Path) -> None:
     program = """
 from types import SimpleNamespace
-from respkv.scripting.engine import Engine
+from respkv.scripting.engine import ScriptEngine
 from respkv.scripting.watchdog import Watchdog
-engine = Engine(lambda: 0.0)
+engine = ScriptEngine(lambda: 0.0)
 engine._watchdog = Watchdog(hang_s=0.2)
 slow = engine._lua.eval("function() coroutine.wrap(function() while true do end end)() end")  # has no hook
 engine.run(slow, b"slow", (), (), SimpleNamespace(check=lambda: None))
