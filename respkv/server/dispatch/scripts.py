@@ -9,6 +9,7 @@ from typing import Any, Final, cast
 
 from respkv import errors
 from respkv.commands.core.table import Spec
+from respkv.commands.keys.sort import SORTS
 from respkv.config.live import Live
 from respkv.keyspace.db import Db
 from respkv.reply import Reply, RespError
@@ -83,7 +84,9 @@ class ScriptBridge:
         if user is None:
             return None
         denial = self._access.denial_in_script(user, spec, args, database)
-        return denial or sort_pattern_error(self._access.users[user], spec, args, database)
+        if denial is not None or spec.name not in SORTS:
+            return denial
+        return sort_pattern_error(self._access.users[user], spec, args, database)
 
     def permits(self, spec: Spec, args: list[bytes]) -> bool:
         return self._debug_flags.scripts_may_debug and spec.name == "debug" and args[1].upper() in _DEBUG_SUBCOMMANDS

@@ -305,9 +305,10 @@ class Script(msgspec.Struct, eq=False):
 
     def _permit(self, spec: Spec, words: list[bytes]) -> None:
         """Raises RespError if ACL rules, read-only mode or a lack of memory or disk space forbid the command."""
-        option = indirect_key_option(spec.name, words)
-        if option is not None and self.server.is_sharded and self.host.other_shards is None:
-            raise self._needs_other_shard(errors.sort_denied(option, "in Cluster mode"))
+        if spec.name in SORTS and self.server.is_sharded and self.host.other_shards is None:
+            option = indirect_key_option(spec.name, words)
+            if option is not None:
+                raise self._needs_other_shard(errors.sort_denied(option, "in Cluster mode"))
         if self.host.user is not None:
             denial = self.server.denial(self.host.user, spec, words, self.db.number)
             if denial is not None:
