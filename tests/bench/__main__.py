@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -113,6 +113,39 @@ def tables(json_file: ResolvedExistingFile = BUILD / "bench.json", /) -> int:
         print(application_report.to_markdown(json.loads(json_file.read_text())))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SystemExit(f"{json_file} is not a report of `python -m tests.bench`: {error!r}") from error
+    return 0
+
+
+@app.command(name="counts")
+def count_instructions(
+    *,
+    only: str = "get,incr",
+    profile: Literal["default", "user", "database", "tracking", "user-database"] = "default",
+    clients: PositiveInt = 50,
+    pipeline: PositiveInt = 1,
+    nodes: PositiveInt = 1,
+    shards: PositiveInt = 1,
+    functions: bool = False,
+) -> int:
+    """Count Python calls and bytecode instructions on the simulated cluster, by module or function: seconds.
+
+    Parameters
+    ----------
+    only
+        Names of workloads, separated by commas: get, setex, hgetall, incr, hset, xadd, zrange, limit, zadd, lock,
+        multi.
+    """
+    from tests.bench import counts  # only this subcommand needs the simulator
+
+    for name in only.split(","):
+        if name not in counts.WORKLOADS:
+            raise SystemExit(f"no such workload: {name}; choose from {', '.join(counts.WORKLOADS)}")
+        try:
+            with redirect_stdout(None):  # the simulator prints its event log
+                result = counts.measure(*counts.WORKLOADS[name], profile, clients, pipeline, nodes, shards)
+        except ValueError as error:
+            raise SystemExit(f"{name}: {error}") from error
+        print(f"{name}:", "\n".join(counts.report(*result, functions)))
     return 0
 
 

@@ -1,0 +1,103 @@
+"""Counts the Python calls and bytecode instructions of respkv and pysyncobj on the simulated cluster."""
+
+import re
+import sys
+from collections import Counter
+
+from tests.bench.applications import ONE_NODE, THREE_NODES
+from tests.bench.plan import SCRIPTS
+from tests.sim.cluster import Sim
+
+WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if not each.is_job} | {
+    "lock": (THREE_NODES[2].command, ""),
+    "multi": ("MULTI ; INCR counter:%k ; SET %k %v ; EXEC", ""),
+}
+PROFILES = {
+    "default": [],
+    "user": ["AUTH app secret"],
+    "database": ["SELECT 1"],
+    "tracking": ["CLIENT TRACKING ON"],
+    "user-database": ["AUTH app secret", "SELECT 1"],
+}
+ROUNDS = 3
+
+
+def _expand(template, number):
+    commands = []
+    for command in template.split(" ; "):
+        keyed = re.sub(r"(\S*%[knc])", r"app:\1", command).replace(" events ", " app:events ")
+        keyed = keyed.replace(" leaderboard ", " app:leaderboard ").replace("%v", "v" * 64)
+        commands.append(re.sub("%[kncr]", str(number), keyed))
+    return commands
+
+
+def _check(reply):
+    if isinstance(reply, Exception):
+        raise ValueError(f"error reply: {reply}")
+    for item in reply if isinstance(reply, list) else ():
+        _check(item)
+
+
+def _exchange(wires, template, pipeline):
+    """Sends all clients' commands at the same instant, and returns their number."""
+    for client, wire in enumerate(wires):
+        commands = [each for i in range(pipeline) for each in _expand(template, client * pipeline + i)]
+        wire.send(*commands)
+    for wire in wires:
+        for _ in commands:
+            _check(wire.reply())
+    return len(wires) * len(commands)
+
+
+def measure(template, fill, profile, clients, pipeline, nodes, shards):
+    """Returns the commands, the log entries, and all nodes' calls and instructions by (module, function)."""
+    calls, instructions = Counter(), Counter()
+
+    def trace(frame, _event, _argument):
+        module = frame.f_globals.get("__name__", "")
+        if module.partition(".")[0] not in ("respkv", "pysyncobj"):
+            return None
+        key = module, frame.f_code.co_name
+        calls[key] += 1
+        frame.f_trace_opcodes, frame.f_trace_lines = True, False
+
+        def step(_frame, event, _argument):
+            instructions[key] += event == "opcode"
+            return step
+
+        return step
+
+    with Sim(nodes=nodes, shards=shards) as sim:
+
+        def last_indexes():
+            return sum(sim.replica(sim.leader(shard), shard).group.log.last_index for shard in range(shards))
+
+        _check(sim.call("a", "ACL SETUSER app on >secret ~app:* +@all -@dangerous"))
+        for script in SCRIPTS.values():
+            _check(sim.call("a", ["SCRIPT", "LOAD", script]))
+        wires = [sim.connect("a") for _ in range(clients)]
+        for setup in [*PROFILES[profile], *filter(None, [fill])]:
+            _exchange(wires, setup, pipeline if setup == fill else 1)
+        _exchange(wires, template, pipeline)
+        before, previous = last_indexes(), sys.gettrace()
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 reports opcodes only if this precedes settrace
+        sys.settrace(trace)
+        try:
+            commands = sum(_exchange(wires, template, pipeline) for _ in range(ROUNDS))
+        finally:
+            sys.settrace(previous)
+        return commands, last_indexes() - before, calls, instructions
+
+
+def report(commands, entries, calls, instructions, functions):
+    """Yields the totals, then the ten most expensive modules or functions."""
+    total_calls, total = calls.total(), instructions.total()
+    per_entry = f"; {total_calls / entries:.0f} and {total / entries:.0f} per log entry" if entries else ""
+    yield f"{total_calls / commands:.1f} calls and {total / commands:.0f} instructions per command{per_entry}"
+    grouped_calls, grouped = Counter(), Counter()
+    for key, count in instructions.items():
+        name = ":".join(key) if functions else key[0]
+        grouped[name] += count
+        grouped_calls[name] += calls[key]
+    for name, count in grouped.most_common(10):
+        yield f"{grouped_calls[name] / commands:9.2f} {count / commands:9.1f}  {name}"
