@@ -14,6 +14,7 @@ from respkv.keyspace.system import DATABASES_MAX
 from respkv.reply import RespError
 
 _LIST: Final = re.compile(rb"[+-]?[0-9]{1,20}(,[+-]?[0-9]{1,20})*")
+NAMING_DATABASES: Final = frozenset(("select", "swapdb", "move", "copy"))
 _USING_ALL: Final = frozenset(("flushall", "backup|begin", "backup|claim", "backup|cut", "backup|read"))
 _DATA_CATEGORIES: Final = frozenset(("keyspace", "read", "write"))
 _OTHERS_USING_SELECTED: Final = frozenset(("cluster|countkeysinslot", "cluster|getkeysinslot", "debug"))
@@ -49,6 +50,8 @@ def _uses_selected(spec: Spec) -> bool:
 
 
 def _database_arguments(name: str, args: Sequence[bytes]) -> Sequence[int]:
+    if name not in NAMING_DATABASES:
+        return ()
     if name == "copy":
         return [position for position in range(4, len(args)) if args[position - 1].upper() == b"DB"]
-    return {"select": (1,), "move": (2,), "swapdb": (1, 2)}.get(name, ())
+    return {"select": (1,), "move": (2,), "swapdb": (1, 2)}[name]

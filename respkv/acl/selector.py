@@ -7,14 +7,15 @@ permission than the wrong one, and then adds rules for the individual commands t
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import cache
 from typing import Final, NamedTuple
 
 from respkv.acl.catalog import catalog
-from respkv.acl.databases import databases_of, parse_list
+from respkv.acl.databases import NAMING_DATABASES, databases_of, parse_list
 from respkv.acl.foreign import is_unimplemented
-from respkv.commands.access import Access, channels_of, keys_and_access
+from respkv.commands.access import NOT_KEY, Access, channels_of, keys_and_access
 from respkv.commands.core.args import INT32_MAX
 from respkv.commands.core.glob import Matcher, matcher, matches
 from respkv.commands.core.table import CATEGORIES, Spec
@@ -24,6 +25,7 @@ READ, WRITE = 1, 2
 _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
+_PREFIX_PATTERN: Final = re.compile(rb"([^*?\[\\]+)\*")
 _READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|claim", "backup|cut", "backup|read"))
 """Commands that return the values of all keys without naming any. They require `~*` or `%R~*`."""
 _ALSO_REQUIRES: Final = {"backup|claim": "backup|begin", "backup|cut": "backup|begin"}
@@ -377,6 +379,22 @@ class Selector:
                 if not self.allows_channel(args[position], is_pattern):
                     return Denial(CHANNEL, position)
         return None
+
+    def key_prefixes(self, spec: Spec, database: int) -> tuple[bytes, ...]:
+        """Returns prefixes such that `check` allows the command if each of its keys starts with one of them.
+
+        The result is empty if the verdict may depend on other arguments, or the keys are not at `spec.key_slice`.
+        """
+        access = tuple(flag for key_spec in spec.key_specs for flag in key_spec.access)  # the most that it may need
+        if not spec.first or "movablekeys" in spec.flags or NOT_KEY in access or spec.name in NAMING_DATABASES:
+            return ()
+        if not (self.databases is None or database in self.databases) or not self._allows(spec, ()):
+            return ()
+        if self.every_key:
+            return (b"",)
+        required = _required_permissions(access)
+        patterns = [pattern for pattern, granted in self.keys.items() if granted & required == required]
+        return tuple(found[1] for found in map(_PREFIX_PATTERN.fullmatch, patterns) if found)
 
     def _allows(self, spec: Spec, args: Sequence[bytes]) -> bool:
         allowed = self._allowed.get(spec)

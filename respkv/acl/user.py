@@ -50,13 +50,14 @@ class User:
         selectors: the root selector, which has the rules outside parentheses, followed by those given in parentheses.
     """
 
-    __slots__ = ("enabled", "everything", "name", "open", "passwords", "sanitize", "selectors")
+    __slots__ = ("_key_prefixes", "enabled", "everything", "name", "open", "passwords", "sanitize", "selectors")
 
     def __init__(self, name: bytes, every_channel: bool = False) -> None:
         self.name = name
         self.sanitize: bool | None = None
         self.everything = False
         """Whether the user is unrestricted, so that permission checks can be skipped."""
+        self._key_prefixes: dict[tuple[Spec, int], tuple[bytes, ...]] = {}  # by command and database
         self._reset(every_channel)
 
     def _reset(self, every_channel: bool) -> None:
@@ -93,7 +94,8 @@ class User:
         return other
 
     def refresh(self) -> None:
-        """Recomputes `everything`, the flag for an unrestricted user, after the selectors have changed."""
+        """Recomputes what is derived from the selectors, after they have changed."""
+        self._key_prefixes.clear()
         self.everything = any(selector.allows_everything for selector in self.selectors)
 
     def apply(self, rule: bytes, every_channel: bool) -> None:
@@ -142,7 +144,23 @@ class User:
         return self.open or any(found)
 
     def check(self, spec: Spec, args: Sequence[bytes], database: int) -> Denial | None:
-        """Returns why this user may not run the command while `database` is selected, or None if it is allowed."""
+        """Returns why this user may not run the command while `database` is selected, or None if it is allowed.
+
+        The rules are evaluated once per command and database, to the key prefixes that they allow. Only a call with
+        other keys is checked against the rules themselves.
+        """
+        try:
+            prefixes = self._key_prefixes[spec, database]
+        except KeyError:
+            # One selector must allow all keys of a command, so the prefixes of several cannot be combined.
+            found = (selector.key_prefixes(spec, database) for selector in self.selectors)
+            prefixes = self._key_prefixes[spec, database] = next(filter(None, found), ())
+        if prefixes:
+            for key in args[spec.key_slice]:
+                if not key.startswith(prefixes):
+                    break
+            else:
+                return None
         worst = Denial(DATABASE, 0)
         for selector in self.selectors:
             denial = selector.check(spec, args, database)
