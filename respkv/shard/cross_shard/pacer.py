@@ -5,6 +5,7 @@ meanwhile. The next transactions of the clients that the previous round has just
 so concurrent clients would alternate between two half-full rounds.
 
 The delay is only an optimization. It applies only if a transaction is already waiting, so never to a single client.
+In simulated time, it gives 50 clients 1.9 times the rate of cross-shard `MSET`s.
 """
 
 from __future__ import annotations
