@@ -312,7 +312,7 @@ class ServerComponents:
             renamed=self.renamed,
             handlers=self.handlers,
         )
-        batched = BatchedRoute(self.router, self.cross_shard_route, self.timekeeper, self.renamed)
+        batched = BatchedRoute(self.router, self.cross_shard_route, self.hooks, self.timekeeper, self.renamed)
         return CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
 
     def _build_control(self, node: NodeParts) -> None:

@@ -119,26 +119,24 @@ class CrossClientBatch(QueuedReplies):
     against any one client's limit on bytes in flight.
     """
 
-    __slots__ = ("_protocols", "commands", "connections", "replies")
+    __slots__ = ("_protocols", "commands", "connections", "operations", "replies")
 
     def __init__(self) -> None:
         super().__init__()
         self.connections: list[Connection] = []
         self.commands: list[list[bytes]] = []
+        self.operations: list[list[bytes]] = []  # `commands` in the form in which they are sent to the shard
         self.replies: list[bytes] = []
         self._protocols: list[int] = []
 
-    def add(self, connection: Connection, args: list[bytes]) -> None:
+    def add(self, connection: Connection, args: list[bytes], operation: list[bytes]) -> None:
         """Adds the command of a client whose reply queue is empty."""
         self.connections.append(connection)
         self.commands.append(args)
+        self.operations.append(operation)
         self._protocols.append(connection.session.protocol)
         self.size += sum(map(len, args))
         connection.reply_queue.append(self)
-
-    def operations(self) -> list[list[bytes]]:
-        """Returns the commands in the form in which they are sent to the shard."""
-        return self.commands
 
     def client_of(self, token: int) -> Connection:
         return self.connections[token]

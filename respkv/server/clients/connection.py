@@ -109,6 +109,7 @@ class Connection(asyncio.Protocol):
         closing: no further command is executed.
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
         half_closed: the client has closed its side but is still owed replies.
+        has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
     """
 
     def __init__(
@@ -135,7 +136,7 @@ class Connection(asyncio.Protocol):
         self.chunk = b""
         self.blocked: BlockedCommand | None = None
         self.protocol_error: str | None = None
-        self.closing = self.half_closed = self.flush_scheduled = self.batchable = False
+        self.closing = self.half_closed = self.flush_scheduled = self.batchable = self.has_defaults = False
         self.slow_path_reasons = registry.slow_path_reasons
         self._executing = False
         self.update_slow_path()
@@ -267,8 +268,10 @@ class Connection(asyncio.Protocol):
         self.batchable = not self.slow_path_reasons and not self.closing
 
     def update_slow_path(self) -> None:
-        """Recomputes the slow-path reasons that depend on the session. Must be called after the session changes."""
-        self.slow_path_reasons = self.slow_path_reasons & ~SESSION_REASONS | session_reasons(self.session)
+        """Recomputes `has_defaults` and the session's slow-path reasons. Must be called after the session changes."""
+        session = self.session
+        self.has_defaults = session.user.everything and not session.database and session.tracker is None
+        self.slow_path_reasons = self.slow_path_reasons & ~SESSION_REASONS | session_reasons(session)
         self.batchable = not self.slow_path_reasons and not self.closing
 
     # -- replies

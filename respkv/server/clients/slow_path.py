@@ -15,27 +15,20 @@ TIMED: Final = 1 << 4  # the slow log threshold is so low that each command must
 GATED: Final = 1 << 5  # the gate is closed for a slot handover
 
 # These reasons follow from one client's session.
-RESTRICTED: Final = 1 << 8  # not authenticated, or limited by ACL rules
+UNAUTHENTICATED: Final = 1 << 8
 SUBSCRIBED: Final = 1 << 9  # a RESP2 subscriber, which may run only a few commands
-TRACKED: Final = 1 << 10  # CLIENT TRACKING needs the keys that it reads or the origin of its writes
-MUTED: Final = 1 << 11  # CLIENT REPLY OFF or SKIP
-IN_TRANSACTION: Final = 1 << 12
-OTHER_DATABASE: Final = 1 << 13  # it has selected a database other than 0
-SESSION_REASONS: Final = RESTRICTED | SUBSCRIBED | TRACKED | MUTED | IN_TRANSACTION | OTHER_DATABASE
+MUTED: Final = 1 << 10  # CLIENT REPLY OFF or SKIP
+IN_TRANSACTION: Final = 1 << 11
+SESSION_REASONS: Final = UNAUTHENTICATED | SUBSCRIBED | MUTED | IN_TRANSACTION
 
 
 def session_reasons(session: Session) -> int:
     """Returns the slow-path reasons that follow from one client's state, as a bit mask."""
-    tracker = session.tracker
     reasons = IN_TRANSACTION if session.transaction is not None else 0
-    if not (session.authenticated and session.user.everything):
-        reasons |= RESTRICTED
+    if not session.authenticated:
+        reasons |= UNAUTHENTICATED
     if session.subscriptions is not None and session.protocol == 2:
         reasons |= SUBSCRIBED
-    if tracker is not None and (tracker.noloop or not tracker.bcast):
-        reasons |= TRACKED
     if session.reply_mode != REPLY_ON:
         reasons |= MUTED
-    if session.database:
-        reasons |= OTHER_DATABASE
     return reasons

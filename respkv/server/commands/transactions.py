@@ -98,7 +98,7 @@ def exec_(
         access=access,
         config=live.config,
     )
-    if call.connection.slow_path_reasons:
+    if call.connection.slow_path_reasons or call.session.tracker is not None:
         tracker = call.session.tracker
         for request, database in zip(queue.requests, plan.databases, strict=True):
             spec, args = request.spec, request.args

@@ -3,7 +3,8 @@
 The route handles commands that execute on a shard and whose keys directly follow the name, and scripts with one key
 (unless they are pipelined and there are several shards). Its command table is derived from the command declarations, so
 a new command needs no code here. It never reports a routing error or a refusal such as OOM: it declines the command,
-and the general route then produces the error. Times are monotonic seconds.
+and the general route then produces the error. That includes a command that the client's ACL user may not run. Times are
+monotonic seconds.
 
 The caller resolves each command name to a `KeyedCommand` once, and passes it along with the arguments. Writes are
 grouped in three ways, which all end in `_submit`:
@@ -19,35 +20,38 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, repeat
 from operator import itemgetter
 from typing import Any, Final, Literal, cast
 
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.system import UNRESERVED, bucket_of, prefix_of
+from respkv.keyspace.system import DATABASES_MAX, UNRESERVED, bucket_of, prefix_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 from respkv.reply import RespError
 from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.slow_path import OTHER_DATABASE
 from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.hooks import Hooks, for_shard
 from respkv.server.dispatch.scope import CROSS_DATABASE
 from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_oversized_value, has_writes_in_flight, read_local
 from respkv.server.limits.fairness import FOREVER
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
+from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.runs import TENTATIVE
 from respkv.storage.errors import Damaged
 
 _UNLIMITED: Final = 1 << 62
 _CACHED_HEADERS: Final = len(BULK_HEADERS)
 _GET: Final = COMMANDS[b"GET"]
 _SET: Final = COMMANDS[b"SET"]
+_PREFIXES: Final = tuple(map(prefix_of, range(DATABASES_MAX)))
 _NAME: Final = itemgetter(0)
 _KEY: Final = itemgetter(1)
 _SCRIPT_NAMES: Final = (b"EVAL", b"eval", b"EVALSHA", b"evalsha", b"FCALL", b"fcall")
@@ -107,15 +111,28 @@ def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
     }
 
 
+def _may_run(session: Session, command: KeyedCommand, args: list[bytes]) -> bool:
+    """Returns whether the client's user may run the command, and no CLIENT CACHING applies to it."""
+    if session.tracker is not None and session.tracker.caching:
+        return False
+    return session.user.everything or session.user.check(command.spec, args, session.database) is None
+
+
 class BatchedRoute:
     """Executes simple key commands in bulk. `commands` maps the names that it handles to their descriptions."""
 
     def __init__(
-        self, router: SlotRouter, cross_shard: CrossShardRoute, timekeeper: Timekeeper, renamed: Container[bytes]
+        self,
+        router: SlotRouter,
+        cross_shard: CrossShardRoute,
+        hooks: Hooks,
+        timekeeper: Timekeeper,
+        renamed: Container[bytes],
     ) -> None:
         self.commands = keyed_commands(renamed)
         self._router = router
         self._cross_shard = cross_shard
+        self._hooks = hooks
         self._timekeeper = timekeeper
         self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
@@ -125,31 +142,9 @@ class BatchedRoute:
         """Returns the `KeyedCommand` for each command, or None for one that this route does not handle."""
         return list(map(self.commands.get, map(_NAME, commands)))
 
-    def with_database_prefix(
-        self, connection: Connection, command: KeyedCommand | None, args: list[bytes]
-    ) -> list[bytes]:
-        """Returns the arguments with each key in its stored form, for a client of a database other than 0.
-
-        The stored form has a prefix that identifies the database.
-
-        Returns an empty list if the command needs the general route. That is always so with several shards, or if some
-        other condition, such as MULTI, ACL rules or MONITOR, requires the client's commands to be checked one at a
-        time.
-        """
-        if command is None or connection.slow_path_reasons != OTHER_DATABASE or connection.closing:
-            return []
-        if command.key_index == _SCRIPT_KEY_INDEX or self._router.only_handle is None:
-            return []
-        step = command.key_step or len(args)
-        if min(args[1::step], default=b"") < UNRESERVED:
-            return []
-        prefix, stored = prefix_of(connection.session.database), args.copy()
-        stored[1::step] = [prefix + key for key in args[1::step]]
-        return stored
-
-    def _target(self, session: Session, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
+    def target(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
         """Returns the shard that owns the command's keys, or None if the command needs the general route."""
-        count, step, router = len(args), command.key_step, self._router
+        count, step, router, session = len(args), command.key_step, self._router, connection.session
         if not command.args_min <= count <= command.args_max:
             return None
         key = args[command.key_index]
@@ -162,7 +157,9 @@ class BatchedRoute:
                 return None
         elif command.key_index == _SCRIPT_KEY_INDEX and (args[2] != b"1" or session.cluster_view):
             return None
-        if len(key) > KEY_BYTES_MAX or (key < UNRESERVED and not session.database):
+        if len(key) > KEY_BYTES_MAX or key < UNRESERVED:
+            return None
+        if not (connection.has_defaults or _may_run(session, command, args)):
             return None
         handle = router.only_handle or router.handle_of_slot[slot_of(key)]
         if session.cluster_view and not handle.leads:
@@ -172,6 +169,27 @@ class BatchedRoute:
         if handle.value_bytes_max and has_oversized_value(handle, command.spec, args):
             return None
         return handle
+
+    def _operation(self, session: Session, command: KeyedCommand, args: list[bytes], flags: int = 0) -> list[bytes]:
+        """Returns what the shard executes for a command, and tracks the keys that it reads.
+
+        Keys are put in their stored form, which identifies the database. That is cheaper for the shard than the wrapper
+        of `for_shard`, which only scripts and the writes of NOLOOP clients need. `flags` is as for `for_shard`.
+        With `Connection.has_defaults` and no flags, the result is the command itself, so callers skip this step.
+        """
+        tracker = session.tracker
+        if tracker is not None:
+            self._hooks.track_keys(session, Request(command.spec, args))
+        if command.key_index == _SCRIPT_KEY_INDEX or (tracker is not None and tracker.noloop and command.spec.is_write):
+            return for_shard(session, args, flags=flags)
+        if not session.database:
+            return args
+        prefix, step, stored = _PREFIXES[session.database], command.key_step, args.copy()
+        if step:
+            stored[1::step] = map(prefix.__add__, args[1::step])
+        else:
+            stored[1] = prefix + args[1]
+        return stored
 
     # -- reads
 
@@ -206,11 +224,14 @@ class BatchedRoute:
                 reply, clock = self._execute_read(connection, command, args, now, clock)
             elif (handle := only or handle_of_slot[slot_of(args[1])]).lease.lease_until > now:
                 key = args[1]
-                value: Any = handle.get_cached(key) if key >= UNRESERVED or connection.session.database else False
+                is_valid = key >= UNRESERVED and (
+                    connection.has_defaults or (key := self._stored_key(connection.session, command, args))
+                )
+                value: Any = handle.get_cached(key) if is_valid else False
                 if type(value) is tuple and handle.machine is not None:
                     value = handle.machine.live_value(value, now)
                 if value is None:
-                    value, clock = self._get_uncached(connection, args, handle, clock or self._now())
+                    value, clock = self._get_uncached(connection, args, key, handle, clock or self._now())
                     if value is None:
                         reply = NIL2 if connection.session.protocol == 2 else NIL3
                         misses += 1
@@ -235,16 +256,21 @@ class BatchedRoute:
         stats.misses += misses
         return replies
 
+    def _stored_key(self, session: Session, command: KeyedCommand, args: list[bytes]) -> bytes:
+        """Returns the stored key that a GET reads, or b"" if the command needs the general route."""
+        return self._operation(session, command, args)[1] if _may_run(session, command, args) else b""
+
     def _get_uncached(
-        self, connection: Connection, args: list[bytes], handle: ShardHandle, began_at: float
+        self, connection: Connection, args: list[bytes], key: bytes, handle: ShardHandle, began_at: float
     ) -> tuple[bytes | Literal[False] | None, float]:
-        """Reads the value for a GET from storage and returns it with the time at which the read ended.
+        """Reads the value of the stored key `key` for a GET, and returns it with the time at which the read ended.
 
         The value is None for a missing key, and False if a full execution of the GET is needed, because the value is
-        large, has an expiry, is not a string or is corrupt. `began_at` is the start time, for the slow log.
+        large, has an expiry, is not a string or is corrupt, or the key is too long. `began_at` is the start time, for
+        the slow log.
         """
         try:
-            value = handle.get_plain(bucket_of(args[1]), args[1])
+            value = len(args[1]) <= KEY_BYTES_MAX and handle.get_plain(bucket_of(key), key)
         except Damaged:
             value = False
         ended_at = self._now()
@@ -262,13 +288,13 @@ class BatchedRoute:
         if command is None or not command.spec.is_readonly:
             return None, 0.0
         session, spec = connection.session, command.spec
-        handle = self._target(session, command, args)
+        handle = self.target(connection, command, args)
         if handle is None:
             return None, 0.0
-        keys = args[1 :: command.key_step] if command.key_step else args[1:2]
+        stored = args if connection.has_defaults else self._operation(session, command, args)
         began_at = began_at or self._now()
         try:
-            reply: Any = read_local(handle, spec, args, keys, now)
+            reply: Any = read_local(handle, spec, stored, stored[spec.key_slice], now)
         except RespError as error:
             reply = error.with_traceback(None)
             self._timekeeper.failed(args, reply)
@@ -297,27 +323,29 @@ class BatchedRoute:
         holds the `KeyedCommand` of each of `batch.commands`.
         """
         connection, first = batch.connection, len(batch.replies)
-        session, is_batchable = connection.session, connection.batchable
+        if not connection.batchable:
+            return False
+        session = connection.session
         commands: list[list[bytes]] = []
         target, is_plain = None, True
         for index in range(first, len(resolved)):
             command, args = resolved[index], batch.commands[index]
-            if not is_batchable:
-                args = self.with_database_prefix(connection, command, args)
-            if command is None or not args or (handle := self._target(session, command, args)) is None:
+            if command is None or (handle := self.target(connection, command, args)) is None:
                 break
             if command.key_index == _SCRIPT_KEY_INDEX and self._router.only_handle is None:
                 break
-            is_plain_set = command.spec is _SET and len(args) == 3
-            is_large = is_plain_set and len(args[2]) >= self._large_bytes  # submitted alone, so that it is not copied
+            # A large plain SET is submitted alone, so that its value is not copied.
+            is_large = command.spec is _SET and len(args) == 3 and len(args[2]) >= self._large_bytes
             if target is None:
                 if not (command.spec.is_write or has_writes_in_flight(connection, batch, handle)):
                     return handle.serves_reads and self._read_next(batch, command, args)
                 target = handle
             elif handle is not target or is_large:
                 break
-            is_plain = is_plain and is_plain_set
             args[0] = command.name
+            if not connection.has_defaults:
+                args = self._operation(session, command, args)
+            is_plain = is_plain and command.spec is _SET and len(args) == 3
             commands.append(args)
             if is_large:
                 break
@@ -335,15 +363,14 @@ class BatchedRoute:
         batch.replies += cast("list[bytes]", replies)
         return bool(replies)
 
-    def submit_all(
-        self, batch: PipelineBatch, resolved: list[KeyedCommand | None], commands: list[list[bytes]]
-    ) -> bool:
+    def submit_all(self, batch: PipelineBatch, resolved: list[KeyedCommand | None]) -> bool:
         """Submits a whole pipeline of single-key writes. Returns False, having done nothing, for any other pipeline.
 
-        `commands` is the pipeline with its keys in stored form, and `resolved` holds the `KeyedCommand` of each.
-        This applies the checks of `_target` once per distinct command and to all keys together, which is much cheaper.
+        `resolved` holds the `KeyedCommand` of each of `batch.commands`.
+        This applies the checks of `target` once per distinct command and to all keys together, which is much cheaper.
         """
-        session, router = batch.connection.session, self._router
+        connection, commands = batch.connection, batch.commands
+        session, keyed = connection.session, cast("list[KeyedCommand]", resolved)
         specs, is_plain = [], True
         for command, count in set(zip(resolved, map(len, commands), strict=True)):
             if command is None or not (command.spec.is_write and command.has_one_key(count)):
@@ -351,31 +378,41 @@ class BatchedRoute:
             specs.append(command.spec)
             is_plain = is_plain and command.spec is _SET and count == 3
         keys = list(map(_KEY, commands))
-        if max(map(len, keys)) > KEY_BYTES_MAX or (min(keys) < UNRESERVED and not session.database):
+        if max(map(len, keys)) > KEY_BYTES_MAX or min(keys) < UNRESERVED:
+            return False
+        if not (connection.has_defaults or all(map(_may_run, repeat(session), keyed, commands))):
             return False
         if batch.size >= self._large_bytes and not is_plain:
             return False
-        indexes: dict[ShardHandle, list[int]] = {}
-        if router.only_handle is not None:
-            indexes[router.only_handle] = list(range(len(keys)))
-        else:
-            for index, handle in enumerate(map(router.handle_of_slot.__getitem__, map(slot_of, keys))):
-                indexes.setdefault(handle, []).append(index)
+        indexes = self._by_shard(keys)
         for handle in indexes:
             if handle.value_bytes_max and max(map(len, chain.from_iterable(commands))) > handle.value_bytes_max:
                 return False
             for spec in specs:
                 if not admits(handle, spec) or (session.cluster_view and not handle.leads):
                     return False
-        if not is_plain:  # plain SETs are submitted without their names
-            for command, args in zip(cast("list[KeyedCommand]", resolved), commands, strict=True):
+        if not (is_plain and connection.has_defaults):  # plain SETs are submitted without their names
+            for command, args in zip(keyed, commands, strict=True):
                 args[0] = command.name
+        if not connection.has_defaults:
+            commands = list(map(self._operation, repeat(session), keyed, commands))
+            is_plain = is_plain and len(commands[0]) == 3  # unless they are wrapped
         batch.replies += [b""] * len(commands)
         self._count(resolved)
         for handle, own in indexes.items():
             chosen = commands if len(indexes) == 1 else [commands[index] for index in own]
             self._submit(batch, handle, own, chosen, session, is_plain=is_plain)
         return True
+
+    def _by_shard(self, keys: list[bytes]) -> dict[ShardHandle, list[int]]:
+        """Groups the indexes of `keys` by the shard that owns the key."""
+        router = self._router
+        if router.only_handle is not None:
+            return {router.only_handle: list(range(len(keys)))}
+        indexes: dict[ShardHandle, list[int]] = {}
+        for index, handle in enumerate(map(router.handle_of_slot.__getitem__, map(slot_of, keys))):
+            indexes.setdefault(handle, []).append(index)
+        return indexes
 
     def submit_unpipelined(
         self, writes: list[UnpipelinedWrite], now: float
@@ -391,17 +428,19 @@ class BatchedRoute:
         declined: list[UnpipelinedWrite] = []
         for connection, command, args in writes:
             session = connection.session
-            handle = self._target(session, command, args)
+            handle = self.target(connection, command, args)
             may_span = is_sharded and command.key_index == _SCRIPT_KEY_INDEX
             if handle is None or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local):
                 declined.append((connection, command, args))
                 continue
-            kind: _Kind = "plain" if command.spec is _SET and len(args) == 3 else "script" if may_span else "other"
+            args[0], operation = command.name, args
+            if may_span or not connection.has_defaults:
+                operation = self._operation(session, command, args, TENTATIVE if may_span else 0)
+            kind: _Kind = "plain" if command.spec is _SET and len(operation) == 3 else "script" if may_span else "other"
             batch = groups.get((handle, kind))
             if batch is None:
                 batch = groups[handle, kind] = ScriptBatch(cross_shard) if may_span else CrossClientBatch()
-            args[0] = command.name
-            batch.add(connection, args)
+            batch.add(connection, args, operation)
             accepted.append(command)
             session.last_at, session.last_args = now, [command.name]
         self._count(accepted)
@@ -409,7 +448,7 @@ class BatchedRoute:
             count = len(batch.commands)
             batch.replies = [b""] * count
             session = batch.connections[-1].session  # one client stands for all in the leader placement statistics
-            self._submit(batch, handle, range(count), batch.operations(), session, is_plain=kind == "plain")
+            self._submit(batch, handle, range(count), batch.operations, session, is_plain=kind == "plain")
         return list(groups.values()), declined
 
     def _count(self, submitted: list[KeyedCommand | None]) -> None:

@@ -35,7 +35,7 @@ from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate
-from respkv.server.clients.slow_path import IN_TRANSACTION, OTHER_DATABASE
+from respkv.server.clients.slow_path import IN_TRANSACTION
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait, Submit
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.cluster_scripts import ClusterScripts
@@ -76,7 +76,6 @@ log = structlog.get_logger()
 # A web page can make a browser send an HTTP request to our port. As in Redis, these words close the connection.
 _CROSS_PROTOCOL: Final = frozenset((b"post", b"host:"))
 _NOT_QUEUED: Final = frozenset(("multi", "exec", "discard", "watch", "quit", "reset"))
-_QUEUES_DIRECTLY: Final = IN_TRANSACTION | OTHER_DATABASE  # any other slow-path reason needs `dispatch`
 _QUEUED: Final = encode(QUEUED, 2)
 
 
@@ -208,7 +207,7 @@ class GeneralRoute:
     def _run(self, call: Call) -> Reply | Later:
         """Checks that the client may run the command, then queues or executes it. Raises RespError."""
         connection, spec = call.connection, call.spec
-        if not connection.slow_path_reasons:  # so it is authenticated, unrestricted and outside MULTI
+        if connection.has_defaults and not connection.slow_path_reasons:  # so it is authenticated and outside MULTI
             return self._route(call)
         session = connection.session
         transaction = session.transaction
@@ -233,7 +232,7 @@ class GeneralRoute:
         """
         connection, replies, first = batch.connection, batch.replies, len(batch.replies)
         transaction = connection.session.transaction
-        if transaction is None or connection.slow_path_reasons & ~_QUEUES_DIRECTLY or self._renamed:
+        if transaction is None or connection.slow_path_reasons != IN_TRANSACTION or self._renamed:
             return False
         began_at = self._now()
         for args in islice(batch.commands, first, None):
@@ -243,6 +242,8 @@ class GeneralRoute:
             if not spec.arity_ok(len(args)) or connection.closing:
                 break
             try:
+                if not connection.session.user.everything:
+                    self._access.check(connection, spec, args, MULTI)
                 self._queue(transaction, connection, spec, args)
                 replies.append(_QUEUED)
             except RespError as error:

@@ -1,4 +1,4 @@
-"""The extra steps for commands on the slow path.
+"""The extra steps for the commands of clients that are on the slow path or lack the default settings.
 
 They implement CLIENT PAUSE, CLIENT REPLY, client-side caching, MONITOR and the restrictions on RESP2 subscribers.
 """

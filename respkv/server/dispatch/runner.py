@@ -9,7 +9,7 @@ clients are served in between.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import repeat, takewhile
+from itertools import repeat
 from typing import Any, Final
 
 from respkv.commands.core.table import find
@@ -214,17 +214,15 @@ class CommandRunner:
         batched, general, session, now = self._batched, self._general, connection.session, self._now()
         session.last_at, session.last_args = now, commands[-1][:2]
         replies: list[Any] = []
-        resolved, ready = batched.resolve(commands), commands
-        if not connection.batchable:
-            ready = list(takewhile(bool, map(batched.with_database_prefix, repeat(connection), resolved, commands)))
-        first = resolved[0]
+        resolved = batched.resolve(commands)
+        first = resolved[0] if connection.batchable else None
         if first is not None and first.spec.is_write:
             batch = PipelineBatch(connection, size, replies, commands)
-            if len(ready) == len(commands) and batched.submit_all(batch, resolved, ready):
+            if batched.submit_all(batch, resolved):
                 connection.enqueue(batch)
                 return []
         elif first is not None and not connection.reply_queue:
-            replies = batched.read(repeat(connection), resolved, ready, now, until, in_order=True)
+            replies = batched.read(repeat(connection), resolved, commands, now, until, in_order=True)
         if len(replies) == len(commands):
             connection.write(replies[0] if len(replies) == 1 else b"".join(replies))
             return []

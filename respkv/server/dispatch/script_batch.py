@@ -14,13 +14,10 @@ from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.shard.pipeline.callers import finish
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
-from respkv.shard.protocol.runs import BY_OP, TENTATIVE
-
-_FLAGS = bytes((TENTATIVE,))
 
 
 class ScriptBatch(CrossClientBatch):
-    """One script from each of several unpipelined clients of database 0, all for the same shard.
+    """One script from each of several unpipelined clients, all for the same shard.
 
     The batch is first in each client's reply queue, which holds unsent replies in command order. The client's later
     commands must wait for it, because they could overtake a script that is resubmitted.
@@ -32,9 +29,6 @@ class ScriptBatch(CrossClientBatch):
         super().__init__()
         self._route = route
         self._refused: list[int] = []
-
-    def operations(self) -> list[list[bytes]]:
-        return [[BY_OP, _FLAGS, *args] for args in self.commands]
 
     def put(self, token: int, value: Reply) -> None:
         if asks_for_coordinator(value):

@@ -49,7 +49,7 @@ def test_only_the_scripts_of_a_batch_that_need_another_shard_are_resubmitted(nod
 
 def test_a_script_is_batched_only_after_it_has_stayed_on_its_shard(node: Node) -> None:
     counts = []
-    with patch.object(ScriptBatch, "operations", autospec=True, side_effect=ScriptBatch.operations) as submitted:
+    with patch.object(ScriptBatch, "add", autospec=True, side_effect=ScriptBatch.add) as submitted:
         for key in (node.b, node.b, node.c, node.b):
             node.client.eval("return redis.call('INCR', ARGV[1])", 1, node.b, key)
             counts.append(submitted.call_count)

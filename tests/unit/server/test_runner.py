@@ -119,7 +119,7 @@ class World:
         self.ran: list[tuple[Client, list[bytes]]] = []
         self.faults: list[tuple[Connection, Exception]] = []
         self.writer = Writer(self.stats, self.wake)
-        batched, general = BatchedRoute(self.router, cast("Any", None), self.timekeeper, ()), cast("Any", None)
+        batched, general = BatchedRoute(self.router, Mock(), Mock(), self.timekeeper, ()), cast("Any", None)
         self.runner = CommandRunner(batched, general, self.writer, TimeSlices(self.wake), self.timekeeper, self.fault)
         self.runner.pending_bytes_max = 1 << 30
 

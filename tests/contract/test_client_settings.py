@@ -1,0 +1,134 @@
+"""Tests that ACL users, databases and CLIENT TRACKING take the batched route, and behave as on the general route."""
+
+from __future__ import annotations
+
+import random
+from unittest.mock import patch
+
+import pytest
+
+from respkv.server.dispatch.general import GeneralRoute
+from tests.sim.cluster import Sim
+
+BATCHED, GENERAL = 10_000_000, 999  # a slow log threshold below one millisecond forces the general route
+KEYS = ("app:a", "app:b", "app:{t}1", "app:{t}2", "app:", "ap", "log:a", "log:b", "other", "\0low")
+KEY_RULES = ("~app:*", "%R~log:*", "%W~log:*", "~log:?", "%R~*", "~other", "~a*:b", "(~log:* +@write)", "(~* +get)")
+COMMAND_RULES = ("-@dangerous", "-@write", "-@hash", "-get", "-incr", "-eval", "db=0", "db=0,3", "-set +set|app:a")
+COMMANDS = """
+GET %k|GET %k|GET %k|get %k|SET %k 1|SET %k 2|set %k 3|SET %k 4 EX 1000|SET %k 5 GET|INCR %k|APPEND %k 0|STRLEN %k
+DEL %k|DEL %k %k|EXISTS %k %k|MGET %k %k|MSET %k 1 %k 2|HSET %k f v|HGETALL %k|GETDEL %k|XPENDING %k g|GET|INCR %k x
+EVAL redis.call('SET',KEYS[1],7) 1 %k|EVAL redis.call('GET',ARGV[1]) 1 %k %k
+""".replace("\n", "|").strip("|").split("|")  # fmt: skip
+WRITES = ("SET %k 1", "set %k 2", "INCR %k")
+TRACKING = ("ON", "ON NOLOOP", "ON OPTIN", "ON OPTOUT", "ON BCAST NOLOOP", "OFF")
+
+
+def set_user(rng):
+    rules = [*rng.sample(KEY_RULES, rng.randint(0, 2)), *rng.sample(COMMAND_RULES, rng.randint(0, 2))]
+    return f"ACL SETUSER app clearselectors resetkeys alldbs +@all ~app:* {' '.join(rules)} +acl"
+
+
+def fill(rng, template):
+    return " ".join(rng.choice(KEYS) if word == "%k" else word for word in template.split())
+
+
+def conversation(rng):
+    """Returns pipelines, in which the client also changes its own user, database and tracking mode."""
+    changes = (
+        lambda: [set_user(rng)],
+        lambda: [f"SELECT {rng.choice((0, 3, 5))}"],
+        lambda: ["CLIENT TRACKING OFF", f"CLIENT TRACKING {rng.choice(TRACKING)}"],
+        lambda: [f"CLIENT CACHING {rng.choice(('YES', 'NO'))}"],
+        lambda: ["MULTI", *(fill(rng, rng.choice(WRITES)) for _ in range(2)), "EXEC"],
+    )
+    pipelines = [[set_user(rng)]]
+    for _ in range(80):
+        templates, pipeline = rng.choice((COMMANDS, COMMANDS, WRITES, WRITES[:2])), []
+        for _ in range(rng.choice((1, 1, 3, 8))):
+            pipeline += rng.choice(changes)() if rng.random() < 0.1 else [fill(rng, rng.choice(templates))]
+        pipelines.append(pipeline)
+    return pipelines
+
+
+def log_in(sim, name, rules="+@all ~app:*"):
+    assert sim.call(name, f"ACL SETUSER app on >secret {rules}") == b"OK"
+    sim.wait_caught_up()
+    wire = sim.connect(name)
+    assert isinstance(wire("HELLO 3 AUTH app secret"), dict)
+    return wire
+
+
+def is_invalidation(reply):
+    return isinstance(reply, list) and reply[:1] == [b"invalidate"]
+
+
+def observe(pipelines, slower_than_us, nodes, shards):
+    """Returns the replies, the ACL log, the command statistics and the stored keys."""
+    with Sim(nodes=nodes, shards=shards, slowlog_slower_than_us=slower_than_us) as sim:
+        name, replies = sim.running[-1], []
+        wire = log_in(sim, name)
+        for pipeline in pipelines:
+            wire.send(*pipeline)
+            for command in pipeline:
+                while is_invalidation(reply := wire.reply()):
+                    pass
+                replies.append((command, repr(reply)))
+        sim.wait_caught_up()
+        fields = ("reason", "context", "object", "username", "count")
+        denials = sorted(repr([entry[field] for field in fields]) for entry in sim.client(name).acl_log(128))
+        stats = {
+            command: (found["calls"], found["rejected_calls"], found["failed_calls"])
+            for command, found in sim.client(name).info("commandstats").items()
+        }
+        clients = [sim.client(name, db=database) for database in (0, 3, 5)]
+        return replies, denials, stats, [client.mget(KEYS) for client in clients]
+
+
+@pytest.mark.parametrize(("nodes", "shards"), [(1, 1), (1, 3), (3, 3)])
+@pytest.mark.parametrize("seed", range(4))
+def test_both_routes_agree_on_random_users_and_commands(seed, nodes, shards):
+    pipelines = conversation(random.Random(f"{seed} {nodes} {shards}"))
+    batched, general = (observe(pipelines, threshold, nodes, shards) for threshold in (BATCHED, GENERAL))
+    for found, expected in zip(batched, general, strict=True):
+        assert found == expected
+    assert batched[1], "no command was denied"
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize("setting", ["PING", "SELECT 1", "CLIENT TRACKING ON OPTIN", "CLIENT TRACKING ON NOLOOP"])
+def test_a_restricted_user_takes_the_batched_route(setting, shards):
+    script = "EVAL redis.call('INCR',KEYS[1]) 1 app:n"
+    with Sim(nodes=1, shards=shards) as sim:
+        wire = log_in(sim, "a", "~app:* +@all -@dangerous")
+        wire.pipeline(setting, script)  # with several shards, a script is batched once it has stayed on its shard
+        with patch.object(GeneralRoute, "dispatch", autospec=True, side_effect=GeneralRoute.dispatch) as general:
+            commands = "SET app:a 1", "INCR app:a", "GET app:a", "STRLEN app:a", script, "GET app:n"
+            assert list(map(wire, commands)) == [b"OK", 2, b"2", 1, None, b"2"]
+            assert wire.pipeline("SET app:b 1", "SET app:c 2") == [b"OK", b"OK"]
+            assert wire.pipeline("GET app:b", "INCR app:c", "GET app:c") == [b"1", 3, b"3"]
+            assert not general.called
+            assert str(wire("GET other")).startswith("NOPERM")
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize("read", ["GET app:a", "STRLEN app:a", "EVAL redis.call('GET',KEYS[1]) 1 app:a"])
+def test_a_batched_read_is_invalidated_by_the_writes_of_others(read, shards):
+    with Sim(nodes=1, shards=shards) as sim:
+        wire, writer = log_in(sim, "a"), sim.client("a", db=1)
+        wire.pipeline("SELECT 1", read, "CLIENT TRACKING ON NOLOOP")
+        wire(read)
+        assert wire("SET app:a 1") == b"OK"
+        assert wire.pipeline("SET app:a 2", "SET app:a 3") == [b"OK", b"OK"]
+        sim.run(0.1)
+        assert not wire.has_reply
+        writer.set("app:a", 4)
+        assert wire.reply() == [b"invalidate", [b"app:a"]]
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_a_get_of_a_key_that_is_too_long_is_refused(database):
+    with Sim(nodes=1) as sim:
+        wire = log_in(sim, "a")
+        wire(f"SELECT {database}")
+        key = "app:" + "k" * 70_000
+        assert str(wire(f"GET {key}")) == str(wire(f"STRLEN {key}")) != "None"
