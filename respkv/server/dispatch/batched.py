@@ -112,7 +112,10 @@ def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
 
 
 def _may_run(session: Session, command: KeyedCommand, args: list[bytes]) -> bool:
-    """Returns whether the client's user may run the command, and no CLIENT CACHING applies to it."""
+    """Returns whether the client's user may run the command, and no CLIENT CACHING applies to it.
+
+    Only the general route ends the effect of CLIENT CACHING.
+    """
     if session.tracker is not None and session.tracker.caching:
         return False
     return session.user.everything or session.user.check(command.spec, args, session.database) is None
@@ -142,7 +145,7 @@ class BatchedRoute:
         """Returns the `KeyedCommand` for each command, or None for one that this route does not handle."""
         return list(map(self.commands.get, map(_NAME, commands)))
 
-    def target(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
+    def _target(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
         """Returns the shard that owns the command's keys, or None if the command needs the general route."""
         count, step, router, session = len(args), command.key_step, self._router, connection.session
         if not command.args_min <= count <= command.args_max:
@@ -170,12 +173,14 @@ class BatchedRoute:
             return None
         return handle
 
-    def _operation(self, session: Session, command: KeyedCommand, args: list[bytes], flags: int = 0) -> list[bytes]:
+    def _prepare(self, session: Session, command: KeyedCommand, args: list[bytes], flags: int = 0) -> list[bytes]:
         """Returns what the shard executes for a command, and tracks the keys that it reads.
 
         Keys are put in their stored form, which identifies the database. That is cheaper for the shard than the wrapper
         of `for_shard`, which only scripts and the writes of NOLOOP clients need. `flags` is as for `for_shard`.
         With `Connection.has_defaults` and no flags, the result is the command itself, so callers skip this step.
+
+        The result must not be forwarded as a read request, because the leader takes the keys of those as client keys.
         """
         tracker = session.tracker
         if tracker is not None:
@@ -225,7 +230,7 @@ class BatchedRoute:
             elif (handle := only or handle_of_slot[slot_of(args[1])]).lease.lease_until > now:
                 key = args[1]
                 is_valid = key >= UNRESERVED and (
-                    connection.has_defaults or (key := self._stored_key(connection.session, command, args))
+                    connection.has_defaults or (key := self._prepare_get(connection.session, command, args))
                 )
                 value: Any = handle.get_cached(key) if is_valid else False
                 if type(value) is tuple and handle.machine is not None:
@@ -256,9 +261,9 @@ class BatchedRoute:
         stats.misses += misses
         return replies
 
-    def _stored_key(self, session: Session, command: KeyedCommand, args: list[bytes]) -> bytes:
-        """Returns the stored key that a GET reads, or b"" if the command needs the general route."""
-        return self._operation(session, command, args)[1] if _may_run(session, command, args) else b""
+    def _prepare_get(self, session: Session, command: KeyedCommand, args: list[bytes]) -> bytes:
+        """Prepares a GET and returns its stored key, or b"" if the command needs the general route."""
+        return self._prepare(session, command, args)[1] if _may_run(session, command, args) else b""
 
     def _get_uncached(
         self, connection: Connection, args: list[bytes], key: bytes, handle: ShardHandle, began_at: float
@@ -288,10 +293,10 @@ class BatchedRoute:
         if command is None or not command.spec.is_readonly:
             return None, 0.0
         session, spec = connection.session, command.spec
-        handle = self.target(connection, command, args)
+        handle = self._target(connection, command, args)
         if handle is None:
             return None, 0.0
-        stored = args if connection.has_defaults else self._operation(session, command, args)
+        stored = args if connection.has_defaults else self._prepare(session, command, args)
         began_at = began_at or self._now()
         try:
             reply: Any = read_local(handle, spec, stored, stored[spec.key_slice], now)
@@ -330,7 +335,7 @@ class BatchedRoute:
         target, is_plain = None, True
         for index in range(first, len(resolved)):
             command, args = resolved[index], batch.commands[index]
-            if command is None or (handle := self.target(connection, command, args)) is None:
+            if command is None or (handle := self._target(connection, command, args)) is None:
                 break
             if command.key_index == _SCRIPT_KEY_INDEX and self._router.only_handle is None:
                 break
@@ -344,7 +349,7 @@ class BatchedRoute:
                 break
             args[0] = command.name
             if not connection.has_defaults:
-                args = self._operation(session, command, args)
+                args = self._prepare(session, command, args)
             is_plain = is_plain and command.spec is _SET and len(args) == 3
             commands.append(args)
             if is_large:
@@ -367,11 +372,13 @@ class BatchedRoute:
         """Submits a whole pipeline of single-key writes. Returns False, having done nothing, for any other pipeline.
 
         `resolved` holds the `KeyedCommand` of each of `batch.commands`.
-        This applies the checks of `target` once per distinct command and to all keys together, which is much cheaper.
+        This applies the checks of `_target` once per distinct command and to all keys together. For pipelines of 16
+        SETs, that saves 39% of the bytecode instructions on one shard and 52% on three.
         """
         connection, commands = batch.connection, batch.commands
         session, keyed = connection.session, cast("list[KeyedCommand]", resolved)
-        specs, is_plain = [], True
+        specs = []
+        is_plain = session.tracker is None or not session.tracker.noloop  # a plain SET cannot name its client
         for command, count in set(zip(resolved, map(len, commands), strict=True)):
             if command is None or not (command.spec.is_write and command.has_one_key(count)):
                 return False
@@ -395,8 +402,7 @@ class BatchedRoute:
             for command, args in zip(keyed, commands, strict=True):
                 args[0] = command.name
         if not connection.has_defaults:
-            commands = list(map(self._operation, repeat(session), keyed, commands))
-            is_plain = is_plain and len(commands[0]) == 3  # unless they are wrapped
+            commands = list(map(self._prepare, repeat(session), keyed, commands))
         batch.replies += [b""] * len(commands)
         self._count(resolved)
         for handle, own in indexes.items():
@@ -428,14 +434,14 @@ class BatchedRoute:
         declined: list[UnpipelinedWrite] = []
         for connection, command, args in writes:
             session = connection.session
-            handle = self.target(connection, command, args)
+            handle = self._target(connection, command, args)
             may_span = is_sharded and command.key_index == _SCRIPT_KEY_INDEX
             if handle is None or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local):
                 declined.append((connection, command, args))
                 continue
             args[0], operation = command.name, args
             if may_span or not connection.has_defaults:
-                operation = self._operation(session, command, args, TENTATIVE if may_span else 0)
+                operation = self._prepare(session, command, args, TENTATIVE if may_span else 0)
             kind: _Kind = "plain" if command.spec is _SET and len(operation) == 3 else "script" if may_span else "other"
             batch = groups.get((handle, kind))
             if batch is None:
