@@ -64,7 +64,7 @@ def test_client_reply_off_suppresses_replies(writer: ReplyWriter) -> None:
 def test_a_cross_client_batch_replies_directly_only_to_idle_clients(writer: ReplyWriter, fails: bool) -> None:
     batch = CrossClientBatch()
     for _ in range(6):
-        batch.add(connect(writer), [b"SET", b"a", b"b"])
+        batch.add(connect(writer), [b"SET", b"a", b"b"], [b"SET", b"a", b"b"])
         batch.replies.append(OK)
     first, paused, closing, half_closed, subscriber, last = batch.connections
     paused.flow.pause(BUSY)
@@ -85,7 +85,7 @@ def test_a_cross_client_batch_replies_directly_only_to_idle_clients(writer: Repl
 
 def test_a_large_reply_to_an_unpipelined_command_is_written_in_chunks(writer: ReplyWriter) -> None:
     client, batch = connect(writer), CrossClientBatch()
-    batch.add(client, [b"GETDEL", b"a"])
+    batch.add(client, [b"GETDEL", b"a"], [b"GETDEL", b"a"])
     batch.replies.append(b"")
     batch.put(0, LargeBulk(4, [b"lo", b"ng"]))
     batch.done()
@@ -96,7 +96,7 @@ def test_a_large_reply_to_an_unpipelined_command_is_written_in_chunks(writer: Re
 def test_a_flush_brings_the_bytes_in_flight_back_to_zero(writer: ReplyWriter) -> None:
     """A cross-client batch holds other clients' commands, so its size is not charged to this client."""
     client, batch = connect(writer), CrossClientBatch()
-    batch.add(client, [b"SET", b"a", bytes(1000)])
+    batch.add(client, [b"SET", b"a", bytes(1000)], [b"SET", b"a", bytes(1000)])
     batch.replies.append(OK)
     client.reply_queue.add(PipelineBatch(client, 10, [OK], []))
     client.flush()
