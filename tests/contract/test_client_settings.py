@@ -125,10 +125,11 @@ def test_a_batched_read_is_invalidated_by_the_writes_of_others(read, shards):
         assert wire.reply() == [b"invalidate", [b"app:a"]]
 
 
+@pytest.mark.parametrize("rules", ["+@all ~app:*", "+@all ~* &*"])
 @pytest.mark.parametrize("database", [0, 1])
-def test_a_get_of_a_key_that_is_too_long_is_refused(database):
+def test_a_get_of_a_key_that_is_too_long_is_refused(database, rules):
     with Sim(nodes=1) as sim:
-        wire = log_in(sim, "a")
+        wire = log_in(sim, "a", rules)
         wire(f"SELECT {database}")
         key = "app:" + "k" * 70_000
         assert str(wire(f"GET {key}")) == str(wire(f"STRLEN {key}")) != "None"
