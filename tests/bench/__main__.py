@@ -126,6 +126,7 @@ def count_instructions(
     nodes: PositiveInt = 1,
     shards: PositiveInt = 1,
     functions: bool = False,
+    list_all: Annotated[bool, Parameter(name="--all")] = False,
 ) -> int:
     """Count Python calls and bytecode instructions on the simulated cluster, by module or function: seconds.
 
@@ -134,6 +135,8 @@ def count_instructions(
     only
         Names of workloads, separated by commas: get, setex, hgetall, incr, hset, xadd, zrange, limit, zadd, lock,
         multi.
+    list_all
+        List every module or function, instead of the ten most expensive.
     """
     from tests.bench import counts  # only this subcommand needs the simulator
 
@@ -145,7 +148,7 @@ def count_instructions(
                 result = counts.measure(*counts.WORKLOADS[name], profile, clients, pipeline, nodes, shards)
         except ValueError as error:
             raise SystemExit(f"{name}: {error}") from error
-        print(f"{name}:", "\n".join(counts.report(*result, functions)))
+        print(f"{name}:", "\n".join(counts.report(*result, functions, None if list_all else 10)))
     return 0
 
 

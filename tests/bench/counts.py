@@ -89,8 +89,8 @@ def measure(template, fill, profile, clients, pipeline, nodes, shards):
         return commands, last_indexes() - before, calls, instructions
 
 
-def report(commands, entries, calls, instructions, functions):
-    """Yields the totals, then the ten most expensive modules or functions."""
+def report(commands, entries, calls, instructions, functions, limit=10):
+    """Yields the totals, then a table of the `limit` most expensive modules or functions; None lists all."""
     total_calls, total = calls.total(), instructions.total()
     per_entry = f"; {total_calls / entries:.0f} and {total / entries:.0f} per log entry" if entries else ""
     yield f"{total_calls / commands:.1f} calls and {total / commands:.0f} instructions per command{per_entry}"
@@ -99,5 +99,8 @@ def report(commands, entries, calls, instructions, functions):
         name = ":".join(key) if functions else key[0]
         grouped[name] += count
         grouped_calls[name] += calls[key]
-    for name, count in grouped.most_common(10):
-        yield f"{grouped_calls[name] / commands:9.2f} {count / commands:9.1f}  {name}"
+    divisors = {"command": commands, "log entry": entries} if entries else {"command": commands}
+    yield "".join(f"{'per ' + unit:>23}" for unit in divisors)
+    yield f"{'calls':>9} {'instructions':>13}" * len(divisors)
+    for name, count in grouped.most_common(limit):
+        yield "".join(f"{grouped_calls[name] / n:9.2f} {count / n:13.1f}" for n in divisors.values()) + f"  {name}"
