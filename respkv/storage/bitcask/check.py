@@ -24,7 +24,7 @@ from respkv.storage.bitcask.formats import refuse_newer
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead, frames
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, offset_of
 from respkv.storage.bitcask.reading import BitcaskReader
-from respkv.storage.bitcask.recovery import Recovery
+from respkv.storage.bitcask.recovery import Recovery, is_zero
 from respkv.storage.columns import read_all
 from respkv.storage.directory import BITCASK, require_engine, shared_lock
 from respkv.storage.errors import Damaged, UnknownGroup
@@ -243,12 +243,8 @@ def _check_content(file: DataFile, next_base_index: int | None, has_hint: bool) 
         return findings
     if loaded is not None or file.name.generation:
         findings.append(Finding(file.path, bad_record or offset, "damage", "a sealed file is incomplete"))
-    elif not _is_zero(contents, offset):
+    elif not is_zero(file.fd, contents, offset):
         start = offset if bad_record is None else bad_record
         torn = next_base_index is None or next_base_index == file.index
         findings.append(Finding(file.path, start, "torn" if torn else "damage", "incomplete frame"))
     return findings
-
-
-def _is_zero(data: Contents, start: int) -> bool:
-    return not any(data[at : at + (1 << 20)].strip(b"\0") for at in range(start, len(data), 1 << 20))

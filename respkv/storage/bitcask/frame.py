@@ -33,12 +33,13 @@ A frame is complete if its header is valid and its records, each with a valid ch
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from struct import Struct
 from typing import NamedTuple
 
 from respkv.fileio.checksum import crc32
-from respkv.fileio.reader import Contents
+from respkv.fileio.reader import AHEAD_BYTES, Contents
 
 FILE_HEAD_BYTES = 64
 FRAME_HEAD_BYTES = 48
@@ -132,15 +133,14 @@ def frames(buffer: Contents | bytes, seed: int, start: int, end: int) -> Iterato
 
 
 def find_headers(buffer: Contents | bytes, seed: int, start: int, end: int) -> Iterator[Frame]:
-    """Yields every valid frame header at any offset from `start`, so that crash recovery can see past a bad frame.
+    """Yields every valid frame header that begins in `start..end`, so that crash recovery can see past a bad frame.
 
-    Bodies are neither verified nor skipped. A header whose body extends beyond `end` is included, since it was written.
+    Bodies are neither verified nor skipped. A header whose body is cut off is included, since it was written.
     """
     prefix = BATCH_MAGIC[:3]
-    at = buffer.find(prefix, start, end)
-    while at >= 0:
-        if at + FRAME_HEAD_BYTES <= end:
-            frame = decode_head(buffer, seed, at, 1 << 64)
-            if frame is not None:
+    end = min(end, len(buffer) - FRAME_HEAD_BYTES + 1)
+    for first in range(start, end, AHEAD_BYTES):
+        chunk = buffer[first : min(first + AHEAD_BYTES, end) + len(prefix) - 1]
+        for match in re.finditer(prefix, chunk):
+            if (frame := decode_head(buffer, seed, first + match.start(), 1 << 64)) is not None:
                 yield frame
-        at = buffer.find(prefix, at + 1, end)

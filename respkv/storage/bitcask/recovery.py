@@ -10,7 +10,8 @@ replayed, the data after it is one of two things:
 - *A torn tail* otherwise: these frames were never reported as synced, and the machine crashed while they were being
   written. They are truncated together with everything after them, and the truncation is logged.
 
-An unsealed file is zero-filled after its content, so trailing zeros are its normal end.
+An unsealed file is zero-filled after its content, so trailing zeros are its normal end. They are a hole, which is not
+read. Zeros that the file system stores, as in a copy of the file, must be read, because frames may follow them.
 
 Data that no frame proves to be synced is rewritten and synced before the directory counts as open. After a failed
 fdatasync, such bytes may exist only in the page cache, marked as clean.
@@ -26,7 +27,7 @@ from pathlib import Path
 import structlog
 
 from respkv.fileio.disk import Disk
-from respkv.fileio.reader import Contents
+from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage import record
 from respkv.storage.bitcask import hint
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, Name, list_directory
@@ -136,7 +137,7 @@ class Recovery:
         # The first file's header is synced at creation, so it can be missing only if that file is otherwise empty.
         first = self.salt is None and (
             len(names) > 1
-            or not _is_zero(fd, contents, FILE_HEAD_BYTES)
+            or not is_zero(fd, contents, FILE_HEAD_BYTES)
             or (len(contents) >= FILE_HEAD_BYTES and any(contents[0:FILE_HEAD_BYTES]))
         )
         if first or any(name.generation for name in names):
@@ -155,12 +156,11 @@ class Recovery:
                     self._handle_break(position)
                 continue
             joined = position + 1 < len(self.files) and self.files[position + 1].head.base_index == file.index
-            later = self.files[position + 1 :]
-            if not joined and (later or self._headless or not _is_zero(file.fd, file.contents(), file.length)):
+            is_torn = not is_zero(file.fd, file.contents(ahead_bytes=0), file.length)
+            if not joined and (is_torn or self._headless or file is not self.files[-1]):
                 self._handle_break(position)
                 return
-            # The next file continues this one, so only the seal is torn.
-            if not _is_zero(file.fd, file.contents(), file.length):
+            if is_torn:  # the next file continues this one, so only the seal is torn
                 self._truncate_tail(file)
 
     def _load_hint(self, file: DataFile) -> bool:
@@ -233,12 +233,13 @@ class Recovery:
         """Returns the evidence that data after the file's valid frames was once durable, or "" if there is none."""
         file = self.files[position]
         for other in self.files[position + 1 :]:
-            if other.name.generation or _ends_in_seal(other) or hint.read(other.hint_path, other) is not None:
+            has_seal = _ends_in_seal(other.contents(), other.seed)
+            if other.name.generation or has_seal or hint.read(other.hint_path, other) is not None:
                 return f"a later file, {other.path.name}, is sealed"
         for name in self._headless:
             if (self._path / f"{name}{HINT_SUFFIX}").exists() or self._ends_in_seal_without_head(name):
                 return f"a later file, {name}{DATA_SUFFIX}, is sealed"
-        if not file.sealed and _ends_in_seal(file):
+        if not file.sealed and _ends_in_seal(file.contents(), file.seed):
             return "the file is sealed"
         for frame in self._headers_after(position):
             if frame.synced_index > self._index:
@@ -247,30 +248,28 @@ class Recovery:
 
     def _headers_after(self, position: int) -> Iterator[Frame]:
         file = self.files[position]
-        for start, end in platform.data_ranges(file.fd, file.length, file.size):
-            yield from find_headers(file.contents(), file.seed, max(start - FRAME_HEAD_BYTES, file.length), end)
+        yield from _headers_in(file.fd, file.contents(), file.seed, file.length)
         for other in self.files[position + 1 :]:
-            for start, end in platform.data_ranges(other.fd, FILE_HEAD_BYTES, other.size):
-                yield from find_headers(other.contents(), other.seed, start, end)
+            yield from _headers_in(other.fd, other.contents(), other.seed, FILE_HEAD_BYTES)
         for name in self._headless:
-            yield from self._headers_without_head(name)
-
-    def _headers_without_head(self, name: Name) -> Iterator[Frame]:
-        data = self._read_whole(name)
-        yield from find_headers(data, self._seed_without_head(name), 0, len(data))
+            with self._open_headless(name) as (fd, contents):
+                yield from _headers_in(fd, contents, self._seed_without_head(name), 0)
 
     def _ends_in_seal_without_head(self, name: Name) -> bool:
-        data = self._read_whole(name)
-        start = max(0, len(data) - FRAME_HEAD_BYTES)
-        frame = decode_head(data, self._seed_without_head(name), start, len(data))
-        return frame is not None and frame.is_seal
+        with self._open_headless(name) as (_, contents):
+            return _ends_in_seal(contents, self._seed_without_head(name))
 
-    def _read_whole(self, name: Name) -> bytes:
+    @contextmanager
+    def _open_headless(self, name: Name) -> Iterator[tuple[int, Contents]]:
         path = self._path / f"{name}{DATA_SUFFIX}"
         try:
-            return path.read_bytes()
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except OSError as error:
             raise Damaged(path, 0, f"it cannot be read: {error.strerror}") from error
+        try:
+            yield fd, Contents(path, fd, os.fstat(fd).st_size, Damaged)
+        finally:
+            os.close(fd)
 
     def _seed_without_head(self, name: Name) -> int:
         return FileHead(self.salt or 0, name.first_id, name.last_id, 0, name.generation).seed
@@ -338,15 +337,22 @@ class Recovery:
             self._disk.write(file.fd, contents[at : min(at + _COPY_BYTES, file.length)], at)
 
 
-def _is_zero(fd: int, contents: Contents, start: int) -> bool:
+def is_zero(fd: int, contents: Contents, start: int) -> bool:
     """Whether the file holds nothing but zeros from `start` on."""
-    for at, end in platform.data_ranges(fd, start, len(contents)):
-        for chunk in range(at, end, _COPY_BYTES):
-            if contents[chunk : min(chunk + _COPY_BYTES, end)].strip(b"\0"):
+    for first, end in platform.data_ranges(fd, start, len(contents)):
+        for at in range(first, end, AHEAD_BYTES):
+            chunk = contents[at : min(at + AHEAD_BYTES, end)]
+            if chunk != bytes(len(chunk)):
                 return False
     return True
 
 
-def _ends_in_seal(file: DataFile) -> bool:
-    frame = decode_head(file.contents(), file.seed, max(0, file.size - FRAME_HEAD_BYTES), file.size)
+def _headers_in(fd: int, contents: Contents, seed: int, start: int) -> Iterator[Frame]:
+    """Yields every valid frame header from `start` on, without searching the file's holes."""
+    for first, end in platform.data_ranges(fd, start, len(contents)):
+        yield from find_headers(contents, seed, first, end)
+
+
+def _ends_in_seal(contents: Contents, seed: int) -> bool:
+    frame = decode_head(contents, seed, max(0, len(contents) - FRAME_HEAD_BYTES), len(contents))
     return frame is not None and frame.is_seal
