@@ -14,7 +14,7 @@
 #   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
 #   make fuzz       fuzz with malformed input: make fuzz SECONDS=600;
 #                   ENGINE=atheris is coverage-guided and needs: pip install '.[fuzz]'
-#   make bench      compare application workloads with Redis and etcd (see docs/internals/benchmarks.md)
+#   make bench      compare application workloads with Redis, etcd and the floor (see docs/internals/benchmarks.md)
 #   make clean      remove build output and caches (keeps ./data)
 
 PYTHON ?= $(shell .ci/python)

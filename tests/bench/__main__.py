@@ -23,7 +23,14 @@ from rich.table import Table
 
 from tests.bench import application_report, catchup, collections, engines, machine, maintenance
 from tests.bench import large as large_values
-from tests.bench.applications import ApplicationBench, choose_workloads
+from tests.bench.applications import (
+    COMPARED_PROFILES,
+    PROFILE_WORKLOADS,
+    VERSION_WORKLOADS,
+    ApplicationBench,
+    choose_cpu_rows,
+    choose_workloads,
+)
 from tests.bench.collections import KINDS
 from tests.bench.driver import DriverError, Load, find_driver
 from tests.bench.peers import REPOSITORY
@@ -62,7 +69,7 @@ def applications(
     tools: ResolvedPath = BUILD / "bench-tools",
     json_file: Annotated[Path, Parameter(name="--json")] = BUILD / "bench.json",
 ) -> int:
-    """Compare application workloads with Redis and etcd, and print Markdown tables: about 5 minutes on 2 cores.
+    """Compare application workloads with Redis and etcd, and print Markdown tables: about 9 minutes on 2 cores.
 
     Parameters
     ----------
@@ -73,8 +80,8 @@ def applications(
     keys
         Number of keys, hashes or sorted set members.
     only
-        Names of workloads, separated by commas. One node: get, setex, hgetall, incr, hset, xadd, zrange, limit, zadd,
-        bullmq, rq, celery. Three nodes: cluster-put, cluster-get, cluster-lock.
+        Names of workloads, separated by commas. One node: get, setex, hgetall, incr, incr-single, hset, xadd, zrange,
+        limit, zadd, bullmq, rq, celery. Three nodes: cluster-put, cluster-get, cluster-lock.
     tools
         Directory into which .ci/bench has installed etcd and the job queue libraries.
     json_file
@@ -114,6 +121,58 @@ def tables(json_file: ResolvedExistingFile = BUILD / "bench.json", /) -> int:
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SystemExit(f"{json_file} is not a report of `python -m tests.bench`: {error!r}") from error
     return 0
+
+
+@app.command(name="cpu")
+def compare_cpu(
+    *,
+    against: ResolvedExistingDirectory | None = None,
+    profiles: str = "",
+    only: str = "",
+    rounds: PositiveInt = 15,
+    seconds: PositiveFloat = 0.3,
+    keys: PositiveInt | None = None,
+    tools: ResolvedPath = BUILD / "bench-tools",
+) -> int:
+    """Compare server CPU time per command between client profiles, or with another version: 3 to 5 minutes.
+
+    Parameters
+    ----------
+    against
+        Directory with another version of respkv. The baseline is the default client on that version, or else on this.
+    profiles
+        Client profiles for this version, separated by commas: default, user, database, user-database, tls, production,
+        tracking. By default, the default client with --against, and otherwise five profiles.
+    only
+        Names of workloads on one node, separated by commas. By default, the ten of the geometric mean with --against,
+        and otherwise get, setex, hgetall, incr, hset and limit.
+    rounds
+        Number of alternating measurements; the medians are printed.
+    seconds
+        Duration of each run. Job queues run twice as long.
+    keys
+        Number of keys, hashes or sorted set members. By default, 100,000 with --against, and otherwise 10,000.
+    tools
+        Directory into which .ci/bench has installed BullMQ.
+    """
+    keys = keys or (100_000 if against else 10_000)
+    try:
+        workloads = choose_workloads(only or (VERSION_WORKLOADS if against else PROFILE_WORKLOADS), keys)
+        rows = choose_cpu_rows(workloads, profiles or ("default" if against else COMPARED_PROFILES), against)
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+    with _prepared(Load("", pipeline=1, seconds=seconds, keyspace=keys)) as (base, facts):
+        if base.driver.binary is None:
+            raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+        bench = ApplicationBench(base.driver, base.load, base.directory, base.progress, tools=tools)
+        measured = list(bench.compare(workloads, rounds, rows))
+    print(application_report.cpu_table(measured), end="\n\n")
+    print(f"baseline: the default client on {against or 'this version'}; the other columns are this version")
+    print(", ".join(f"{name}: {value}" for name, value in facts.items()))
+    for results in measured:
+        for note in results.notes:
+            print(f"Note: {results.cells[0].name}: {note}")
+    return 1 if any(results.failed or len(results.samples) < len(rows) for results in measured) else 0
 
 
 @app.command(name="counts")

@@ -1,7 +1,8 @@
-"""Turns the results of the application benchmark into a JSON report, and a report into Markdown."""
+"""Turns the results of the application workloads into a JSON report and into Markdown."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from functools import partial
 from statistics import geometric_mean, median
 from typing import Any
 
@@ -15,6 +16,8 @@ LOWEST_TARGET = 0.35
 REPLICATED_TARGET = 1.0
 FIGURES = ("rps", "p50_ms", "p99_ms", "server_cpu_us", "client_cpu")
 NOT_MEASURED = "-"
+# A ratio is named after the peer that respkv is divided by. These ratios divide other rows.
+OTHER_RATIOS = {"production": ("respkv-production", "redis-production"), "floor-to-redis": ("floor", "redis")}
 
 # ---- JSON ----
 
@@ -45,9 +48,8 @@ def _workload_report(results: Results) -> Json:
         for row in results.not_failed(results.rows)
         if results.values(row.name, cell)
     }
-    ratios = {
-        peer: results.ratios("respkv", peer, cell) for peer in systems if peer != "respkv" and "respkv" in systems
-    }
+    pairs = {peer: ("respkv", peer) for peer in systems if peer != "respkv"} | OTHER_RATIOS
+    ratios = {name: results.ratios(*pair, cell) for name, pair in pairs.items() if systems.keys() >= set(pair)}
     return {
         "title": cell.title,
         "command": cell.command,
@@ -58,18 +60,21 @@ def _workload_report(results: Results) -> Json:
     }
 
 
+def _medians(workloads: Json, names: Sequence[str], peer: str) -> list[float]:
+    """Returns the median ratio of each named workload, or nothing if one was not measured."""
+    found = [workloads.get(name, {}).get("ratios", {}).get(peer) for name in names]
+    return [ratio["median"] for ratio in found] if all(found) else []
+
+
 def _targets(workloads: Json) -> Iterator[Json]:
     """Yields each target for which all workloads were measured."""
-
-    def ratios(names: Sequence[str], peer: str) -> list[float]:
-        found = [workloads.get(name, {}).get("ratios", {}).get(peer) for name in names]
-        return [ratio["median"] for ratio in found] if all(found) else []
+    ratios = partial(_medians, workloads)
 
     def target(title: str, value: float, goal: float) -> Json:
         return {"title": title, "value": value, "target": goal, "met": value >= goal}
 
     if found := ratios([workload.name for workload in ONE_NODE if workload.in_mean], "redis"):
-        yield target("One node: geometric mean, without RQ and Celery", geometric_mean(found), MEAN_TARGET)
+        yield target("One node: geometric mean of ten workloads", geometric_mean(found), MEAN_TARGET)
     if found := ratios([workload.name for workload in ONE_NODE], "redis"):
         yield target("One node: lowest ratio", min(found), LOWEST_TARGET)
     for peer, title in (("redis", "Redis with `WAITAOF`"), ("redis-wait", "Redis with `WAIT`"), ("etcd", "etcd")):
@@ -86,9 +91,28 @@ def to_markdown(report: Json) -> str:
         [report["workloads"][workload.name] for workload in group if workload.name in report["workloads"]]
         for group in (ONE_NODE, THREE_NODES)
     )
-    parts = [_conditions(report), _one_node_table(one_node), _three_node_table(three_nodes), _target_table(report)]
+    parts = [_conditions(report), _one_node_table(one_node), _production_table(report), _floor_table(one_node)]
+    parts += [_three_node_table(three_nodes), _target_table(report)]
     parts += [f"Note: {note}" for note in report["notes"]]
     return "\n\n".join(filter(None, parts))
+
+
+def cpu_table(measured: Sequence[Results]) -> str:
+    """Formats the server CPU time per command of each row, and its ratio to that of the first row."""
+    baseline, *others = (row.name for row in measured[0].rows)
+    rows, medians = [], {name: [] for name in others}
+    for results in measured:
+        (cell,) = results.cells
+        row = [cell.title, _microseconds(results.median(baseline, cell, "server_cpu_us"))]
+        for name in others:
+            if rounds := results.ratios(name, baseline, cell, "server_cpu_us"):
+                medians[name].append(median(rounds))
+                row.append(f"{_microseconds(results.median(name, cell, 'server_cpu_us'))}; {_spread(rounds)}")
+            else:
+                row.append(NOT_MEASURED)
+        rows.append(row)
+    rows.append(["Geometric mean", "", *(_mean(medians[name], len(measured)) for name in others)])
+    return _table(["CPU per command, us; ratio (range)", baseline, *others], rows)
 
 
 def _conditions(report: Json) -> str:
@@ -122,6 +146,35 @@ def _one_node_table(workloads: Sequence[Json]) -> str:
         systems = [workload["systems"].get(name) for name in ("respkv", "redis")]
         row = [workload["title"], *map(_throughput, systems), _ratio(workload, "redis"), *map(_latency, systems)]
         rows.append([*row, " / ".join(map(_client_cpu, systems))])
+    return _table(header, rows)
+
+
+def _production_table(report: Json) -> str:
+    header = ["Production client", "respkv, ops/s", "Redis, ops/s", "Ratio (range)", "Ratio with the default client"]
+    header += ["respkv, p50 / p99 ms", "Client CPU, cores"]
+    rows = []
+    for workload in report["workloads"].values():
+        if "respkv-production" in workload["titles"]:
+            systems = [workload["systems"].get(name) for name in OTHER_RATIOS["production"]]
+            row = [workload["title"], *map(_throughput, systems), _ratio(workload, "production")]
+            rows.append([*row, _ratio(workload, "redis"), _latency(systems[0]), " / ".join(map(_client_cpu, systems))])
+    names = [workload.name for workload in ONE_NODE if workload.in_mean and not workload.is_job]
+    if report["workloads"].keys() >= set(names):
+        means = (_mean(_medians(report["workloads"], names, peer), len(names)) for peer in ("production", "redis"))
+        rows.append(["Geometric mean of nine workloads", "", "", *means, "", ""])
+    return _table(header, rows)
+
+
+def _floor_table(workloads: Sequence[Json]) -> str:
+    header = ["Floor", "ops/s", "Floor / Redis (range)", "respkv / floor (range)"]
+    header += ["CPU per command, us: respkv / Redis / floor"]
+    rows = []
+    for workload in workloads:
+        if "floor" in workload["titles"]:
+            systems = workload["systems"]
+            cpu = (_microseconds(systems.get(name, {}).get("server_cpu_us")) for name in ("respkv", "redis", "floor"))
+            ratios = (_ratio(workload, name) for name in ("floor-to-redis", "floor"))
+            rows.append([workload["title"], _throughput(systems.get("floor")), *ratios, " / ".join(cpu)])
     return _table(header, rows)
 
 
@@ -160,9 +213,19 @@ def _client_cpu(system: Json | None) -> str:
 
 def _ratio(workload: Json, peer: str) -> str:
     ratio = workload["ratios"].get(peer)
-    if ratio is None:
-        return NOT_MEASURED
-    return f"{ratio['median']:.2f} ({min(ratio['rounds']):.2f} to {max(ratio['rounds']):.2f})"
+    return _spread(ratio["rounds"]) if ratio else NOT_MEASURED
+
+
+def _spread(rounds: Sequence[float]) -> str:
+    return f"{median(rounds):.2f} ({min(rounds):.2f} to {max(rounds):.2f})"
+
+
+def _mean(ratios: Sequence[float], expected: int) -> str:
+    return f"{geometric_mean(ratios):.2f}" if len(ratios) == expected else NOT_MEASURED
+
+
+def _microseconds(value: float | None) -> str:
+    return NOT_MEASURED if value is None else f"{value:,.1f}"
 
 
 def _table(header: list[str], rows: list[list[str]]) -> str:

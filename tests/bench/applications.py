@@ -1,7 +1,7 @@
 """The application benchmark: its workloads and systems, and how they are measured.
 
-One node is compared with redis-server, and three nodes with replicated Redis and with etcd. The systems of a comparison
-run side by side and take the load in alternating rounds.
+One node is compared with redis-server and the floor, and three nodes with replicated Redis and with etcd. The systems
+of a comparison run side by side and take the load in alternating rounds.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,8 +15,20 @@ from tests.bench import etcd, peers
 from tests.bench.driver import DriverError, Load, Sample
 from tests.bench.jobs.runner import RunningProgram, find_program
 from tests.bench.peers import Target
-from tests.bench.plan import COMMANDS, SHAS, Cell, Row, RowGroup, side_by_side
+from tests.bench.plan import (
+    COMMANDS,
+    CREATE_USER,
+    PROFILES,
+    SHAS,
+    Cell,
+    Row,
+    RowGroup,
+    prefix_keys,
+    profile_row,
+    side_by_side,
+)
 from tests.bench.runs import FILL_PIPELINE, Bench, Results, load_scripts
+from tests.bench.wire import ask
 
 # A job is many round trips and fsyncs, so a run needs longer to complete enough of them.
 JOB_DURATION_FACTOR = 2
@@ -29,7 +41,7 @@ class Workload(Cell):
 
     `fill` creates one key or member of the data set. `is_job` means that `key` names a job queue library, which sends
     the commands. `returns_zero` means that 0 is the normal reply and not a miss. `in_mean` includes the workload in
-    the geometric mean.
+    the geometric mean. `has_floor` means that the floor implements the command.
     """
 
     pipeline: int = 1
@@ -38,6 +50,7 @@ class Workload(Cell):
     is_job: bool = False
     returns_zero: bool = False
     in_mean: bool = True
+    has_floor: bool = False
 
     @property
     def name(self) -> str:
@@ -45,14 +58,24 @@ class Workload(Cell):
 
 
 _FILL_STRING = "SET %n %v"
+_FILL_COUNTER = "INCR counter:%n"
 _FILL_HASH = "HSET user:%n name %r email %r plan %r visits %r last_seen %r"
 _FILL_ZSET = "ZADD leaderboard %r %n"
 
 ONE_NODE = (
-    Workload("`GET`", COMMANDS["get"], key="get", fill=_FILL_STRING),
+    Workload("`GET`", COMMANDS["get"], key="get", fill=_FILL_STRING, has_floor=True),
     Workload("`SET ... EX`", COMMANDS["setex"], key="setex", fill=COMMANDS["setex"].replace("%k", "%n")),
     Workload("`HGETALL`", "HGETALL user:%k", key="hgetall", fill=_FILL_HASH),
-    Workload("`INCR`", COMMANDS["incr"], key="incr", fill="INCR counter:%n"),
+    Workload("`INCR`", COMMANDS["incr"], key="incr", fill=_FILL_COUNTER, has_floor=True),
+    Workload(
+        "`INCR`, one client",
+        COMMANDS["incr"],
+        connections=1,
+        key="incr-single",
+        fill=_FILL_COUNTER,
+        has_floor=True,
+        in_mean=False,
+    ),
     Workload("`HSET`", "HSET user:%k last_seen %r", key="hset", fill=_FILL_HASH, returns_zero=True),
     Workload("`XADD`", "XADD events MAXLEN ~ 100000 * user %k data %v", key="xadd"),
     Workload("`ZRANGE` of ten", "ZRANGE leaderboard 0 9 REV WITHSCORES", key="zrange", fill=_FILL_ZSET),
@@ -71,10 +94,16 @@ THREE_NODES = (
 )
 REPLICATED_WRITES = (THREE_NODES[0], THREE_NODES[2])
 
+# The defaults of the CPU benchmark: with another version, and without.
+VERSION_WORKLOADS = ",".join(workload.name for workload in ONE_NODE if workload.in_mean)
+PROFILE_WORKLOADS = "get,setex,hgetall,incr,hset,limit"
+COMPARED_PROFILES = "user,database,tls,production,tracking"
+
 
 def choose_workloads(only: str, keys: int) -> list[Workload]:
     """Parses comma-separated workload names; none selects all. `keys` appears in titles. Raises ValueError."""
-    known = [*ONE_NODE, *THREE_NODES]
+    known = [replace(each, command=prefix_keys(each.command), fill=prefix_keys(each.fill)) for each in ONE_NODE]
+    known += THREE_NODES
     names = {name.strip() for name in only.split(",")} - {""}
     if unknown := names - {workload.name for workload in known}:
         choices = ", ".join(workload.name for workload in known)
@@ -90,7 +119,13 @@ def choose_rows(workload: Workload, tools: Path) -> list[Row]:
     not promise the replica's sync. It is measured too, because WAITAOF can stall for up to a second.
     """
     if workload not in THREE_NODES:
-        return side_by_side(1, against=None)
+        rows = side_by_side(1, against=None)
+        if workload.has_floor:
+            rows.append(Row("floor", "floor", peers.start_floor))
+        if not workload.is_job:
+            rows.append(profile_row("respkv-production", peers.start_respkv_single, "production"))
+            rows.append(profile_row("redis-production", peers.start_redis, "production"))
+        return rows
     redis = peers.start_redis_with_waitaof
     with_wait = [Row("redis-wait", "Redis, `WAIT 1`", redis, wait_replicas=1)] if workload in REPLICATED_WRITES else []
     return [
@@ -101,6 +136,26 @@ def choose_rows(workload: Workload, tools: Path) -> list[Row]:
     ]
 
 
+def choose_cpu_rows(workloads: Sequence[Workload], profiles: str, against: Path | None) -> list[Row]:
+    """Returns the baseline, then this version with each of the comma-separated client profiles. Raises ValueError.
+
+    The baseline is the default client, on the version in the directory `against` if that is given.
+    """
+    names = list(dict.fromkeys(name.strip() for name in profiles.split(",")))
+    if unknown := set(names) - PROFILES.keys():
+        raise ValueError(f"no such profile: {', '.join(sorted(unknown))}; choose from {', '.join(PROFILES)}")
+    if against is not None and not (against / "respkv/__main__.py").is_file():
+        raise ValueError(f"--against {against}: this folder has no respkv/__main__.py")
+    for workload in workloads:
+        if workload in THREE_NODES:
+            raise ValueError(f"{workload.name} needs three nodes; choose workloads for one node")
+        if workload.is_job and names != ["default"]:
+            raise ValueError(f"{workload.name} runs only with the default profile; leave it out with --only")
+    start = peers.start_respkv_single
+    baseline = Row("baseline", "baseline", partial(start, code=against or peers.REPOSITORY))
+    return [baseline, *(profile_row(name, start, name) for name in names)]
+
+
 @dataclass(frozen=True, kw_only=True)
 class ApplicationBench(Bench):
     """Measures `Workload`s. `tools` is the directory into which .ci/bench has installed etcd and the libraries."""
@@ -108,10 +163,13 @@ class ApplicationBench(Bench):
     tools: Path
     queues: dict[str, RunningProgram] = field(default_factory=dict)  # of the current workload, by row
 
-    def compare(self, workloads: Sequence[Workload], rounds: int) -> Iterator[Results]:
-        """Measures each workload on new servers, so that none is slowed by the merges or expirations of another."""
+    def compare(self, workloads: Sequence[Workload], rounds: int, systems: Sequence[Row] = ()) -> Iterator[Results]:
+        """Measures each workload on new servers, so that none is slowed by the merges or expirations of another.
+
+        `systems` replaces the rows of `choose_rows`.
+        """
         for workload in workloads:
-            rows = choose_rows(workload, self.tools)
+            rows = systems or choose_rows(workload, self.tools)
             results = Results(rows, [workload], rounds, self.load, self.driver.name)
             try:
                 if workload.is_job:
@@ -125,8 +183,10 @@ class ApplicationBench(Bench):
     def prepare(self, results: Results, row: Row, target: Target, cleanup: ExitStack) -> None:
         (workload,) = results.cells
         assert isinstance(workload, Workload)
-        if not row.etcd:
+        if not row.etcd and "EVALSHA" in workload.command:
             load_scripts(target.port)
+        if row.profile.setup:
+            ask(target.port, *CREATE_USER.split())
         if workload.fill:
             self._load_data(workload, row, target)
         if workload.is_job:
@@ -146,6 +206,7 @@ class ApplicationBench(Bench):
 
     def _load_data(self, workload: Workload, row: Row, target: Target) -> None:
         load = replace(self.load, command=workload.fill, pipeline=FILL_PIPELINE, requests=self.load.keyspace)
+        load = replace(load, setup=row.profile.setup)
         if row.etcd:
             load = replace(self._etcd_load("fill"), requests=ceil(self.load.keyspace / etcd.PUTS_PER_FILL))
         sample = self.driver.run(target.port, replace(load, connections=FILL_CONNECTIONS, seconds=0))

@@ -5,30 +5,18 @@ import sys
 from collections import Counter
 
 from tests.bench.applications import ONE_NODE, THREE_NODES
-from tests.bench.plan import SCRIPTS
+from tests.bench.plan import CREATE_USER, PROFILES, SCRIPTS, prefix_keys
 from tests.sim.cluster import Sim
 
-WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if not each.is_job} | {
+WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if each.in_mean and not each.is_job} | {
     "lock": (THREE_NODES[2].command, ""),
     "multi": ("MULTI ; INCR counter:%k ; SET %k %v ; EXEC", ""),
-}
-PROFILES = {
-    "default": [],
-    "user": ["AUTH app secret"],
-    "database": ["SELECT 1"],
-    "tracking": ["CLIENT TRACKING ON"],
-    "user-database": ["AUTH app secret", "SELECT 1"],
 }
 ROUNDS = 3
 
 
 def _expand(template, number):
-    commands = []
-    for command in template.split(" ; "):
-        keyed = re.sub(r"(\S*%[knc])", r"app:\1", command).replace(" events ", " app:events ")
-        keyed = keyed.replace(" leaderboard ", " app:leaderboard ").replace("%v", "v" * 64)
-        commands.append(re.sub("%[kncr]", str(number), keyed))
-    return commands
+    return re.sub("%[kncr]", str(number), prefix_keys(template).replace("%v", "v" * 64)).split(" ; ")
 
 
 def _check(reply):
@@ -72,11 +60,11 @@ def measure(template, fill, profile, clients, pipeline, nodes, shards):
         def last_indexes():
             return sum(sim.replica(sim.leader(shard), shard).group.log.last_index for shard in range(shards))
 
-        _check(sim.call("a", "ACL SETUSER app on >secret ~app:* +@all -@dangerous"))
+        _check(sim.call("a", CREATE_USER))
         for script in SCRIPTS.values():
             _check(sim.call("a", ["SCRIPT", "LOAD", script]))
         wires = [sim.connect("a") for _ in range(clients)]
-        for setup in [*PROFILES[profile], *filter(None, [fill])]:
+        for setup in [*PROFILES[profile].setup, *filter(None, [fill])]:
             _exchange(wires, setup, pipeline if setup == fill else 1)
         _exchange(wires, template, pipeline)
         before, previous = last_indexes(), sys.gettrace()

@@ -32,7 +32,7 @@ class Load:
     """A workload: a command with load.c's placeholders, limited by `seconds` or `requests` (0 means no limit).
 
     With a `rate` in commands per second, the load is open-loop. With `wait_aof`, WAITAOF replaces WAIT. With `etcd`,
-    the command is a gRPC call.
+    the command is a gRPC call. Each connection sends the `setup` commands before the run.
     """
 
     command: str
@@ -48,6 +48,9 @@ class Load:
     rate: float = 0.0
     wait_aof: bool = False
     etcd: bool = False
+    tls: bool = False
+    setup: tuple[str, ...] = ()
+    server_pid: int = 0
 
 
 @dataclass(frozen=True)
@@ -55,7 +58,8 @@ class Sample:
     """The results of one run.
 
     Latencies are per batch. A `client_cpu` near 1 means that the client was the bottleneck. `server_cpu_us` is the CPU
-    time per command of all the target's processes.
+    time per command of all the target's processes. It leaves out `setup_cpu_s`, which the load's `server_pid` spent on
+    accepting the connections, their TLS handshakes and their setup commands.
     """
 
     rps: float
@@ -70,6 +74,7 @@ class Sample:
     first_error: str = ""
     misses: int = 0
     short_waits: int = 0
+    setup_cpu_s: float = 0.0
 
     def problems(self) -> list[str]:
         """Returns the reasons why the sample is unreliable; empty for a clean run."""
@@ -125,7 +130,11 @@ def find_driver(build_dir: Path) -> Driver:
 
 
 def _compiled_driver(compiler: str, binary: Path) -> Driver:
-    _output([compiler, "-O2", "-o", str(binary), *map(str, SOURCES)], timeout_s=GRACE_S)
+    command = [compiler, "-O2", "-o", str(binary), *map(str, SOURCES)]
+    try:
+        _output([*command, "-DWITH_TLS", "-lssl"], timeout_s=GRACE_S)
+    except DriverError:  # without OpenSSL, only the loads with TLS fail
+        _output(command, timeout_s=GRACE_S)
 
     def run(port: int, load: Load) -> Sample:
         return Sample(**json.loads(_output([str(binary), *_arguments(port, load)], timeout_s=load.seconds + GRACE_S)))
@@ -146,8 +155,10 @@ def _arguments(port: int, load: Load) -> list[str]:
         "wait-replicas": load.wait_replicas,
         "seed": load.seed,
         "rate": load.rate,
+        "server-pid": load.server_pid,
     }
-    flags = [flag for flag, is_set in (("--wait-aof", load.wait_aof), ("--etcd", load.etcd)) if is_set]
+    switches = {"--wait-aof": load.wait_aof, "--etcd": load.etcd, "--tls": load.tls}
+    flags = [flag for flag, is_set in switches.items() if is_set] + [f"--setup={command}" for command in load.setup]
     return [*(f"--{name}={value}" for name, value in options.items()), *flags, *shlex.split(load.command)]
 
 

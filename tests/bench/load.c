@@ -25,6 +25,10 @@
  *
  * With --etcd, a step is a gRPC method and its protobuf message, as in `/etcdserverpb.KV/Range %x0a%x10%k`.
  *
+ * Before the run, each connection sends every --setup command, such as "SELECT 1", and requires a status reply. --tls
+ * needs a build with -DWITH_TLS and OpenSSL, and does not verify the certificate. With --server-pid, the result includes
+ * the CPU time that this process used while the connections were set up.
+ *
  * Prints one JSON object. Exits with 1 and a line on stderr when the server refuses or closes a connection, violates
  * the protocol or stays silent for --stall-ms. Errors and misses are counted and are not fatal. A miss is nil, 0 or an
  * empty array; with --etcd, a Range without a key or a Txn whose comparison failed.
@@ -54,10 +58,14 @@
 #include <time.h>
 #include <unistd.h>
 
+#ifdef WITH_TLS
+#include <openssl/ssl.h>
+#endif
+
 #include "grpc.h"
 
 enum { KEY_BYTES = 16, KEY_DIGITS = 12, LINE_BYTES = 256, READ_BYTES = 1 << 16, EVENTS_PER_POLL = 256 };
-enum { STEPS_MAX = 8 };
+enum { STEPS_MAX = 8, SETUP_MAX = 8, SETUP_WORDS_MAX = 16 };
 
 /* ---- options ---- */
 
@@ -68,8 +76,8 @@ static struct {
     double seconds; /* 0: no limit */
     double rate;    /* commands per second; 0: as many as the server takes */
     long keyspace, first;
-    int value_bytes, wait_replicas, stall_ms;
-    bool wait_aof, etcd;
+    int value_bytes, wait_replicas, stall_ms, server_pid;
+    bool wait_aof, etcd, tls;
     uint64_t seed;
 } opt = {
     .host = "127.0.0.1", .port = 6379, .connections = 50, .pipeline = 1, .keyspace = 100000,
@@ -91,6 +99,7 @@ struct connection {
     int line_bytes;
     long bulk_due; /* bytes of a bulk string's body, with its CRLF, still to skip */
     struct grpc *grpc; /* with --etcd */
+    struct ssl_st *tls; /* with --tls */
 };
 
 /* ---- statistics ---- */
@@ -102,6 +111,7 @@ static struct {
     char first_error[LINE_BYTES];
     float *batch_ms;
     long batches, batches_room;
+    double setup_cpu_s; /* of --server-pid */
 } run;
 
 /* The template of each step. A command is a copy of it in which only the placeholders change. */
@@ -114,8 +124,8 @@ static struct step {
         char mark; /* k, n, c, r or u */
     } *placeholders;
     int placeholder_count;
-} steps[STEPS_MAX];
-static int step_count;
+} steps[STEPS_MAX], setup[SETUP_MAX];
+static int step_count, setup_count;
 
 static long next_key;
 static char wait_bytes[96];
@@ -158,6 +168,15 @@ static double cpu_seconds(void)
     getrusage(RUSAGE_SELF, &usage);
     return (double)(usage.ru_utime.tv_sec + usage.ru_stime.tv_sec) +
            (double)(usage.ru_utime.tv_usec + usage.ru_stime.tv_usec) * 1e-6;
+}
+
+static double server_cpu_seconds(void)
+{
+    clockid_t clock;
+    struct timespec t;
+    if (opt.server_pid == 0 || clock_getcpuclockid(opt.server_pid, &clock) != 0 || clock_gettime(clock, &t) != 0)
+        return 0;
+    return (double)t.tv_sec + (double)t.tv_nsec * 1e-9;
 }
 
 /* splitmix64 (Steele, Lea, Flood 2014). */
@@ -251,6 +270,17 @@ static void prepare_steps(char **words, int count)
     free(value);
 }
 
+static void prepare_setup(char *command)
+{
+    char *words[SETUP_WORDS_MAX];
+    int count = 0;
+    for (char *word; count < SETUP_WORDS_MAX && (word = strsep(&command, " ")) != NULL;)
+        words[count++] = word;
+    if (command != NULL || setup_count == SETUP_MAX)
+        die("give at most %d --setup commands of %d words", SETUP_MAX, SETUP_WORDS_MAX);
+    prepare_step(&setup[setup_count++], words, count, "");
+}
+
 static void prepare_wait(void)
 {
     if (opt.wait_replicas > 0) {
@@ -281,6 +311,56 @@ static char *append_command(char *at, const struct step *step, const struct conn
     return at + step->size;
 }
 
+/* ---- TLS ---- */
+
+#ifdef WITH_TLS
+static void start_tls(struct connection *c)
+{
+    static SSL_CTX *context;
+    if (context == NULL) {
+        context = SSL_CTX_new(TLS_client_method());
+        signal(SIGPIPE, SIG_IGN); /* OpenSSL does not pass MSG_NOSIGNAL */
+    }
+    c->tls = SSL_new(context);
+    if (c->tls == NULL || SSL_set_fd(c->tls, c->fd) != 1 || SSL_connect(c->tls) != 1)
+        die("the TLS handshake with %s:%d failed", opt.host, opt.port);
+}
+
+/* Converts the result of SSL_read or SSL_write to that of recv or send. */
+static ssize_t tls_result(const struct connection *c, int result)
+{
+    if (result > 0)
+        return result;
+    int error = SSL_get_error(c->tls, result);
+    errno = error == SSL_ERROR_WANT_READ || error == SSL_ERROR_WANT_WRITE ? EAGAIN : ECONNRESET;
+    return -1;
+}
+#else
+static void start_tls(struct connection *c)
+{
+    (void)c;
+    die("TLS needs OpenSSL's headers; install them (Debian, Ubuntu: apt-get install libssl-dev)");
+}
+#endif
+
+static ssize_t send_bytes(const struct connection *c, const char *bytes, size_t size)
+{
+#ifdef WITH_TLS
+    if (c->tls != NULL)
+        return tls_result(c, SSL_write(c->tls, bytes, (int)size));
+#endif
+    return send(c->fd, bytes, size, MSG_NOSIGNAL);
+}
+
+static ssize_t receive_bytes(const struct connection *c, char *bytes, size_t room)
+{
+#ifdef WITH_TLS
+    if (c->tls != NULL)
+        return tls_result(c, SSL_read(c->tls, bytes, (int)room));
+#endif
+    return recv(c->fd, bytes, room, 0);
+}
+
 /* ---- sending ---- */
 
 static void poll_for(struct connection *c, int operation, bool write_too)
@@ -295,7 +375,7 @@ static void poll_for(struct connection *c, int operation, bool write_too)
 static void flush_batch(struct connection *c)
 {
     while (c->out_sent < c->out_bytes) {
-        ssize_t n = send(c->fd, c->out + c->out_sent, c->out_bytes - c->out_sent, MSG_NOSIGNAL);
+        ssize_t n = send_bytes(c, c->out + c->out_sent, c->out_bytes - c->out_sent);
         if (n < 0 && errno == EINTR)
             continue;
         if (n < 0 && errno == EAGAIN)
@@ -499,7 +579,7 @@ static void parse_frames(struct connection *c, const char *bytes, long size)
 static void read_replies(struct connection *c)
 {
     static char buffer[READ_BYTES];
-    ssize_t n = recv(c->fd, buffer, sizeof buffer, 0);
+    ssize_t n = receive_bytes(c, buffer, sizeof buffer);
     if (n < 0 && (errno == EAGAIN || errno == EINTR))
         return;
     if (n < 0)
@@ -511,6 +591,22 @@ static void read_replies(struct connection *c)
 
 /* ---- the run ---- */
 
+/* Sends a --setup command on a socket that still blocks, and reads its reply. */
+static void send_setup(const struct connection *c, const struct step *command)
+{
+    char reply[LINE_BYTES] = "";
+    if (send_bytes(c, command->bytes, command->size) != (ssize_t)command->size)
+        die("send: %s", strerror(errno));
+    for (size_t size = 0; strchr(reply, '\n') == NULL && size < sizeof reply - 1;) {
+        ssize_t n = receive_bytes(c, reply + size, sizeof reply - 1 - size);
+        if (n <= 0)
+            die("no reply to a --setup command");
+        size += (size_t)n;
+    }
+    if (reply[0] != '+')
+        die("a --setup command failed: %s", reply);
+}
+
 static void open_connection(struct connection *c, int number)
 {
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons((uint16_t)opt.port)};
@@ -521,6 +617,12 @@ static void open_connection(struct connection *c, int number)
         die("connect to %s:%d: %s", opt.host, opt.port, strerror(errno));
     int on = 1;
     setsockopt(c->fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
+    struct timeval stall = {opt.stall_ms / 1000, opt.stall_ms % 1000 * 1000};
+    setsockopt(c->fd, SOL_SOCKET, SO_RCVTIMEO, &stall, sizeof stall);
+    if (opt.tls)
+        start_tls(c);
+    for (int i = 0; i < setup_count; i++)
+        send_setup(c, &setup[i]);
     if (fcntl(c->fd, F_SETFL, O_NONBLOCK) != 0)
         die("fcntl: %s", strerror(errno));
     c->number = number;
@@ -618,6 +720,7 @@ static void print_result(double elapsed, double cpu)
     printf("{\"rps\":%.1f,\"p50_ms\":%.3f,\"p99_ms\":%.3f,\"max_ms\":%.3f,", throughput(elapsed),
            quantile_ms(0.50), quantile_ms(0.99), quantile_ms(1.0));
     printf("\"commands\":%ld,\"elapsed_s\":%.3f,\"client_cpu\":%.2f,", run.done, elapsed, cpu / elapsed);
+    printf("\"setup_cpu_s\":%.6f,", run.setup_cpu_s);
     printf("\"errors\":%ld,\"first_error\":\"%s\",\"misses\":%ld,\"short_waits\":%ld}\n", run.errors,
            run.first_error, run.misses, run.short_waits);
 }
@@ -632,7 +735,9 @@ static const struct option long_options[] = {
     {"value-bytes", required_argument, NULL, 'd'}, {"wait-replicas", required_argument, NULL, 'w'},
     {"stall-ms", required_argument, NULL, 'S'},    {"seed", required_argument, NULL, 's'},
     {"rate", required_argument, NULL, 'R'},        {"wait-aof", no_argument, NULL, 'a'},
-    {"etcd", no_argument, NULL, 'e'},              {NULL, 0, NULL, 0},
+    {"etcd", no_argument, NULL, 'e'},              {"tls", no_argument, NULL, 'T'},
+    {"setup", required_argument, NULL, 'u'},       {"server-pid", required_argument, NULL, 'i'},
+    {NULL, 0, NULL, 0},
 };
 
 static void parse_options(int argc, char **argv)
@@ -652,6 +757,9 @@ static void parse_options(int argc, char **argv)
         case 'w': opt.wait_replicas = atoi(optarg); break;
         case 'a': opt.wait_aof = true; break;
         case 'e': opt.etcd = true; break;
+        case 'T': opt.tls = true; break;
+        case 'u': prepare_setup(optarg); break;
+        case 'i': opt.server_pid = atoi(optarg); break;
         case 'S': opt.stall_ms = atoi(optarg); break;
         case 's': opt.seed = strtoull(optarg, NULL, 10); break;
         default: exit(1); /* getopt has printed the error */
@@ -679,8 +787,10 @@ int main(int argc, char **argv)
     struct connection *connections = calloc((size_t)opt.connections, sizeof *connections);
     if (epoll_fd < 0 || connections == NULL)
         die("cannot set up: %s", strerror(errno));
+    double server_cpu_began = server_cpu_seconds();
     for (int i = 0; i < opt.connections; i++)
         open_connection(&connections[i], i);
+    run.setup_cpu_s = server_cpu_seconds() - server_cpu_began;
 
     double cpu_began = cpu_seconds();
     began = now_seconds();

@@ -1,4 +1,4 @@
-"""The systems under comparison: standalone and replicated redis-server, and respkv with one and three nodes.
+"""The systems under comparison: standalone and replicated redis-server, respkv with one and three nodes, the floor.
 
 Each `start_*` is a context manager that takes an empty directory, waits until the servers are ready and yields the
 `Target` for the load. Only the two `start_*` functions for respkv depend on its command line.
@@ -10,12 +10,13 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import ServerError, ask, ask_info, fields
+from tests.support.certificates import Authority
 from tests.support.cluster import environment, free_ports
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -35,17 +36,28 @@ class Target:
     processes: list[int]
     facts: dict[str, str]
     problems: Callable[[], list[str]]
+    tls_port: int = 0
+
+
+def _tls_options(directory: Path, port: int) -> dict[str, str]:
+    """Returns the options, named as environment variables, that open a TLS port without client certificates."""
+    return Authority(directory).node_options() | {"TLS_PORT": str(port), "TLS_AUTH_CLIENTS": "no"}
 
 
 # ---- redis-server ----
 
 
 @contextmanager
-def start_redis(directory: Path) -> Iterator[Target]:
+def start_redis(directory: Path, tls: bool = False) -> Iterator[Target]:
     """Starts one redis-server that calls fdatasync before it replies."""
     with ExitStack() as servers:
         port = _start_redis_server(servers, directory / "redis")
-        yield Target(port, _processes([port]), _redis_facts(port), lambda: _wrong_appendfsync([port], "always"))
+        tls_port = free_ports(1) if tls else 0
+        if tls:
+            options = _tls_options(directory, tls_port).items()
+            ask(port, "CONFIG", "SET", *(word for name, value in options for word in (name.replace("_", "-"), value)))
+        problems = partial(_wrong_appendfsync, [port], "always")
+        yield Target(port, _processes([port]), _redis_facts(port), problems, tls_port)
 
 
 @contextmanager
@@ -118,19 +130,39 @@ def _redis_facts(port: int) -> dict[str, str]:
     return {"version": ask_info(port, "server").get("redis_version", "unknown")}
 
 
+# ---- the floor ----
+
+
+@contextmanager
+def start_floor(directory: Path) -> Iterator[Target]:
+    port, log = free_ports(1), directory / "floor.log"
+    command = [sys.executable, "-m", "tests.bench.floor", str(port), str(directory / "data")]
+    with running(command, REPOSITORY, log, signal.SIGTERM) as process:
+        wait_until_ready(process, log, lambda: None if ask(port, "PING") == "PONG" else "no PONG")
+        yield Target(port, [process.pid], {}, list)
+
+
 # ---- respkv ----
 
 
 @contextmanager
 def start_respkv_single(
-    directory: Path, shards: int = 1, appendfsync: str = "always", code: Path = REPOSITORY, **options: str
+    directory: Path,
+    shards: int = 1,
+    appendfsync: str = "always",
+    code: Path = REPOSITORY,
+    tls: bool = False,
+    **options: str,
 ) -> Iterator[Target]:
     """Starts one node. `options` are environment variables without the prefix. Data persists across starts."""
     port = free_ports(1)
     arguments = ["server", "--dir", str(directory / "data"), "--port", str(port)]
     options |= {"APPENDFSYNC": appendfsync, "CLUSTER_SHARDS": str(shards), "CLUSTER_REPLICAS": "1"}
+    tls_port = free_ports(1) if tls else 0
+    if tls:
+        options |= _tls_options(directory, tls_port)
     with _start_respkv(code, directory, arguments, options, [port], shards) as leaders:
-        yield _respkv_target(port, [port], leaders, shards, appendfsync)
+        yield replace(_respkv_target(port, [port], leaders, shards, appendfsync), tls_port=tls_port)
 
 
 @contextmanager

@@ -36,13 +36,46 @@ COMMANDS = {
 }
 
 
+CREATE_USER = "ACL SETUSER app on >secret ~app:* +@all -@dangerous"
+_AUTH, _SELECT = "AUTH app secret", "SELECT 1"
+
+
+@dataclass(frozen=True)
+class Profile:
+    """A *client profile*: the commands that a client sends when it connects, and whether it uses TLS."""
+
+    setup: tuple[str, ...] = ()
+    tls: bool = False
+
+
+PROFILES = {
+    "default": Profile(),
+    "user": Profile((_AUTH,)),
+    "database": Profile((_SELECT,)),
+    "user-database": Profile((_AUTH, _SELECT)),
+    "tls": Profile(tls=True),
+    "production": Profile((_AUTH, _SELECT), tls=True),
+    "tracking": Profile(("CLIENT TRACKING ON",)),
+}
+
+
+def prefix_keys(template: str) -> str:
+    """Gives the keys of a workload's template the prefix that CREATE_USER allows."""
+    template = re.sub(r"(\S*%[knc])", r"app:\1", template)
+    return re.sub(r" (events|leaderboard) ", r" app:\1 ", template)
+
+
 @dataclass(frozen=True)
 class Cell:
-    """A benchmarked command. It uses load.c's placeholders, plus %o for an existing key that is used only once."""
+    """A benchmarked command. It uses load.c's placeholders, plus %o for an existing key that is used only once.
+
+    `connections` overrides the benchmark's number of clients.
+    """
 
     title: str
     command: str
     pipeline: int
+    connections: int | None = None
 
     @property
     def name(self) -> str:
@@ -77,6 +110,12 @@ class Row:
     wait_replicas: int = 0
     wait_aof: bool = False
     etcd: bool = False
+    profile: Profile = PROFILES["default"]
+
+
+def profile_row(name: str, start: Callable[..., AbstractContextManager[peers.Target]], profile: str) -> Row:
+    """Returns a row for one server whose clients have the named profile."""
+    return Row(name, name, partial(start, tls=PROFILES[profile].tls), profile=PROFILES[profile])
 
 
 # The rows that `side_by_side` returns, by number of nodes.

@@ -106,6 +106,9 @@ class Bench:
         wait_replicas = row.wait_replicas if row.wait_replicas and _writes(target.port, cell.command) else 0
         load = replace(self.load, command=cell.command, pipeline=cell.pipeline, seed=round_number)
         load = replace(load, wait_replicas=wait_replicas, wait_aof=row.wait_aof, first=next(self.new_keys))
+        # The reply to PING shows that the server has accepted the connection, so that this is not part of the run.
+        load = replace(load, setup=(*row.profile.setup, "PING"), tls=row.profile.tls, server_pid=target.processes[0])
+        load = replace(load, connections=cell.connections or load.connections)
         load = self._set_old_keys(target.port, load)
         if not self.driver.can_send(load):
             results.note(f"{row.name} {cell.name} is left out: {self.driver.name} cannot send it")
@@ -115,8 +118,9 @@ class Bench:
     def run(self, target: Target, load: Load) -> Sample:
         """Runs `load` and adds the server's CPU time to its sample."""
         cpu_before = cpu_seconds(target.processes)
-        sample = self.driver.run(target.port, load)
-        return replace(sample, server_cpu_us=(cpu_seconds(target.processes) - cpu_before) / sample.commands * 1e6)
+        sample = self.driver.run(target.tls_port if load.tls else target.port, load)
+        cpu_s = cpu_seconds(target.processes) - cpu_before - sample.setup_cpu_s
+        return replace(sample, server_cpu_us=cpu_s / sample.commands * 1e6)
 
     @contextmanager
     def _scratch(self) -> Iterator[None]:

@@ -12,9 +12,9 @@ import hiredis
 import pytest
 
 from tests.bench import etcd
-from tests.bench.applications import ApplicationBench, choose_workloads
+from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_workloads
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
-from tests.support.cluster import wait_until
+from tests.support.cluster import ROOT, wait_until
 
 pytestmark = pytest.mark.campaign
 
@@ -56,9 +56,10 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> Driver:
 def send(driver: Driver, answer: bytes, load: Load) -> tuple[Sample, list[list[str]]]:
     with Listener(answer) as listener:
         threading.Thread(target=listener.serve_forever, args=[0.01], daemon=True).start()
-        found = driver.run(listener.server_address[1], load)
-        listener.shutdown()
-    return found, listener.commands
+        try:
+            return driver.run(listener.server_address[1], load), listener.commands
+        finally:
+            listener.shutdown()
 
 
 def test_unique_values_differ_in_every_command(driver: Driver) -> None:
@@ -108,6 +109,15 @@ def test_each_step_of_an_operation_is_followed_by_its_own_waitaof(driver: Driver
     assert commands.count(["WAITAOF", "1", "1", "5000"]) == 4
     for key in ("key:000000000000", "key:000000000001"):
         assert [command for command in commands if key in command] == [["A", key, "000000000000"], ["B", key, "A"]]
+
+
+def test_each_connection_sends_the_setup_commands_first_and_an_error_reply_is_fatal(driver: Driver) -> None:
+    load = Load("X", 1, connections=2, seconds=0, requests=2, setup=("AUTH a b", "SELECT 1"))
+    found, commands = send(driver, b"+OK\r\n", load)
+    assert found.commands == 2
+    assert commands == 2 * [["AUTH", "a", "b"], ["SELECT", "1"]] + 2 * [["X"]]
+    with pytest.raises(DriverError, match="setup command failed: -WRONGPASS"):
+        send(driver, b"-WRONGPASS\r\n", load)
 
 
 def test_an_open_loop_load_keeps_to_its_rate_and_can_be_ended_early(driver: Driver) -> None:
@@ -183,8 +193,23 @@ def test_etcd_calls_are_encoded_and_their_misses_and_errors_counted(
 def test_a_workload_is_measured_and_a_missing_library_is_reported(driver: Driver, tmp_path: Path) -> None:
     load = Load("", 1, keyspace=100, seconds=0, requests=200)
     bench = ApplicationBench(driver, load, tmp_path / "servers", lambda _: None, tools=tmp_path)
-    hgetall, rq = bench.compare(choose_workloads("hgetall,rq", load.keyspace), rounds=2)
-    assert hgetall.notes == []
-    assert len(hgetall.ratios("respkv", "redis", hgetall.cells[0])) == 2
+    get, rq = bench.compare(choose_workloads("get,rq", load.keyspace), rounds=2)
+    if any("libssl-dev" in note for note in get.notes):
+        pytest.skip("needs OpenSSL's headers")
+    assert get.notes == []
+    for peer in ("redis", "floor", "respkv-production", "redis-production"):
+        assert len(get.ratios("respkv", peer, get.cells[0])) == 2
     assert rq.notes == [f"rq was not found; install it with: .ci/bench python3 {tmp_path}"]
     assert not rq.samples
+
+
+def test_cpu_time_is_measured_for_another_version_and_a_client_profile(driver: Driver, tmp_path: Path) -> None:
+    load = Load("", 1, keyspace=100, seconds=0, requests=200)
+    bench = ApplicationBench(driver, load, tmp_path / "servers", lambda _: None, tools=tmp_path)
+    workloads = choose_workloads("hgetall", load.keyspace)
+    (results,) = bench.compare(workloads, 1, choose_cpu_rows(workloads, "user-database", against=ROOT))
+    assert results.notes == []
+    for row in ("baseline", "user-database"):
+        (sample,) = results.samples[row][workloads[0]].values()
+        assert sample.server_cpu_us > 0
+        assert sample.setup_cpu_s > 0

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from tests.bench.application_report import build_report, to_markdown
-from tests.bench.applications import choose_rows, choose_workloads
+from tests.bench import floor
+from tests.bench.application_report import build_report, cpu_table, to_markdown
+from tests.bench.applications import choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.driver import Load, Sample
 from tests.bench.plan import COMMANDS, Cell, Row, choose_cells, one_by_one, parse_options
 from tests.bench.processes import cpu_seconds
@@ -133,9 +137,68 @@ def test_the_geometric_mean_leaves_out_rq_and_celery() -> None:
     assert [(round(target["value"], 3), target["met"]) for target in report["targets"]] == [
         (0.5, False), (0.125, False), (2, True), (2, True), (2, True),
     ]  # fmt: skip
-    rows = [[cell.strip() for cell in line.split("|")[1:5]] for line in to_markdown(report).splitlines()]
+    rows = [row[:4] for row in table_rows(to_markdown(report))]
     assert ["`ZADD` on 100,000 members", "500", "1,000", "0.50 (0.50 to 0.50)"] in rows
     assert ["", "etcd", "1,000", "3.00 (3.00 to 3.00)"] in rows
+
+
+def table_rows(markdown: str) -> list[list[str]]:
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in markdown.splitlines()]
+
+
+def test_the_production_client_and_the_floor_are_compared_with_redis() -> None:
+    rows = [row[:5] for row in table_rows(to_markdown(application_report({"incr-single": 0.25})))]
+    same, quarter = "1.00 (1.00 to 1.00)", "0.25 (0.25 to 0.25)"
+    assert ["`INCR`, one client", "1,000", "1,000", same, quarter] in rows
+    assert ["Geometric mean of nine workloads", "", "", "1.00", "0.50"] in rows
+    assert ["`INCR`, one client", "1,000", same, quarter, "0.0 / 0.0 / 0.0"] in rows
+
+
+def test_the_cpu_table_has_a_geometric_mean_only_for_complete_columns() -> None:
+    measured = [results_of("baseline", "user", "tls") for _ in range(2)]
+    for results, times in zip(
+        measured, ({"baseline": 10, "user": 20, "tls": 15}, {"baseline": 5, "user": 40}), strict=True
+    ):
+        results.samples = {row: {GET: {1: sample(1, server_cpu_us=time)}} for row, time in times.items()}
+    assert table_rows(cpu_table(measured))[2:] == [
+        ["get", "10.0", "20.0; 2.00 (2.00 to 2.00)", "15.0; 1.50 (1.50 to 1.50)"],
+        ["get", "5.0", "40.0; 8.00 (8.00 to 8.00)", "-"],
+        ["Geometric mean", "", "4.00", "-"],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("only", "profiles", "against", "message"),
+    [
+        ("get", "ssl", None, "no such profile: ssl"),
+        ("get", "default", ROOT / "docs", "no respkv"),
+        ("cluster-get", "default", None, "three nodes"),
+        ("bullmq", "tls", None, "only with the default profile"),
+    ],
+)
+def test_invalid_cpu_comparisons_are_rejected(only: str, profiles: str, against: Path | None, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        choose_cpu_rows(choose_workloads(only, keys=1), profiles, against)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+def test_the_floor_syncs_once_per_loop_iteration_before_it_replies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events = []
+    monkeypatch.setattr(os, "posix_fallocate", lambda *_: None)
+    monkeypatch.setattr(os, "fdatasync", lambda _: events.append((tmp_path / "log").read_bytes()))
+
+    async def serve() -> None:
+        store = floor.Store(str(tmp_path / "log"))
+        for name in (b"INCR", b"INCR", b"GET"):
+            connection = floor.Connection(store)
+            connection.connection_made(SimpleNamespace(write=events.append))
+            connection.data_received(b"*2\r\n$%d\r\n%b\r\n$1\r\nk\r\n" % (len(name), name))
+        await asyncio.sleep(0)
+
+    asyncio.run(serve())
+    assert events == [b"k 1\nk 2\n", b":1\r\n", b":2\r\n", b"$1\r\n2\r\n"]
 
 
 def test_no_target_is_reported_from_incomplete_measurements() -> None:
