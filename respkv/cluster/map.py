@@ -10,6 +10,7 @@ that change, those options only supply additional addresses to dial.
 
 from __future__ import annotations
 
+from itertools import chain, pairwise
 from typing import Final, Literal
 
 import msgspec
@@ -35,7 +36,7 @@ class Transfer(msgspec.Struct, frozen=True):
 
     @property
     def slots(self) -> tuple[int, ...]:
-        return tuple(slot for first, last in self.ranges for slot in range(first, last + 1))
+        return tuple(chain.from_iterable(range(first, last + 1) for first, last in self.ranges))
 
 
 class Migration(msgspec.Struct, frozen=True):
@@ -218,13 +219,13 @@ def _check_shard_change(change: Change, topology: Topology) -> None:
     goal = list(topology.slots)
     for transfer in change.transfers:
         _check_transfer(transfer, topology, live)
-        for slot in transfer.slots:
-            goal[slot] = transfer.target
+        for first, last in transfer.ranges:
+            goal[first : last + 1] = [transfer.target] * (last + 1 - first)
     if 0 not in goal:
         raise ValueError("shard 0 would lose all its slots")
     if (migration := change.migration) is not None:
-        planned = ((each.source, each.target, each.slots) for each in change.transfers)
-        if (migration.source, migration.target, migration.slots) not in planned:
+        shards = migration.source, migration.target
+        if migration.slots not in (each.slots for each in change.transfers if (each.source, each.target) == shards):
             raise ValueError("the migration is not one of the change's transfers")
         if (topology.slots[migration.slots[0]] == migration.target) != (migration.state == "handed_over"):
             raise ValueError("the migration's state contradicts the owner of its slots")
@@ -235,8 +236,9 @@ def _check_transfer(transfer: Transfer, topology: Topology, live: set[int]) -> N
         raise ValueError("a transfer needs two different shards")
     if not all(0 <= first <= last < SLOTS for first, last in transfer.ranges):
         raise ValueError("a transfer has slots that do not exist")
-    slots = transfer.slots
-    if not 1 <= len(slots) <= MIGRATION_SLOTS_MAX or list(slots) != sorted(set(slots)):
+    owners = [topology.slots[first : last + 1] for first, last in transfer.ranges]
+    is_ascending = all(last < first for (_, last), (first, _) in pairwise(transfer.ranges))
+    if not 1 <= sum(map(len, owners)) <= MIGRATION_SLOTS_MAX or not is_ascending:
         raise ValueError(f"a transfer must have 1 to {MIGRATION_SLOTS_MAX} ascending slots")
-    if {topology.slots[slot] for slot in slots} not in ({transfer.source}, {transfer.target}):
+    if set().union(*owners) not in ({transfer.source}, {transfer.target}):
         raise ValueError("the slots of a transfer belong to neither its source nor its target")

@@ -62,15 +62,14 @@ def place(ring: Sequence[Tokens]) -> Tokens:
 
 def owners(ring: Sequence[Tokens]) -> tuple[int, ...]:
     """Returns each slot's shard, as an index into `ring`. Raises ValueError if tokens repeat or there are none."""
-    table = [-1] * SLOTS
-    for shard, arcs in enumerate(_arcs(ring)):
-        for length, token in arcs:
-            if length == 0:
-                raise ValueError(f"token {token} occurs twice")
-            for slot in range(token - length + 1, token + 1):
-                table[slot] = shard  # negative indexes handle the arc that wraps around slot 0
-    if -1 in table:
+    table: list[int] = []
+    for token, shard in _marks(ring):
+        if token < len(table):
+            raise ValueError(f"token {token} occurs twice")
+        table += [shard] * (token + 1 - len(table))
+    if not table:
         raise ValueError("a ring needs a token")
+    table += [table[0]] * (SLOTS - len(table))  # the first token's arc wraps around slot 0
     return tuple(table)
 
 
@@ -83,9 +82,14 @@ def tokens_for(table: Sequence[int], shards: int) -> list[Tokens]:
     return list(map(tuple, found))
 
 
+def _marks(ring: Sequence[Tokens]) -> list[tuple[int, int]]:
+    """Returns all tokens in ascending order, as (token, shard)."""
+    return sorted((token, shard) for shard, own in enumerate(ring) for token in own)
+
+
 def _arcs(ring: Sequence[Tokens]) -> list[list[tuple[int, int]]]:
     """Returns each shard's arcs as (length in slots, token)."""
-    marks = sorted((token, shard) for shard, own in enumerate(ring) for token in own)
+    marks = _marks(ring)
     arcs: list[list[tuple[int, int]]] = [[] for _ in ring]
     previous = marks[-1][0] - SLOTS if marks else 0
     for token, shard in marks:

@@ -215,10 +215,10 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         slots = self.slots
         found: list[list[tuple[int, int]]] = [[] for _ in self.shards]
         start = 0
-        for slot in range(1, SLOTS + 1):
-            if slot == SLOTS or slots[slot] != slots[start]:
-                found[slots[start]].append((start, slot - 1))
-                start = slot
+        for last in sorted({SLOTS - 1}.union(*(shard.tokens for shard in self.shards))):  # owners change only at tokens
+            if last == SLOTS - 1 or slots[last + 1] != slots[start]:
+                found[slots[start]].append((start, last))
+                start = last + 1
         return tuple(tuple(own) for own in found)
 
     def ranges(self, shard: int) -> tuple[tuple[int, int], ...]:
