@@ -184,11 +184,11 @@ _TYPED: Final[dict[type, Any]] = {
 def reply_of(value: Any, protocol: int) -> Reply:
     """Converts a script result that is not a table to a reply."""
     kind = type(value)
-    if kind is int or kind is float:
+    if kind is float:
         return integer_of(value)
     if kind is bool and protocol == 2:
         return 1 if value else None
-    return value if kind is bytes or kind is bool else None
+    return value if kind is int or kind is bytes or kind is bool else None  # lupa's integers fit in 64 bits
 
 
 def reply_from(value: Any, items: Iterator[Any], protocol: int) -> Any:
