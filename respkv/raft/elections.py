@@ -50,7 +50,7 @@ class Elections:
     """
 
     def __init__(
-        self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None], *, is_only_voter: bool
+        self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], object], *, is_only_voter: bool
     ) -> None:
         self.last_leader_contact = NEVER if is_only_voter else core.now()
         self.prevotes: tuple[int, set[str]] | None = None
@@ -227,7 +227,7 @@ class Elections:
 class LeadershipTransfer:
     """A leadership transfer: the target catches up while nothing new is proposed, and is then told to campaign."""
 
-    def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None]) -> None:
+    def __init__(self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], object]) -> None:
         self.target: str | None = None
         self._shard = shard
         self._core = core

@@ -33,7 +33,7 @@ class Follower:
         self,
         shard: int,
         core: PySyncObjAdapter,
-        send: Callable[[str, Message], None],
+        send: Callable[[str, Message], object],
         on_entries: Callable[[list[Entry]], None],
     ) -> None:
         self.verified = 0
@@ -146,6 +146,8 @@ class Follower:
 
     def durable_advanced(self) -> None:
         """Sends the held acknowledgements after more of the log, or the term, became durable."""
+        if not self._held:
+            return
         log, current = self._core.log, self._core.term
         for name, (next_index, term, sent) in list(self._held.items()):
             if term != current:

@@ -121,7 +121,7 @@ class Group:
         apply: Apply,
         apply_configuration: Apply,
         apply_chunked: ApplyChunked | None = None,
-        send: Callable[[str, Message], None],
+        send: Callable[[str, Message], object],
         wake: Callable[[], None],
         role_changed: Callable[[], None] = lambda: None,
         members_changed: Callable[[], None] = lambda: None,
@@ -510,9 +510,8 @@ class Group:
 
     def _refresh_lease(self) -> None:
         self.confirmed = self.lease.confirmed()
-        if self.core.readable:
-            until = self.lease.until(self.core.term, self.confirmed)
-            self.lease_until = self.lease_until if until is None else until
+        if self.core.readable and (until := self.lease.until(self.core.term, self.confirmed)) is not None:
+            self.lease_until = until
 
     def _restart_lease(self) -> None:
         """Recomputes the lease after the voters have changed. This ends the unlimited lease of a single voter."""
@@ -571,20 +570,20 @@ class Group:
         self.follower.on_append(name, message)
 
     def _on_ack(self, name: str, message: Ack) -> None:
-        term, next_index, sent = message.term, message.next_index, message.sent
-        success, reset = message.success, message.reset
-        if name not in self.core.nodes:
+        _, _, term, next_index, success, reset, sent = message
+        core, last = self.core, self.log[-1][1]
+        if name not in core.nodes:
             return
-        if term > self.core.term:
-            self.core.step_down(term)
+        if term > core.term:
+            core.step_down(term)
             return
-        if term != self.core.term or not self.leader or next_index > self.log[-1][1] + 1 or not (success or reset):
+        if term != core.term or not self.leader or next_index > last + 1 or not (success or reset):
             return
         self.replicator.acknowledged(name, next_index, sent, success=success, reset=reset)
-        has_lease = self.lease_until > self.core.now()
+        has_lease = self.lease_until > core.now()
         if self.lease.record_ack(name, sent):
             self._refresh_lease()
-        if self._has_work() or self.core.next[self.core.nodes[name]] <= self.log[-1][1] or not has_lease:
+        if self._has_work() or core.next[name] <= last or not has_lease:
             self._wake()
 
     def _on_stopping(self, name: str) -> None:
@@ -597,8 +596,9 @@ class Group:
 
         An acknowledgement that completes no majority does not need one.
         """
-        self.core.move_commit()
-        return self.core.commit > self.core.applied or self._appending is not None or self._transfer.target is not None
+        core = self.core
+        core.move_commit()
+        return core.commit > core.applied or self._appending is not None or self._transfer.target is not None
 
 
 _RECEIVERS: dict[int, Callable[[Group, str, Any], None]] = {

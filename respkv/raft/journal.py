@@ -158,9 +158,11 @@ class Journal:
 
     def start_sync(self) -> tuple[int, ...]:
         """Returns the descriptors to sync before calling `sync_done(sequence)`. They stay open until that call."""
+        descriptors: tuple[int, ...] = ()
         for segment in self._files.unsynced:
             segment.asked = self.sequence
-        return tuple(segment.fd for segment in self._files.unsynced)
+            descriptors += (segment.fd,)
+        return descriptors
 
     def count_written(self) -> list[ShardLog]:
         """Counts written frames as durable without a sync, for `appendfsync` settings other than `always`.

@@ -52,9 +52,8 @@ class Lease:
 
     def confirmed(self) -> float:
         """Returns the latest send time that a majority, counting this replica, has acknowledged."""
-        others = sorted(self._acknowledged.values(), reverse=True)
-        needed = (len(others) + 1) // 2
-        return others[needed - 1] if needed else self._now()
+        others = self._acknowledged
+        return sorted(others.values())[len(others) // 2] if others else self._now()
 
     def give_up(self, term: int) -> None:
         """Ends the lease for `term`. During a leadership transfer, followers vote without waiting for it to expire."""

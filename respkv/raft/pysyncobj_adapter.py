@@ -82,6 +82,11 @@ check_library()
 _patch_library()
 
 
+def _alias(name: str) -> Any:
+    """Returns a property through which the library reads and writes the adapter's attribute `name`."""
+    return property(attrgetter(name), lambda self, value: setattr(self, name, value))
+
+
 class _NoPoller:
     def poll(self, timeout: float) -> None: ...
 
@@ -149,17 +154,25 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         other_voters: the voters among them. The rest are the library's read-only nodes.
         is_voter: whether the configuration in effect lists this replica as a voter.
         learners: the nodes that have reported that they may not vote yet.
+        next: on a leader, the index of the next entry to send to each follower.
     """
 
-    _SyncObj__connectedNodes: set[Node]
+    # Every entry reads these many times, so they are plain attributes, and the library's names are the properties.
+    term: int
+    commit: int
+    applied: int
+    next: dict[Node, int]
+    connected_nodes: set[Node]
+    _SyncObj__raftCurrentTerm = _alias("term")
+    _SyncObj__raftCommitIndex = _alias("commit")
+    _SyncObj__raftLastApplied = _alias("applied")
+    _SyncObj__raftNextIndex = _alias("next")
+    _SyncObj__connectedNodes = _alias("connected_nodes")
+
     _SyncObj__lastResponseTime: dict[Node, float]
     _SyncObj__noopIDx: int | None
-    _SyncObj__raftCommitIndex: int
-    _SyncObj__raftCurrentTerm: int
     _SyncObj__raftElectionDeadline: float
-    _SyncObj__raftLastApplied: int
     _SyncObj__raftLeader: Node | None
-    _SyncObj__raftNextIndex: dict[Node, int]
 
     def __init__(
         self,
@@ -232,25 +245,9 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
     # -- the library's state
 
     @property
-    def term(self) -> int:
-        return self._SyncObj__raftCurrentTerm
-
-    @property
     def votes(self) -> bool:
         """Whether this replica may vote and campaign. False while it is new or is recovering lost data."""
         return self.log.voter_status is VoterStatus.VOTER
-
-    @property
-    def commit(self) -> int:
-        return self._SyncObj__raftCommitIndex
-
-    @property
-    def applied(self) -> int:
-        return self._SyncObj__raftLastApplied
-
-    @applied.setter
-    def applied(self, index: int) -> None:
-        self._SyncObj__raftLastApplied = index
 
     @property
     def leader_id(self) -> str | None:
@@ -266,25 +263,21 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         """
         return self.leader and self._SyncObj__noopIDx is not None and self.applied >= self._SyncObj__noopIDx
 
-    @property
-    def next(self) -> dict[Node, int]:
-        """On a leader, the index of the next entry to send to each follower."""
-        return self._SyncObj__raftNextIndex
-
     def matched(self, name: str) -> int:
         """On a leader, returns the highest index known to be durable on the follower on node `name`."""
         return self._match.get(name, 0)
 
     def raise_match(self, name: str, index: int) -> None:
-        self._match[self.nodes[name]] = max(self.matched(name), index)
+        if index > self._match.get(name, 0):
+            self._match[self.nodes[name]] = index
 
     def forget_match(self, name: str) -> None:
         """Resets the match index of the replica on node `name`, which may have lost entries that it acknowledged."""
         self._match[self.nodes[name]] = 0
 
-    @property
-    def connected_nodes(self) -> set[Node]:
-        return self._SyncObj__connectedNodes
+    def note_response(self, name: str, now: float) -> None:
+        """Records that the follower on node `name` responded at `now`, for the leader's step-down check."""
+        self._SyncObj__lastResponseTime[name] = now
 
     def is_connected(self, name: str) -> bool:
         return name in self.connected_nodes
@@ -341,11 +334,11 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
     def leader_tick(self) -> None:
         """Runs the library's tick on a leader, which sends heartbeats when they are due and steps down when no majority
         has responded for one election timeout."""
-        commit = self._SyncObj__raftCommitIndex
+        commit = self.commit
         library.monotonicTime = self.now
         self._onTick(0.0)
         if not self.other_voters:  # the library has committed the whole log, durable or not
-            self._SyncObj__raftCommitIndex = commit
+            self.commit = commit
 
     def begin_term(self) -> None:
         """Campaigns in the next term immediately."""
@@ -353,7 +346,7 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         library.monotonicTime = self.now
         self._onTick(0.0)
         # A single replica wins immediately, and the library then commits entries that are not durable yet.
-        self._SyncObj__raftCommitIndex = min(self._SyncObj__raftCommitIndex, self.log.durable)
+        self.commit = min(self.commit, self.log.durable)
 
     def election_timeout_s(self) -> float:
         """Returns a random election timeout between the minimum and the maximum."""
@@ -390,13 +383,17 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
         Replicas are counted only for entries of the leader's own term (Raft, figure 8).
         """
         shard_log = self.log
-        indexes = [shard_log.durable]
-        indexes += map(self._match.get, self.other_voters)  # type: ignore[arg-type]  # every voter has a match index
-        indexes.sort()
-        index = indexes[(len(indexes) - 1) // 2]
-        if index > self._SyncObj__raftCommitIndex and shard_log.term_at(index) == self._SyncObj__raftCurrentTerm:
-            self._SyncObj__raftCommitIndex = index
+        if self.commit == shard_log[-1][1]:
+            return
+        index = shard_log.durable
+        if self.other_voters:
+            indexes = [index]
+            indexes += map(self._match.get, self.other_voters)  # type: ignore[arg-type]  # each has a match index
+            indexes.sort()
+            index = indexes[len(self.other_voters) // 2]
+        if index > self.commit and shard_log.term_at(index) == self.term:
+            self.commit = index
 
     def jump_to(self, index: int) -> None:
         """Marks everything up to `index` as committed and applied, because the state machine already holds it."""
-        self._SyncObj__raftLastApplied = self._SyncObj__raftCommitIndex = index
+        self.applied = self.commit = index

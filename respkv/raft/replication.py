@@ -87,7 +87,7 @@ class Replicator:
     """Sends a leader's log to its followers and processes their acknowledgements."""
 
     def __init__(
-        self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], None], tunables: Tunables
+        self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], object], tunables: Tunables
     ) -> None:
         self.needs_snapshot: set[str] = set()
         self._shard = shard
@@ -146,13 +146,13 @@ class Replicator:
         core = self._core
         if not core.nodes:
             return
-        last, following, connected = core.log[-1][1], core.next, core.connected_nodes
-        lagging = [(name, node) for name, node in core.nodes.items() if following[node] <= last and node in connected]
-        if lagging:
-            now = core.now()
-            self._back_to_back, self._sent_at = now - self._sent_at < BACK_TO_BACK_S, now
-            for name, node in lagging:
+        last, now, is_lagging = core.log[-1][1], core.now(), False
+        for name, node in core.nodes.items():
+            if core.next[node] <= last and node in core.connected_nodes:
                 self._feed(name, node, now, heartbeat=False)
+                is_lagging = True
+        if is_lagging:
+            self._back_to_back, self._sent_at = now - self._sent_at < BACK_TO_BACK_S, now
         elif self._announced < last and not self._back_to_back and max(core.applied, self.promised) == last:
             self.announce_commit()
 
@@ -228,20 +228,17 @@ class Replicator:
         (`reset`). Rejections of messages sent before the last retransmission began are ignored, because their entries
         are already being resent.
         """
-        core, node = self._core, self._core.nodes[name]
-        next_before = core.next[node]
-        match_before = core.matched(name)
-        core.take(name, {"type": "next_node_idx", "next_node_idx": next_index, "success": success, "reset": reset})
-        window = self._windows[name]
+        core, window = self._core, self._windows[name]
+        node, now = core.nodes[name], core.now()
+        core.note_response(name, now)
         if success:
-            window.acknowledged(next_index - 1, core.now())
-            core.next[node] = max(core.next[node], next_before)  # a stale response must not rewind
-            core.raise_match(name, match_before)
-        elif sent < window.rewound_at:
-            core.next[node] = next_before
-        elif reset:
+            window.acknowledged(next_index - 1, now)
+            core.raise_match(name, next_index - 1)
+            if next_index > core.next[node]:  # a stale response must not rewind
+                core.next[node] = next_index
+        elif reset and sent >= window.rewound_at:
             window.clear()
-            window.rewound_at = core.now()
+            window.rewound_at = now
             if name in core.learners:  # it has lost entries that it acknowledged
                 core.forget_match(name)
             core.next[node] = max(next_index, core.matched(name) + 1)

@@ -358,7 +358,7 @@ class ShardHandle:
         """Proposes or forwards the open batch and serves pending reads. Call it once per event loop iteration."""
         self.leadership.review()
         leads = self.leader_role is not None and self.leader_role.pump()
-        if not leads and (self.batcher.callers or self.inflight.queue or self.reads):
+        if not leads and (self.batcher.callers or self.inflight.queue or self.reads.waiting):
             self.forwarding.forward_all(self._node)
         self.reads.advance_large()
 

@@ -63,7 +63,7 @@ class ClientBatch:
     @property
     def is_plain(self) -> bool:
         """Whether the batch holds only plain SETs, which are already encoded as records."""
-        return all(type(run) is Puts for run in self.runs)
+        return not self.sinks and all(type(run) is Puts for run in self.runs)
 
     @property
     def is_divisible(self) -> bool:

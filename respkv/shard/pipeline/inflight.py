@@ -229,6 +229,8 @@ class InFlightBatches:
         If the term is unknown (-1), the limit is one: the receiver could refuse a batch, be elected and accept the
         next.
         """
+        if not (in_flight or self.proposals or self.forwards):
+            return True
         if in_flight >= (IN_FLIGHT_MAX if term >= 0 else 1) or self._older_in_flight(term):
             return False
         if in_flight == 0:

@@ -24,6 +24,7 @@ from respkv.resp.encoder import free_gradually
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch, replace_command
+from respkv.shard.pipeline.callers import Sink
 from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
@@ -33,7 +34,7 @@ from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
 from respkv.shard.protocol.large_values import in_chunks
 from respkv.shard.protocol.operations import REFUSED_OP
-from respkv.shard.protocol.runs import Ops
+from respkv.shard.protocol.runs import Ops, Run
 from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
@@ -134,20 +135,22 @@ class LeaderRole:
 
     def pump(self) -> bool:
         """Proposes waiting batches and serves reads, once per loop iteration. Returns whether this node leads."""
-        group, batcher, inflight, reads = self._group, self._batcher, self._inflight, self._reads
-        self._follow_role()
+        group = self._group
+        leads_in = group.term if group.leader else -1
+        if leads_in != self._led_in:
+            self._change_role(leads_in)
         if not group.leader:
             return False
+        batcher, inflight, reads = self._batcher, self._inflight, self._reads
         if self.is_suspended and not self._resume():
             reads.serve(group)
             group.feed()
             return True
-        if batcher.callers and not (inflight.proposals or reads or self._is_in_round) and self._holds_batch():
+        may_wait = self.pace.holds and batcher.callers and not (inflight.proposals or reads or self._is_in_round)
+        if may_wait and self._holds_batch():
             return True  # there is nothing else to do
-        group.move_commit()
-        if not self._acknowledge():
-            group.apply_committed()
-        if reads:
+        self._complete_committed()
+        if reads.waiting:
             reads.serve(group)
         is_reserved = self._hooks.participant.advance()
         if self.has_waiting_writes and not is_reserved and group.transferring is None and self._may_propose():
@@ -181,39 +184,42 @@ class LeaderRole:
         assert self._state.reader is not None
         return self._state.reader
 
-    def _follow_role(self) -> None:
-        """If this node has gained or lost leadership, or leads in a new term, discards its earlier leader state."""
-        group = self._group
-        leads_in = group.term if group.leader else -1
-        if leads_in == self._led_in:
-            return
+    def _change_role(self, leads_in: int) -> None:
+        """Discards the earlier leader state. `leads_in` is the term in which this node leads, or -1."""
         has_led, self._led_in, self._needs_corrupt_record = self._led_in >= 0, leads_in, False
         self.abandon_execution()
         if has_led:
             self._stepped_down()
         self._inflight.refuse_stale(leads_in)
-        if group.leader:
+        if self._group.leader:
             self._reads.recall()
         self._machine.reset_leader_state()
         self._hooks.participant.reset()
 
-    def _acknowledge(self) -> bool:
-        """Replies to the clients of committed entries at once, and leaves applying the entries to `apply_acknowledged`.
+    def _complete_committed(self) -> None:
+        """Advances the commit index, and acknowledges or applies the committed entries."""
+        group = self._group
+        group.move_commit()
+        applied, commit = group.applied, group.commit
+        if commit != applied and not self._acknowledge(range(max(applied, self._acknowledged) + 1, commit + 1)):
+            group.apply_committed()
+
+    def _acknowledge(self, committed: range) -> bool:
+        """Replies to the clients of the entries `committed` at once, and leaves applying them to `apply_acknowledged`.
 
         Returns False if they must be applied first, because reads, commands or keyspace event listeners depend on the
         new state.
         """
-        if self._reads or self._machine.db.observer is not None or self._has_commands or self._is_in_round:
+        if self._reads.waiting or self._machine.db.observer is not None or self._has_commands or self._is_in_round:
             return False
         group, proposals = self._group, self._inflight.proposals
-        committed = range(max(group.applied, self._acknowledged) + 1, group.commit + 1)
         for index in committed:
             proposal = proposals.get(index)
             if proposal is None or proposal.term != group.term or proposal.columns is None:
                 return False
         if committed:
-            self._acknowledged = group.commit
-            group.promise(group.commit)
+            self._acknowledged = committed[-1]
+            group.promise(self._acknowledged)
             for index in committed:
                 self._inflight.complete_proposal(proposals[index])
         return True
@@ -221,15 +227,14 @@ class LeaderRole:
     @property
     def _has_commands(self) -> bool:
         """Whether any waiting command needs execution, that is, is not a plain SET."""
-        return self._batcher.has_commands or any(not batch.is_plain for batch in self._inflight.queue)
+        queue = self._inflight.queue
+        return self._batcher.has_commands or (bool(queue) and not all(batch.is_plain for batch in queue))
 
     def acknowledge_durable(self) -> None:
         """On a shard with one replica, acknowledges the entries synced since `pump`, within the same loop iteration."""
         group = self._group
         if group.leader and not group.nodes:
-            group.move_commit()
-            if not self._acknowledge():
-                group.apply_committed()
+            self._complete_committed()
 
     @property
     def is_delayed(self) -> bool:
@@ -242,7 +247,7 @@ class LeaderRole:
         group = self._group
         if not group.leader or group.nodes or group.appending or self.is_suspended:
             return False
-        if self.has_waiting_writes or self._reads or self._is_in_round:
+        if self.has_waiting_writes or self._reads.waiting or self._is_in_round:
             return False
         return group.commit == max(group.applied, self._acknowledged)
 
@@ -261,8 +266,8 @@ class LeaderRole:
             self._wake()
 
     def _may_propose(self) -> bool:
-        group = self._group
-        in_flight = sum(index > self._acknowledged for index in self._inflight.proposals)
+        group, proposals = self._group, self._inflight.proposals
+        in_flight = sum(index > self._acknowledged for index in proposals) if proposals else 0
         has_capacity = not group.appending and self._inflight.has_capacity(group.term, in_flight, self._batcher.size)
         if not has_capacity or self._holds_batch():
             return False
@@ -302,12 +307,12 @@ class LeaderRole:
 
     def _propose(self) -> None:
         """Proposes one entry for the waiting batches and reads."""
-        if self._reads:
+        if self._reads.waiting:
             self._inflight.queue[:0] = self._reads.as_batches()
         group, batches = self._group, self._take_current()
         if not batches:
             return
-        needs_execution = any(not batch.is_plain or self._is_awaited(batch) for batch in batches)
+        needs_execution = any(map(self._needs_execution, batches))
         if needs_execution and not self._may_run:
             self._inflight.put_back(batches)
             return
@@ -355,11 +360,13 @@ class LeaderRole:
         if result is not None:
             self._proposed(index, now_ms, [], None if is_large else columns, result)
 
-    def _is_awaited(self, batch: ClientBatch) -> bool:
-        """Whether the plain SETs in `batch` overwrite a key on which clients are blocked.
+    def _needs_execution(self, batch: ClientBatch) -> bool:
+        """Whether `batch` has commands other than plain SETs, or overwrites a key on which clients are blocked.
 
-        The SETs then need an execution, because a blocked XREADGROUP must learn that its stream is gone.
+        Plain SETs then need an execution, because a blocked XREADGROUP must learn that its stream is gone.
         """
+        if not batch.is_plain:
+            return True
         awaited = self._machine.wait_queues.of_key.keys()
         return bool(awaited) and not all(awaited.isdisjoint(run.keys) for run in batch.runs)
 
@@ -368,7 +375,8 @@ class LeaderRole:
         if result is None:
             return
         origins = self._origins(batches)
-        origins += served_origins(result, self._tunables)
+        if result.served:
+            origins += served_origins(result, self._tunables)
         try:
             index, columns = _propose_changes(
                 self._group, now_ms, origins, result.changes, self._tunables.large_value_bytes
@@ -457,11 +465,17 @@ class LeaderRole:
 
         If a command is aborted or hits corruption, requeues the batches and returns None.
         """
-        runs = [run for batch in batches for run in batch.runs]
-        body = [memoryview(part) for batch in batches for part in batch.body]
+        machine = self._machine
+        runs: list[Run] = []
+        body: list[memoryview] = []
+        sinks: list[Sink] = []
+        for batch in batches:
+            runs += batch.runs
+            body += map(memoryview, batch.body)
+            sinks += batch.sinks
         try:
             admit = ReplyBudget(batches, self._backlog).admit
-            result = self._machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
+            result = machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
         except CommandHitCorruption as hit:
             self._on_corruption(batches, hit)
             return None
@@ -469,21 +483,21 @@ class LeaderRole:
             self._refuse(batches, ended.position, ended.reply)
             return None
         finally:
-            self._machine.db.patches = True
-        if result.slow:
-            sinks = [sink for batch in batches for sink in batch.sinks]
-            for position, args, seconds in result.slow:
-                caller, token = sinks[position]
-                self._hooks.on_slow(caller.client_of(token), args, seconds)
+            machine.db.patches = True
+        for position, args, seconds in result.slow:
+            caller, token = sinks[position]
+            self._hooks.on_slow(caller.client_of(token), args, seconds)
         for flush in result.script_flushes:
             batch, (caller, token) = [(batch, sink) for batch in batches for sink in batch.sinks][flush.position]
             if (origin := batch.origin) is None:
                 self._hooks.on_script_flush(caller.client_of(token), flush)
             else:
                 self._hooks.on_forwarded_flush(origin.node, origin.request, flush._replace(position=token))
-        self._requeue_rest(batches, len(result.replies))
+        if len(result.replies) < len(sinks):
+            self._requeue_rest(batches, len(result.replies))
+            del sinks[len(result.replies) :]
         if self.is_slow:  # its replies may be large
-            sinks, check = [sink for batch in batches for sink in batch.sinks], self._machine.suspender.check
+            check = machine.suspender.check
             for position, (caller, token) in enumerate(sinks):
                 original = [result.replies[position]]
                 result.replies[position] = caller.prepared(token, original[0], check)
@@ -497,8 +511,6 @@ class LeaderRole:
 
     def _requeue_rest(self, batches: list[ClientBatch], count: int) -> None:
         """Requeues all commands of `batches` after the first `count`, which were the only ones executed."""
-        if count == sum(len(batch.sinks) for batch in batches):
-            return
         at = 0
         while len(batches[at].sinks) < count:
             count -= len(batches[at].sinks)

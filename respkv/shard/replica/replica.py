@@ -28,7 +28,6 @@ from respkv.raft.messages import (
     Introduce,
     Introduced,
     Invitation,
-    Message,
 )
 from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.snapshot import SnapshotReceiver
@@ -168,7 +167,7 @@ class Replica:
             apply=self._apply,
             apply_configuration=self._apply_configuration,
             apply_chunked=self._apply_chunked,
-            send=self._send_raft,
+            send=self._send,
             wake=self.handle.wake,
             role_changed=self._role_changed,
             members_changed=self._members_changed,
@@ -231,9 +230,6 @@ class Replica:
             self.transfers.on_elected()
         self.snapshots.stop()
         log.info("leader_elected" if group.leader else "leader_lost", shard=self.shard.id, term=group.term)
-
-    def _send_raft(self, peer: str, message: Message) -> None:
-        self._send(peer, message)
 
     # -- called by the node
 
