@@ -111,6 +111,7 @@ class Scheduler:
             woken = self._dirty
             for replica in woken:
                 replica.acknowledge_durable()
+            peers.flush()  # the responses to forwarded writes, for which no further `run` is scheduled
             server.send_replies()
             # Only a replica that was woken by the sync alone can be idle now.
             self._dirty = woken[:waiting] + [replica for replica in woken[waiting:] if not replica.try_idle()]

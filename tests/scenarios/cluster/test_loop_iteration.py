@@ -128,6 +128,17 @@ def test_a_follower_with_a_fast_disk_acknowledges_an_entry_in_the_same_iteration
 # --- replies
 
 
+def test_the_only_replica_responds_to_a_forwarded_write_in_the_iteration_that_syncs_it() -> None:
+    with Sim(nodes=2, replicas=1) as sim:
+        sim.call("b", "INCR key")
+        sync_inline(sim["a"])
+        journal, peers = sim["a"].journal, sim["a"].core.peers
+        synced, client = journal.synced, sim.send("b", "INCR key")
+        sim.run_until(lambda: journal.synced > synced)
+        assert not peers.queued("b")
+        assert client.reply() == 2
+
+
 def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim) -> None:
     node, handle, caller, events = sim["a"].core, sim.handle("a"), RecordingCaller(), []
     record(
