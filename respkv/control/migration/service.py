@@ -121,7 +121,9 @@ class Migrations(Service):
             self._log_transition(self._migration, migration)
             self._keys = None
         self._change, self._migration = change, migration
-        self._movers += [Mover(handle, self._target_handle) for handle in self._handles[len(self._movers) :]]
+        self._movers += [
+            Mover(handle, self._target_handle, self._wake) for handle in self._handles[len(self._movers) :]
+        ]
         move, ended_id = None, cluster_map.revision
         if migration is not None:
             move, ended_id = move_of(migration), migration.id if migration.state == "aborted" else migration.id - 1
@@ -177,6 +179,8 @@ class Migrations(Service):
         self._changes.tick()
         self._gate.review()
         self._coordinator.advance()
+        for mover in self._movers:
+            mover.resume()
         if (progress := self._read_progress()) != self._progress:
             self._progress = progress
             self._on_progress()

@@ -57,13 +57,17 @@ class Status(NamedTuple):
 class Mover:
     """Copies and drops the slots of one shard. It is idle unless this node leads the shard.
 
-    `handle_of` returns the handle of another shard, or None.
+    `handle_of` returns the handle of another shard, or None. `wake` schedules a call of `resume`.
     """
 
-    def __init__(self, handle: ShardHandle, handle_of: Callable[[int], ShardHandle | None]) -> None:
+    def __init__(
+        self, handle: ShardHandle, handle_of: Callable[[int], ShardHandle | None], wake: Callable[[], None]
+    ) -> None:
         self._handle = handle
         self._handle_of = handle_of
-        self._throttle = Throttle(handle.clock)
+        self._wake = wake
+        self._throttle = Throttle(handle.clock, self._on_rested)
+        self._has_rested = False
         self._dropper = Dropper(handle, self._throttle)
         self._sender: Sender | None = None
         self._sender_for: tuple[Move, Machine] | None = None
@@ -98,6 +102,18 @@ class Mover:
             self._send(*outgoing)
         self._cancel_ended()
         self._restore_epoch()
+
+    def _on_rested(self) -> None:
+        self._has_rested = True
+        self._wake()
+
+    def resume(self) -> None:
+        """Continues the copy or the drop if the throttle's rest has ended."""
+        if self._has_rested:
+            self._has_rested = False
+            self._dropper.tick()
+            if self._sender is not None and self._sender_for == self._outgoing():
+                self._sender.resume()
 
     def status(self) -> Status | None:
         """Returns the status of the map's migration, or None unless this node leads the shard that must act next.

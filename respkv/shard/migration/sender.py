@@ -103,6 +103,14 @@ class Sender:
         if not self._is_in_flight and (self._request or copy.has_changes or self._idle_ticks >= IDLE_TICKS):
             self._send(copy)
 
+    def resume(self) -> None:
+        """Sends the next part if only the throttle has held it back."""
+        copy = self.copy
+        if copy is None or self._request is not None or self._backoff_ticks:
+            return
+        if self._is_current(copy) and copy.has_backlog:
+            self._send(copy)
+
     def _send(self, copy: SlotCopy) -> None:
         target = self._target()
         if target is None:

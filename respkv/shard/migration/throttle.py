@@ -6,6 +6,8 @@ and grows when any of them is overloaded, so the migration slows down by itself.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from respkv.raft.timing import NEVER
@@ -13,25 +15,24 @@ from respkv.system.clock import Clock
 
 BUSY_COMMANDS_PER_S = 100
 """A shard that receives at least this many commands per second is throttled."""
-BUSY_SHARE: Final = 0.15
+BUSY_SHARE: Final = 0.25
 """The fraction of time in which a throttled shard has a request in flight."""
 WINDOW_S: Final = 0.5
 """The period over which the command rate is measured."""
-BURST_S: Final = 0.1
-"""Requests resume only on a tick, so the time since the previous tick counts as rest."""
-INTERVAL_S_MAX: Final = 0.2
-"""A rest ends at most this long after the last request began, so that an overloaded cluster can still grow."""
+REST_S_MAX: Final = 0.2
+"""The longest rest, so that an overloaded cluster can still grow."""
 
 
 class Throttle:
-    """Decides when one shard's next request may start. One request is in flight at a time."""
+    """Makes one shard rest after each request, so that clients wait for at most one. `on_rested` ends each rest."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, on_rested: Callable[[], None]) -> None:
         self._now = clock.now
+        self._on_rested = on_rested
         self._is_busy = False
-        self._window_began_at = NEVER
+        self._window_began_at = self._request_began_at = NEVER
         self._commands_before = 0
-        self._request_began_at = self._resumes_at = NEVER
+        self._rest: asyncio.TimerHandle | None = None
 
     def observe(self, commands: int) -> None:
         """Takes the number of client commands that the shard has received so far. Call it on every tick."""
@@ -42,13 +43,16 @@ class Throttle:
 
     @property
     def is_resting(self) -> bool:
-        return self._is_busy and self._now() < self._resumes_at
+        return self._rest is not None
 
     def begin_request(self) -> None:
         self._request_began_at = self._now()
 
     def end_request(self) -> None:
-        if self._is_busy:
-            began_at = self._request_began_at
-            resumes_at = max(self._resumes_at, began_at - BURST_S) + (self._now() - began_at) / BUSY_SHARE
-            self._resumes_at = min(resumes_at, began_at + INTERVAL_S_MAX)
+        if self._is_busy and self._rest is None:
+            rest_s = (self._now() - self._request_began_at) * (1 / BUSY_SHARE - 1)
+            self._rest = asyncio.get_running_loop().call_later(min(rest_s, REST_S_MAX), self._end_rest)
+
+    def _end_rest(self) -> None:
+        self._rest = None
+        self._on_rested()

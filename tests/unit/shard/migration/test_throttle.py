@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
-from respkv.shard.migration.throttle import INTERVAL_S_MAX, Throttle
-from tests.support.clock import ManualTime
+import asyncio
+
+import pytest
+
+from respkv.shard.migration.throttle import REST_S_MAX, WINDOW_S, Throttle
+from respkv.system.clock import Clock
+from tests.support.virtual_time import on_virtual_time
 
 
-def test_requests_that_do_not_rest_cause_no_long_rest_later() -> None:
-    """The passes over changed keys are such requests."""
-    time = ManualTime()
-    throttle = Throttle(time.clock)
-    for request in range(100):
-        throttle.observe(100 * request)
-        throttle.begin_request()
-        time.advance(0.03)
-        throttle.end_request()
+@pytest.mark.parametrize(("request_s", "rest_s"), [(0.002, 0.006), (5, REST_S_MAX)])
+@on_virtual_time
+async def test_each_request_of_a_busy_shard_is_followed_by_a_rest(request_s, rest_s):
+    now, rested = asyncio.get_running_loop().time, asyncio.Event()
+    throttle = Throttle(Clock(now, now), rested.set)
+    throttle.observe(0)
+    await asyncio.sleep(2 * WINDOW_S)
+    throttle.observe(1000)
+    throttle.begin_request()
+    await asyncio.sleep(request_s)
+    throttle.end_request()
+    ended_at = now()
     assert throttle.is_resting
-    time.advance(INTERVAL_S_MAX)
-    assert not throttle.is_resting
+    await rested.wait()
+    assert (now() - ended_at, throttle.is_resting) == (pytest.approx(rest_s), False)
