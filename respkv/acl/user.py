@@ -146,7 +146,7 @@ class User:
     def check(self, spec: Spec, args: Sequence[bytes], database: int) -> Denial | None:
         """Returns why this user may not run the command while `database` is selected, or None if it is allowed.
 
-        The rules are evaluated once per command and database, to the key prefixes that they allow. Only a call with
+        The rules are evaluated once per command and database, to the key prefixes that they allow. Only a command with
         other keys is checked against the rules themselves.
         """
         try:

@@ -33,6 +33,7 @@ from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.commands.backup import BackupSnapshots
 from respkv.server.commands.client_lines import client_line
 from respkv.server.dispatch.batched import BatchedRoute
+from respkv.server.dispatch.batched_transactions import BatchedTransactions
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
@@ -313,7 +314,8 @@ class ServerComponents:
             handlers=self.handlers,
         )
         batched = BatchedRoute(self.router, self.cross_shard_route, self.hooks, self.timekeeper, self.renamed)
-        return CommandRunner(batched, general, self.writer, self.shares, self.timekeeper, self._on_fault)
+        transactions = BatchedTransactions(batched, self.router, self.hooks, self.timekeeper, self.renamed)
+        return CommandRunner(batched, transactions, general, self.writer, self.shares, self.timekeeper, self._on_fault)
 
     def _build_control(self, node: NodeParts) -> None:
         config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock

@@ -14,6 +14,7 @@ BATCHED, GENERAL = 10_000_000, 999  # a slow log threshold below one millisecond
 KEYS = ("app:a", "app:b", "app:{t}1", "app:{t}2", "app:", "ap", "log:a", "log:b", "other", "\0low")
 KEY_RULES = ("~app:*", "%R~log:*", "%W~log:*", "~log:?", "%R~*", "~other", "~a*:b", "(~log:* +@write)", "(~* +get)")
 COMMAND_RULES = ("-@dangerous", "-@write", "-@hash", "-get", "-incr", "-eval", "db=0", "db=0,3", "-set +set|app:a")
+TRANSACTION_RULES = ("-multi", "-exec", *[""] * 10)
 COMMANDS = """
 GET %k|GET %k|GET %k|get %k|SET %k 1|SET %k 2|set %k 3|SET %k 4 EX 1000|SET %k 5 GET|INCR %k|APPEND %k 0|STRLEN %k
 DEL %k|DEL %k %k|EXISTS %k %k|MGET %k %k|MSET %k 1 %k 2|HSET %k f v|HGETALL %k|GETDEL %k|XPENDING %k g|GET|INCR %k x
@@ -25,11 +26,20 @@ TRACKING = ("ON", "ON NOLOOP", "ON OPTIN", "ON OPTOUT", "ON BCAST NOLOOP", "OFF"
 
 def set_user(rng):
     rules = [*rng.sample(KEY_RULES, rng.randint(0, 2)), *rng.sample(COMMAND_RULES, rng.randint(0, 2))]
-    return f"ACL SETUSER app clearselectors resetkeys alldbs +@all ~app:* {' '.join(rules)} +acl"
+    rules.append(rng.choice(TRANSACTION_RULES))
+    return f"ACL SETUSER app clearselectors resetkeys alldbs +@all ~app:* {' '.join(rules).strip()} +acl"
 
 
-def fill(rng, template):
-    return " ".join(rng.choice(KEYS) if word == "%k" else word for word in template.split())
+def fill(rng, template, keys=KEYS):
+    return " ".join(rng.choice(keys) if word == "%k" else word for word in template.split())
+
+
+def transaction(rng):
+    """Returns a transaction. Most use one key, so that they stay on one shard. DISCARD ends it if EXEC is denied."""
+    keys = rng.choice((KEYS, *([key] for key in KEYS[:4])))
+    watch = [fill(rng, "WATCH %k", keys), *[fill(rng, "SET %k 9")] * rng.randint(0, 1)] * (rng.random() < 0.3)
+    commands = [fill(rng, rng.choice(COMMANDS), keys) for _ in range(rng.randint(0, 3))]
+    return [*watch, rng.choice(("MULTI", "multi")), *commands, "EXEC", "DISCARD"]
 
 
 def conversation(rng):
@@ -39,13 +49,13 @@ def conversation(rng):
         lambda: [f"SELECT {rng.choice((0, 3, 5))}"],
         lambda: ["CLIENT TRACKING OFF", f"CLIENT TRACKING {rng.choice(TRACKING)}"],
         lambda: [f"CLIENT CACHING {rng.choice(('YES', 'NO'))}"],
-        lambda: ["MULTI", *(fill(rng, rng.choice(WRITES)) for _ in range(2)), "EXEC"],
     )
     pipelines = [[set_user(rng)]]
     for _ in range(80):
         templates, pipeline = rng.choice((COMMANDS, COMMANDS, WRITES, WRITES[:2])), []
         for _ in range(rng.choice((1, 1, 3, 8))):
             pipeline += rng.choice(changes)() if rng.random() < 0.1 else [fill(rng, rng.choice(templates))]
+            pipeline += transaction(rng) if rng.random() < 0.15 else []
         pipelines.append(pipeline)
     return pipelines
 
@@ -106,6 +116,9 @@ def test_a_restricted_user_takes_the_batched_route(setting, shards):
             assert list(map(wire, commands)) == [b"OK", 2, b"2", 1, None, b"2"]
             assert wire.pipeline("SET app:b 1", "SET app:c 2") == [b"OK", b"OK"]
             assert wire.pipeline("GET app:b", "INCR app:c", "GET app:c") == [b"1", 3, b"3"]
+            replies = wire.pipeline("MULTI", "INCR app:c", "GET app:c", "EXEC", "MULTI", "GET app:c", "EXEC")
+            assert replies == [b"OK", b"QUEUED", b"QUEUED", [4, b"4"], b"OK", b"QUEUED", [b"4"]]
+            assert wire.pipeline("MULTI", "GET app:b", "EXEC") == [b"OK", b"QUEUED", [b"1"]]
             assert not general.called
             assert str(wire("GET other")).startswith("NOPERM")
 

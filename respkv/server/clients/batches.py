@@ -49,13 +49,14 @@ class PipelineBatch(QueuedReplies):
         replies: list[Any] = self.replies
         return sum(reply.value_bytes if type(reply) is LargeBulk else len(reply) for reply in replies)
 
-    def put(self, token: int, value: Reply) -> None:
+    def put(self, token: int, value: Reply, is_read: bool = False) -> None:
+        """Stores a reply. `is_read` marks the reply to an EXEC whose commands only read."""
         if type(value) in SCALARS:
             self.replies[token] = encode(value, self.protocol)
             return
         size = size_of(value)
         large = is_large(size)
-        if large and not self._admit(token, size):
+        if large and not self._admit(token, size, is_read):
             value = backlog_full()
         if type(value) is RespError:
             self.connection.executor.count_error(self.commands[token], value)
@@ -64,13 +65,13 @@ class PipelineBatch(QueuedReplies):
         if large:
             self._write_ready()
 
-    def _admit(self, token: int, size: int) -> bool:
+    def _admit(self, token: int, size: int, is_read: bool) -> bool:
         """Returns whether a large reply is within the client's and the node's limits on undelivered replies.
 
         Only the reply to a read can be refused.
         """
         spec = COMMANDS.get(self.commands[token][0].upper())
-        is_read = spec is not None and spec.is_readonly
+        is_read = is_read or (spec is not None and spec.is_readonly)
         if is_read and overflows(self.connection.undelivered_bytes, size):
             return False
         return self.connection.admit_reply(size, is_read=is_read)
@@ -119,21 +120,21 @@ class CrossClientBatch(QueuedReplies):
     against any one client's limit on bytes in flight.
     """
 
-    __slots__ = ("_protocols", "commands", "connections", "operations", "replies")
+    __slots__ = ("_protocols", "commands", "connections", "replies", "submitted")
 
     def __init__(self) -> None:
         super().__init__()
         self.connections: list[Connection] = []
         self.commands: list[list[bytes]] = []
-        self.operations: list[list[bytes]] = []  # `commands` in the form in which they are sent to the shard
+        self.submitted: list[list[bytes]] = []  # `commands` in the form in which they are sent to the shard
         self.replies: list[bytes] = []
         self._protocols: list[int] = []
 
-    def add(self, connection: Connection, args: list[bytes], operation: list[bytes]) -> None:
+    def add(self, connection: Connection, args: list[bytes], submitted: list[bytes]) -> None:
         """Adds the command of a client whose reply queue is empty."""
         self.connections.append(connection)
         self.commands.append(args)
-        self.operations.append(operation)
+        self.submitted.append(submitted)
         self._protocols.append(connection.session.protocol)
         self.size += sum(map(len, args))
         connection.reply_queue.append(self)

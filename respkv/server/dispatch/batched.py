@@ -1,10 +1,9 @@
 """The batched route: answers reads immediately and adds writes to their shard's next batch, many commands per call.
 
 The route handles commands that execute on a shard and whose keys directly follow the name, and scripts with one key
-(unless they are pipelined and there are several shards). Its command table is derived from the command declarations, so
-a new command needs no code here. It never reports a routing error or a refusal such as OOM: it declines the command,
-and the general route then produces the error. That includes a command that the client's ACL user may not run. Times are
-monotonic seconds.
+(unless they are pipelined and there are several shards). It never reports a routing error or a refusal such as OOM: it
+declines the command, and the general route then produces the error. That includes a command that the client's ACL user
+may not run. Times are monotonic seconds.
 
 The caller resolves each command name to a `KeyedCommand` once, and passes it along with the arguments. Writes are
 grouped in three ways, which all end in `_submit`:
@@ -19,12 +18,11 @@ grouped in three ways, which all end in `_submit`:
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
-from dataclasses import dataclass
 from itertools import chain, repeat
 from operator import itemgetter
 from typing import Any, Final, Literal, cast
 
-from respkv.commands.core.table import COMMANDS, Spec
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import DATABASES_MAX, UNRESERVED, bucket_of, prefix_of
 from respkv.keyspace.values import KEY_BYTES_MAX
@@ -35,7 +33,7 @@ from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks, for_shard
-from respkv.server.dispatch.scope import CROSS_DATABASE
+from respkv.server.dispatch.keyed import KeyedCommand, keyed_commands
 from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_oversized_value, has_writes_in_flight, read_local
 from respkv.server.limits.fairness import FOREVER
@@ -47,68 +45,14 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.runs import TENTATIVE
 from respkv.storage.errors import Damaged
 
-_UNLIMITED: Final = 1 << 62
 _CACHED_HEADERS: Final = len(BULK_HEADERS)
 _GET: Final = COMMANDS[b"GET"]
 _SET: Final = COMMANDS[b"SET"]
 _PREFIXES: Final = tuple(map(prefix_of, range(DATABASES_MAX)))
 _NAME: Final = itemgetter(0)
 _KEY: Final = itemgetter(1)
-_SCRIPT_NAMES: Final = (b"EVAL", b"eval", b"EVALSHA", b"evalsha", b"FCALL", b"fcall")
-_SCRIPT_KEY_INDEX: Final = 3
 _Kind = Literal["plain", "script", "other"]  # a plain SET, a script that may need other shards, or any other write
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class KeyedCommand:
-    """A command that the batched route can handle, with the positions of its keys.
-
-    Attributes:
-        name: the name in upper case, as shards expect it.
-        args_min, args_max: the valid numbers of arguments, including the name.
-        key_step: the distance between keys, or 0 if the command has one key.
-        key_index: the index of the first key. For a script, the argument before it is the key count and must be 1.
-    """
-
-    spec: Spec
-    name: bytes
-    args_min: int
-    args_max: int
-    key_step: int
-    key_index: int = 1
-
-    def has_one_key(self, count: int) -> bool:
-        """Returns whether `count` arguments are valid and contain exactly one key, directly after the name."""
-        has_more_keys = self.key_step and count > 1 + self.key_step
-        return self.key_index == 1 and self.args_min <= count <= self.args_max and not has_more_keys
-
-
 UnpipelinedWrite = tuple[Connection, KeyedCommand, list[bytes]]
-
-
-def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
-    """Returns the batched route's commands by lower- and upper-case name.
-
-    `renamed` holds the lower-case names that `rename-command` affects, which are left out.
-    """
-    scripts = {
-        name: KeyedCommand(COMMANDS[name], name.upper(), _SCRIPT_KEY_INDEX + 1, _UNLIMITED, 0, _SCRIPT_KEY_INDEX)
-        for name in _SCRIPT_NAMES
-        if name.lower() not in renamed
-    }
-    return scripts | {
-        name: KeyedCommand(
-            spec=spec,
-            name=name.upper(),
-            args_min=abs(spec.arity),
-            args_max=spec.arity if spec.arity > 0 else _UNLIMITED,
-            key_step=0 if spec.last == 1 else spec.step,
-        )
-        for name, spec in COMMANDS.items()
-        if spec.kind == "data" and spec.fn is not None and spec.first == 1 and spec.last in (1, -1)
-        if "movablekeys" not in spec.flags and not spec.subcommands and spec.name not in CROSS_DATABASE
-        if name.lower() not in renamed
-    }
 
 
 def _may_run(session: Session, command: KeyedCommand, args: list[bytes]) -> bool:
@@ -145,7 +89,7 @@ class BatchedRoute:
         """Returns the `KeyedCommand` for each command, or None for one that this route does not handle."""
         return list(map(self.commands.get, map(_NAME, commands)))
 
-    def _target(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
+    def target(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
         """Returns the shard that owns the command's keys, or None if the command needs the general route."""
         count, step, router, session = len(args), command.key_step, self._router, connection.session
         if not command.args_min <= count <= command.args_max:
@@ -158,7 +102,7 @@ class BatchedRoute:
             key = min(keys)
             if max(map(len, keys)) > KEY_BYTES_MAX:
                 return None
-        elif command.key_index == _SCRIPT_KEY_INDEX and (args[2] != b"1" or session.cluster_view):
+        elif command.is_script and (args[2] != b"1" or session.cluster_view):
             return None
         if len(key) > KEY_BYTES_MAX or key < UNRESERVED:
             return None
@@ -185,7 +129,7 @@ class BatchedRoute:
         tracker = session.tracker
         if tracker is not None:
             self._hooks.track_keys(session, Request(command.spec, args))
-        if command.key_index == _SCRIPT_KEY_INDEX or (tracker is not None and tracker.noloop and command.spec.is_write):
+        if command.is_script or (tracker is not None and tracker.noloop and command.spec.is_write):
             return for_shard(session, args, flags=flags)
         if not session.database:
             return args
@@ -293,7 +237,7 @@ class BatchedRoute:
         if command is None or not command.spec.is_readonly:
             return None, 0.0
         session, spec = connection.session, command.spec
-        handle = self._target(connection, command, args)
+        handle = self.target(connection, command, args)
         if handle is None:
             return None, 0.0
         stored = args if connection.has_defaults else self._prepare(session, command, args)
@@ -335,9 +279,9 @@ class BatchedRoute:
         target, is_plain = None, True
         for index in range(first, len(resolved)):
             command, args = resolved[index], batch.commands[index]
-            if command is None or (handle := self._target(connection, command, args)) is None:
+            if command is None or (handle := self.target(connection, command, args)) is None:
                 break
-            if command.key_index == _SCRIPT_KEY_INDEX and self._router.only_handle is None:
+            if command.is_script and self._router.only_handle is None:
                 break
             # A large plain SET is submitted alone, so that its value is not copied.
             is_large = command.spec is _SET and len(args) == 3 and len(args[2]) >= self._large_bytes
@@ -372,7 +316,7 @@ class BatchedRoute:
         """Submits a whole pipeline of single-key writes. Returns False, having done nothing, for any other pipeline.
 
         `resolved` holds the `KeyedCommand` of each of `batch.commands`.
-        This applies the checks of `_target` once per distinct command and to all keys together. For pipelines of 16
+        This applies the checks of `target` once per distinct command and to all keys together. For pipelines of 16
         SETs, that saves 39% of the bytecode instructions on one shard and 52% on three.
         """
         connection, commands = batch.connection, batch.commands
@@ -434,19 +378,19 @@ class BatchedRoute:
         declined: list[UnpipelinedWrite] = []
         for connection, command, args in writes:
             session = connection.session
-            handle = self._target(connection, command, args)
-            may_span = is_sharded and command.key_index == _SCRIPT_KEY_INDEX
+            handle = self.target(connection, command, args)
+            may_span = is_sharded and command.is_script
             if handle is None or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local):
                 declined.append((connection, command, args))
                 continue
-            args[0], operation = command.name, args
+            args[0], prepared = command.name, args
             if may_span or not connection.has_defaults:
-                operation = self._prepare(session, command, args, TENTATIVE if may_span else 0)
-            kind: _Kind = "plain" if command.spec is _SET and len(operation) == 3 else "script" if may_span else "other"
+                prepared = self._prepare(session, command, args, TENTATIVE if may_span else 0)
+            kind: _Kind = "plain" if command.spec is _SET and len(prepared) == 3 else "script" if may_span else "other"
             batch = groups.get((handle, kind))
             if batch is None:
                 batch = groups[handle, kind] = ScriptBatch(cross_shard) if may_span else CrossClientBatch()
-            batch.add(connection, args, operation)
+            batch.add(connection, args, prepared)
             accepted.append(command)
             session.last_at, session.last_args = now, [command.name]
         self._count(accepted)
@@ -454,7 +398,7 @@ class BatchedRoute:
             count = len(batch.commands)
             batch.replies = [b""] * count
             session = batch.connections[-1].session  # one client stands for all in the leader placement statistics
-            self._submit(batch, handle, range(count), batch.operations, session, is_plain=kind == "plain")
+            self._submit(batch, handle, range(count), batch.submitted, session, is_plain=kind == "plain")
         return list(groups.values()), declined
 
     def _count(self, submitted: list[KeyedCommand | None]) -> None:

@@ -21,8 +21,10 @@ from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
-from respkv.server.dispatch.batched import BatchedRoute, KeyedCommand, UnpipelinedWrite
+from respkv.server.dispatch.batched import BatchedRoute, UnpipelinedWrite
+from respkv.server.dispatch.batched_transactions import BatchedTransactions
 from respkv.server.dispatch.general import GeneralRoute, may_block
+from respkv.server.dispatch.keyed import KeyedCommand
 from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -47,6 +49,7 @@ class CommandRunner:
     def __init__(
         self,
         batched: BatchedRoute,
+        transactions: BatchedTransactions,
         general: GeneralRoute,
         writer: ReplyWriter,
         shares: TimeSlices,
@@ -56,6 +59,7 @@ class CommandRunner:
         self.arrived: list[Connection] = []
         self.pending_bytes_max = 0
         self._batched = batched
+        self._transactions = transactions
         self._general = general
         self._writer = writer
         self._shares = shares
@@ -231,9 +235,12 @@ class CommandRunner:
         while len(replies) < len(commands) and not connection.closing:
             if reply_bytes + batch.expected_bytes >= REPLY_BYTES_MAX or (replies and self._now() >= until):
                 break
-            is_taken = (
-                batched.submit_next(batch, resolved) if session.transaction is None else general.queue_next(batch)
-            )
+            if session.transaction is not None:
+                is_taken = general.queue_next(batch)
+            elif resolved[len(replies)] is None:
+                is_taken = self._transactions.submit_next(batch, resolved)
+            else:
+                is_taken = batched.submit_next(batch, resolved)
             if not (is_taken or general.dispatch(batch, commands[len(replies)])):
                 break
             reply_bytes += len(replies[-1])

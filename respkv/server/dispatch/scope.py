@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from respkv import errors
+from respkv.acl.databases import NAMING_DATABASES
 from respkv.acl.user import User
 from respkv.commands.core.args import database, integer_or_error
 from respkv.commands.core.table import Spec
@@ -20,7 +21,7 @@ from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 
-CROSS_DATABASE: Final = frozenset(("move", "copy", "swapdb"))
+CROSS_DATABASE: Final = NAMING_DATABASES - {"select"}
 """The commands other than SELECT that may name another database."""
 _SINGLE_DATABASE_ERRORS: Final = {
     "select": "SELECT is not allowed in cluster mode",

@@ -120,7 +120,15 @@ class World:
         self.faults: list[tuple[Connection, Exception]] = []
         self.writer = Writer(self.stats, self.wake)
         batched, general = BatchedRoute(self.router, Mock(), Mock(), self.timekeeper, ()), cast("Any", None)
-        self.runner = CommandRunner(batched, general, self.writer, TimeSlices(self.wake), self.timekeeper, self.fault)
+        self.runner = CommandRunner(
+            batched,
+            Mock(submit_next=lambda *_: False),
+            general,
+            self.writer,
+            TimeSlices(self.wake),
+            self.timekeeper,
+            self.fault,
+        )
         self.runner.pending_bytes_max = 1 << 30
 
     def wake(self) -> None:
