@@ -1,7 +1,6 @@
 """The request parser of a connection: a fast tier for well-formed requests, and a strict tier for everything else.
 
-An input chunk that contains exactly one short command bypasses both tiers: `single_command` splits it at each CRLF. The
-strict tier is `StrictParser`, a pure Python parser that accepts any input and checks every limit.
+The strict tier is `StrictParser`, a pure Python parser that accepts any input and checks every limit.
 
 The fast tier is `hiredis.Reader`, a reply parser that trusts its peer and is unsafe for a server: it preallocates as
 many elements as a header declares, buffers without limit, has no inline commands, and accepts any RESP type in any
@@ -32,7 +31,6 @@ import hiredis
 from respkv.resp.encoder import encode_commands
 from respkv.resp.limits import Limits, ProtocolError
 from respkv.resp.strict import StrictParser
-from respkv.resp.unpipelined import single_command
 
 __all__ = ["Limits", "Parser", "ProtocolError"]
 
@@ -58,8 +56,7 @@ class Parser:
     After a ProtocolError, every further `feed` raises the same error.
 
     Attributes:
-        at_boundary: whether the client is authenticated and the next chunk starts a command. If so, a chunk that is
-            known to hold exactly one command may bypass `feed`.
+        at_boundary: whether the client is authenticated and the next chunk starts a command.
     """
 
     __slots__ = ("_failure", "_limits", "_reader", "_strict", "at_boundary")
@@ -98,14 +95,11 @@ class Parser:
         """
         if not self.at_boundary or not data or data[0] != _STAR or len(data) > self._limits.safe_chunk_bytes:
             return self._feed_strict(data)
-        last_star = data.rfind(_STAR)
-        if last_star == 0 and (single := single_command(data)) is not None:
-            return [single]
         # Tests for + ( = > ~ | %. A loop would cost more than all seven tests, and `b"+" in data` is far slower than
         # testing for the byte value.
         ambiguous = 43 in data or 40 in data or 61 in data or 62 in data or 126 in data or 124 in data or 37 in data
         # A single array whose length has at most five digits needs no search.
-        has_large_array = (last_star > 0 or _CR not in data[:7]) and _find_large_array(data)
+        has_large_array = (data.rfind(_STAR) or _CR not in data[:7]) and _find_large_array(data)
         if (has_large_array or ambiguous) and _declares_too_much(data):
             return self._feed_strict(data)
         reader = self._reader

@@ -15,7 +15,6 @@ from typing import Any, Final
 from respkv.commands.core.table import find
 from respkv.reply import RespError
 from respkv.resp.encoder import encode_commands
-from respkv.resp.unpipelined import single_command
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
@@ -101,22 +100,19 @@ class CommandRunner:
                 chunk, connection.chunk = connection.chunk, b""
                 is_idle = connection.batchable and not (connection.flow.reasons or connection.reply_queue)
                 is_idle = is_idle and connection.parser.at_boundary
-                args = single_command(chunk) if is_idle else None
-                if args is None:
-                    try:
-                        parsed = connection.parse(chunk)
-                    except Exception as error:  # noqa: BLE001 - a bug must only affect this client
-                        self._on_fault(connection, error)
-                        continue
-                    is_small = is_idle and len(chunk) <= SMALL_READ_BYTES and connection.protocol_error is None
-                    if not is_small or len(parsed) != 1:
-                        others.append((connection, parsed, len(chunk)))
-                        keep_order = keep_order or (bool(parsed) and may_block(find(parsed[-1][0])))
-                        continue
-                    args = parsed[0]
+                try:
+                    parsed = connection.parse(chunk)
+                except Exception as error:  # noqa: BLE001 - a bug must only affect this client
+                    self._on_fault(connection, error)
+                    continue
+                if not is_idle or len(parsed) != 1 or len(chunk) > SMALL_READ_BYTES or connection.protocol_error:
+                    others.append((connection, parsed, len(chunk)))
+                    keep_order = keep_order or (bool(parsed) and may_block(find(parsed[-1][0])))
+                    continue
+                args = parsed[0]
                 command = lookup(args[0])
                 if command is None or (keep_order and command.spec.is_write):
-                    others.append((connection, [args], len(chunk)))
+                    others.append((connection, parsed, len(chunk)))
                     keep_order = keep_order or may_block(find(args[0]))
                 elif command.spec.is_write:
                     writes.append((connection, command, args))
