@@ -60,10 +60,10 @@ def conversation(rng):
     return pipelines
 
 
-def log_in(sim, name, rules="+@all ~app:*"):
+def log_in(sim, name, rules="+@all ~app:*", cluster_view=False):
     assert sim.call(name, f"ACL SETUSER app on >secret {rules}") == b"OK"
     sim.wait_caught_up()
-    wire = sim.connect(name)
+    wire = sim.connect(name, cluster_view=cluster_view)
     assert isinstance(wire("HELLO 3 AUTH app secret"), dict)
     return wire
 
@@ -72,11 +72,11 @@ def is_invalidation(reply):
     return isinstance(reply, list) and reply[:1] == [b"invalidate"]
 
 
-def observe(pipelines, slower_than_us, nodes, shards):
+def observe(pipelines, slower_than_us, nodes, shards, cluster_view):
     """Returns the replies, the ACL log, the command statistics and the stored keys."""
-    with Sim(nodes=nodes, shards=shards, slowlog_slower_than_us=slower_than_us) as sim:
+    with Sim(nodes=nodes, shards=shards, slowlog_slower_than_us=slower_than_us, cluster_databases=16) as sim:
         name, replies = sim.running[-1], []
-        wire = log_in(sim, name)
+        wire = log_in(sim, name, cluster_view=cluster_view)
         for pipeline in pipelines:
             wire.send(*pipeline)
             for command in pipeline:
@@ -94,11 +94,13 @@ def observe(pipelines, slower_than_us, nodes, shards):
         return replies, denials, stats, [client.mget(KEYS) for client in clients]
 
 
-@pytest.mark.parametrize(("nodes", "shards"), [(1, 1), (1, 3), (3, 3)])
+@pytest.mark.parametrize(
+    ("nodes", "shards", "cluster_view"), [(1, 1, False), (1, 3, False), (3, 3, False), (1, 1, True), (3, 3, True)]
+)
 @pytest.mark.parametrize("seed", range(4))
-def test_both_routes_agree_on_random_users_and_commands(seed, nodes, shards):
+def test_both_routes_agree_on_random_users_and_commands(seed, nodes, shards, cluster_view):
     pipelines = conversation(random.Random(f"{seed} {nodes} {shards}"))
-    batched, general = (observe(pipelines, threshold, nodes, shards) for threshold in (BATCHED, GENERAL))
+    batched, general = (observe(pipelines, threshold, nodes, shards, cluster_view) for threshold in (BATCHED, GENERAL))
     for found, expected in zip(batched, general, strict=True):
         assert found == expected
     assert batched[1], "no command was denied"
@@ -146,3 +148,22 @@ def test_a_get_of_a_key_that_is_too_long_is_refused(database, rules):
         wire(f"SELECT {database}")
         key = "app:" + "k" * 70_000
         assert str(wire(f"GET {key}")) == str(wire(f"STRLEN {key}")) != "None"
+
+
+def test_a_pipelined_transaction_is_applied_once_across_a_failover():
+    with Sim(nodes=3) as sim:
+        leader = sim.leader()
+        wire = log_in(sim, sim.running.replace(leader, "")[0])
+        wire("SELECT 1")
+        transaction = "MULTI", "INCR app:a", "INCR app:b", "EXEC"
+        wire.send(*transaction, *transaction, "GET app:a")
+        sim.kill(leader)
+        replies = [wire.reply() for _ in range(9)]
+        assert (replies[3], replies[7], replies[8]) == ([1, 1], [2, 2], b"2")
+
+
+def test_a_pipelined_transaction_respects_renamed_commands():
+    with Sim(nodes=1, rename_command=('EXEC ""',)) as sim:
+        replies = sim.connect("a").pipeline("MULTI", "SET a 1", "EXEC")
+        assert "unknown command" in str(replies[2])
+        assert sim.call("a", "GET a") is None

@@ -73,6 +73,7 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
             check_blocking(nodes, first, second)
             check_publish(first, second)
         check_database_rules(current, old)
+        check_restricted_user(nodes, current, old)
         check_scan(nodes)
         if version.cluster_version == 1:
             for node in (current, old):
@@ -101,6 +102,20 @@ def check_database_rules(current: NodeProcess, old: NodeProcess) -> None:
             pytest.raises(redis.exceptions.NoPermissionError),
         ):
             client.get("missing")
+
+
+def check_restricted_user(nodes: TestCluster, current: NodeProcess, old: NodeProcess) -> None:
+    """A leader of the release executes what the batched route sends for a restricted user of another database."""
+    current.call("ACL", "SETUSER", "app", "on", ">secret", "~app:*", "+@all", timeout_s=START_S)
+    with current.client(username="app", password="secret", db=7) as client, old.client(db=7) as witness:
+        for shard in range(nodes.shard_count):
+            [key] = nodes.keys_of_shard(shard, 1, "app:")
+            assert client.set(key, 1)
+            assert client.incr(key) == 2
+            assert client.pipeline(transaction=False).incr(key).get(key).execute() == [3, b"3"]
+            assert client.pipeline().incr(key).get(key).execute() == [4, b"4"]
+            assert client.pipeline().get(key).execute() == [b"4"]
+            assert client.get(key) == witness.getdel(key) == b"4"
 
 
 def check_no_cross_shard_transactions(nodes: TestCluster, node: NodeProcess) -> None:

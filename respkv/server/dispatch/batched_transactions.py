@@ -32,8 +32,6 @@ from respkv.shard.pipeline.callers import finish, submit
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import exec_args
 
-_MULTI: Final = COMMANDS[b"MULTI"]
-_EXEC: Final = COMMANDS[b"EXEC"]
 _QUEUED: Final = encode(QUEUED, 2)
 
 
@@ -47,8 +45,9 @@ class BatchedTransactions:
         self._router = router
         self._hooks = hooks
         self._timekeeper = timekeeper
-        self._multi = () if b"multi" in renamed else ([b"MULTI"], [b"multi"])
-        self._exec = () if b"exec" in renamed else ([b"EXEC"], [b"exec"])
+        self._multi, self._exec = COMMANDS[b"MULTI"], COMMANDS[b"EXEC"]
+        self._multi_forms = () if b"multi" in renamed else ([b"MULTI"], [b"multi"])
+        self._exec_forms = () if b"exec" in renamed else ([b"EXEC"], [b"exec"])
 
     def submit_next(self, batch: PipelineBatch, resolved: list[KeyedCommand | None]) -> bool:
         """Submits the transaction that starts with a pipeline's next command.
@@ -57,7 +56,7 @@ class BatchedTransactions:
         `KeyedCommand` of each of `batch.commands`.
         """
         connection, first = batch.connection, len(batch.replies) + 1
-        if batch.commands[first - 1] not in self._multi or not connection.batchable:
+        if batch.commands[first - 1] not in self._multi_forms or not connection.batchable:
             return False
         keyed: list[KeyedCommand] = []
         for command in resolved[first:]:
@@ -65,7 +64,7 @@ class BatchedTransactions:
                 break
             keyed.append(command)
         end = first + len(keyed)
-        if not keyed or end == len(resolved) or batch.commands[end] not in self._exec:
+        if not keyed or end == len(resolved) or batch.commands[end] not in self._exec_forms:
             return False
         commands = batch.commands[first:end]
         handle = self._target(connection, keyed, commands)
@@ -92,9 +91,10 @@ class BatchedTransactions:
             if self._router.shard_of(client_key(key)[1]) != handle.shard:
                 return None
         user, database = session.user, session.database
-        if not user.everything and (user.check(_MULTI, [b"MULTI"], database) or user.check(_EXEC, [b"EXEC"], database)):
-            return None
-        return handle
+        if user.everything:
+            return handle
+        denial = user.check(self._multi, [b"MULTI"], database) or user.check(self._exec, [b"EXEC"], database)
+        return handle if denial is None else None
 
     def _submit(
         self, batch: PipelineBatch, handle: ShardHandle, keyed: list[KeyedCommand], commands: list[list[bytes]]
@@ -111,8 +111,8 @@ class BatchedTransactions:
         session.end_transaction()
         wrapped = [sent_by(session.database, b"", args) for args in commands] if session.database else commands
         operation = exec_args(watched, wrapped)
-        timekeeper.stats.batched[_MULTI] += 1
-        timekeeper.stats.batched[_EXEC] += 1
+        timekeeper.stats.batched[self._multi] += 1
+        timekeeper.stats.batched[self._exec] += 1
         handle.command_counts[session.cluster_view] += 1
         batch.replies += [OK, *[_QUEUED] * len(commands), b""]
         batch.pending += 1
