@@ -12,7 +12,7 @@ from respkv.tunables import Tunables
 
 State = dict[bytes, Record]
 SEGMENT_BYTES = 2048
-CACHE_BYTES = 3 * 4096  # a third goes to the tail cache: one page, which covers two data files
+CACHE_BYTES = 8192
 LAYOUT: dict[str, Any] = {"buckets": 7, "groups": [range(3), range(3, 7)]}
 LARGE_BYTES = 30
 TUNABLES = Tunables(

@@ -50,7 +50,6 @@ from respkv.storage.bitcask.queries import KeydirQueries
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.bitcask.slices import Task, slices
 from respkv.storage.bitcask.syncing import SyncPoint
-from respkv.storage.bitcask.tail import Tail
 from respkv.storage.bitcask.write_times import WriteTimes
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
@@ -79,8 +78,7 @@ class Bitcask(KeydirQueries):
         segment_bytes: the size at which a new data file is started; a larger batch gets a larger file.
         disk: performs the file operations.
         merge_dead_ratio: a sealed file is merged when more than this fraction of its bytes is dead.
-        cache_bytes: memory for caching. Two thirds hold strings that were read (`respkv.storage.cache`), and one third
-            the newest bytes of the log (`respkv.storage.bitcask.tail`).
+        cache_bytes: memory for caching strings that were read (`respkv.storage.cache`).
         pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
         on_damage: called with each corruption that is detected after opening, before `Damaged` is raised.
         tunables: internal limits, which only tests change.
@@ -258,7 +256,6 @@ class Bitcask(KeydirQueries):
             self.failed = True
             raise
         offset = active.length
-        self._tail.skip(active.number, offset + FRAME_HEAD_BYTES + body_bytes)
         at = offset + FRAME_HEAD_BYTES
         self.is_appending = True
         try:
@@ -340,9 +337,7 @@ class Bitcask(KeydirQueries):
             self.failed = True
             raise
         self._record_append(needed_bytes, index, term, clock_ms)
-        offset += FRAME_HEAD_BYTES
-        self._tail.append(active.number, offset, body)
-        return offset
+        return offset + FRAME_HEAD_BYTES
 
     def _check_next(self, index: int) -> None:
         self._check_writable()
@@ -466,7 +461,7 @@ class Bitcask(KeydirQueries):
         """Empties the keydir and caches of a closed engine in slices: freeing millions of keys takes seconds."""
         assert self.closed
         self.cache.clear()
-        self._tail, self._positions = Tail(0), None
+        self._positions = None
         yield
         self._keydir.clear()
         self._track_expiries()

@@ -1,7 +1,6 @@
 """Reads values from a Bitcask's data files by key, either whole or, for large values, in chunks.
 
-The checksum of every record is verified before any of it is returned. The only exception is the tail cache
-(`respkv.storage.bitcask.tail`), an in-memory copy of the newest writes, which were not read back from disk.
+The checksum of every record is verified before any of it is returned.
 
 The keydir holds a record's location, or a chain of locations for a key with deltas. A location stores sizes only below
 `SIZE_MASK` (4095 bytes).
@@ -23,7 +22,6 @@ from respkv.storage.bitcask import chain
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK, Keydir, offset_of
-from respkv.storage.bitcask.tail import Tail
 from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
@@ -61,10 +59,9 @@ class BitcaskReader:
         self.group_of = keydir.group_of
         self.numbered: list[DataFile | None] = []
         """The data files by their number in a location; None once no location refers to that file."""
-        self.cache = ReadCache(cache_bytes - cache_bytes // 3)
+        self.cache = ReadCache(cache_bytes)
         """Recently read strings."""
         self._cached, self._add_to_cache = self.cache.get_cached, self.cache.add
-        self._tail = Tail(cache_bytes // 3)
         self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
         self.closed = False
 
@@ -170,15 +167,9 @@ class BitcaskReader:
 
     def _read_short(self, location: int, key: bytes) -> bytes:
         """Returns the encoded record of `key` at `location`, which is shorter than `SIZE_MASK`."""
-        size, tail = location & SIZE_MASK, self._tail
-        if tail.least <= location < tail.end:
-            at = location >> OFFSET_SHIFT & tail.mask
-            data = tail.ring[at : at + size]
-            if len(data) == size:
-                return data
         try:
             file = self.numbered[location >> NUMBER_SHIFT]
-            data = self._read(file.fd, size, location >> OFFSET_SHIFT & OFFSET_MASK)  # type: ignore[union-attr]
+            data = self._read(file.fd, location & SIZE_MASK, location >> OFFSET_SHIFT & OFFSET_MASK)  # type: ignore[union-attr]
         except OSError as error:
             raise self._corruption(location, error) from error
         if crc32(data) != _CRC_RESIDUE or not data.startswith(key, 17):

@@ -132,6 +132,5 @@ def test_a_corrupt_slot_record_hides_all_keys_and_matches_no_epoch(target: Leade
     target.engine.flush()
     value = SLOT_RECORD_KEY + target.engine.get(SLOT_RECORD_KEY).value
     corrupt_on_disk(target.engine, value)
-    target.engine._tail.least = target.engine._tail.end  # reads from the file again
     machine = target.machine.successor(target.engine)
     assert (machine.slot_epoch, machine.read([b"KEYS", b"*"])) == (-1, [])
