@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
+from operator import length_hint
 from typing import Any, Final, TypeVar
 
 from respkv import errors
@@ -40,8 +41,9 @@ T = TypeVar("T")
 
 SCALARS: Final = frozenset((int, float, bool, type(None), Simple))
 """Reply types of negligible size, which count only as `ELEMENT_BYTES` in an array or map."""
-_MANY_ELEMENTS: Final = 8  # from this length on, an array of strings is measured faster without a Python loop
+_MANY_ELEMENTS: Final = 8  # from this length on, a flat array is measured faster without a Python loop
 _ONLY_STRINGS: Final = {bytes}
+_FLAT: Final = SCALARS | {bytes}
 _ELEMENTS: Final[dict[type, Callable[[Any], Collection[Any]]]] = {
     tuple: tuple,
     set: list,
@@ -61,19 +63,23 @@ _STRING_BYTES: Final[dict[type, Callable[[Any], int]]] = {
 
 def size_of(reply: Any) -> int:
     """The size of a reply in bytes. Counting stops once the size exceeds `CLIENT_BYTES_MAX`, as no reply may."""
-    if type(reply) is bytes:
+    kind = type(reply)
+    if kind is bytes:
         return len(reply)
     if reply is None:
         return 0
-    size = 0
-    arrays: list[Collection[Any]] = [reply if type(reply) is list else (reply,)]
+    arrays: list[Collection[Any]]
+    if kind in _ELEMENTS:
+        size, arrays = ELEMENT_BYTES, [_ELEMENTS[kind](reply)]
+    else:
+        size, arrays = 0, [reply if kind is list else (reply,)]
     while arrays:
         elements = arrays.pop()
         size += ELEMENT_BYTES * len(elements)
         if size > CLIENT_BYTES_MAX:
             break
-        if len(elements) >= _MANY_ELEMENTS and set(map(type, elements)) == _ONLY_STRINGS:
-            size += sum(map(len, elements))
+        if len(elements) >= _MANY_ELEMENTS and (kinds := set(map(type, elements))) <= _FLAT:
+            size += sum(map(len if kinds == _ONLY_STRINGS else length_hint, elements))  # a scalar's hint is 0
             continue
         for element in elements:
             kind = type(element)

@@ -30,7 +30,7 @@ and the special values are `inf`, `-inf` and `nan`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from collections.abc import Set as AbstractSet
 from itertools import chain, islice
 from typing import Any, Final
@@ -59,15 +59,15 @@ NIL3: Final = b"_\r\n"
 NULL_ARRAY2: Final = b"*-1\r\n"
 CRLF: Final = b"\r\n"
 
-BULK_HEADERS: Final = tuple(b"$%d\r\n" % length for length in range(4096))
-"""Precomputed bulk string headers, indexed by length."""
+BULK_HEADERS: Final = [b"$%d\r\n" % length for length in range(4096)]
+"""Precomputed bulk string headers, indexed by length. Mapping `__getitem__` is faster for a list than for a tuple."""
 ARRAY_HEADERS: Final = tuple(b"*%d\r\n" % length for length in range(1024))
 INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
 """Precomputed integer replies, indexed by value."""
 
 
 _BATCH_ITEMS: Final = 1000
-_BATCH_ITEMS_MIN: Final = 32  # fewer items do not repay the fixed cost of a batch
+_MANY_ITEMS: Final = 16  # from this length on, an array of strings is encoded faster without a Python loop
 _LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
 
@@ -267,48 +267,71 @@ def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int) -> Non
             _WRITERS.get(type(item), _write)(parts, item, protocol)
 
 
+def _write_array(parts: list[bytes], items: Collection[Any], protocol: int) -> None:
+    """Works like `_write_items`, but takes half as long for many short strings."""
+    if len(items) > _BATCH_ITEMS:
+        _write_batched(parts, items, protocol)
+        return
+    if len(items) >= _MANY_ITEMS and set(map(type, items)) == _STRINGS:
+        lengths = list(map(len, items))
+        if max(lengths) < len(BULK_HEADERS):
+            wire = [CRLF] * (3 * len(items))
+            wire[::3] = map(BULK_HEADERS.__getitem__, lengths)
+            wire[1::3] = items
+            parts += wire
+            return
+    _write_items(parts, items, protocol)
+
+
 def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
-    """Encodes items in batches. A batch of only short strings takes a third of the time of item-wise encoding."""
+    """Appends one part for each batch of items, so that `encode_collection` can yield between batches."""
     items = iter(items)
     while batch := list(islice(items, _BATCH_ITEMS)):
-        if set(map(type, batch)) == _STRINGS and max(map(len, batch)) < len(BULK_HEADERS):
-            wire = [CRLF] * (3 * len(batch))
-            wire[::3] = map(BULK_HEADERS.__getitem__, map(len, batch))
-            wire[1::3] = batch
-        else:
-            wire = []
-            _write_items(wire, batch, protocol)
+        wire: list[bytes] = []
+        _write_array(wire, batch, protocol)
         parts.append(b"".join(wire))
 
 
-def _writer_for(count: int) -> Callable[[list[bytes], Iterable[Any], int], None]:
-    """Returns the faster encoder for `count` items: item by item for a few, in batches for many."""
-    return _write_items if count < _BATCH_ITEMS_MIN else _write_batched
+def _write_each_pair(parts: list[bytes], pairs: Iterable[tuple[Any, Any]], header: bytes, protocol: int) -> None:
+    """Encodes each pair as `header` and its two items. Short fields, values, members and scores are inlined."""
+    for name, value in pairs:
+        kind = type(value) if type(name) is bytes and (length := len(name)) < 4096 else None
+        if kind is bytes and len(value) < 4096:
+            parts += (header, BULK_HEADERS[length], name, CRLF, BULK_HEADERS[len(value)], value, CRLF)
+        elif kind is not float:
+            parts.append(header)
+            _write_items(parts, (name, value), protocol)
+        elif protocol == 2:
+            text = b"%.17g" % value
+            parts += (header, BULK_HEADERS[length], name, CRLF, BULK_HEADERS[len(text)], text, CRLF)
+        else:
+            parts += (header, BULK_HEADERS[length], name, b"\r\n,%.17g\r\n" % value)
 
 
 def _write_list(parts: list[bytes], value: list[Any], protocol: int) -> None:
     length = len(value)
     parts.append(ARRAY_HEADERS[length] if length < 1024 else b"*%d\r\n" % length)
-    (_write_items if length < _BATCH_ITEMS else _write_batched)(parts, value, protocol)
+    (_write_items if length < _MANY_ITEMS else _write_array)(parts, value, protocol)
 
 
 def _write_set(parts: list[bytes], value: AbstractSet[Any], protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value)))
-    _writer_for(len(value))(parts, value, protocol)
+    _write_array(parts, value, protocol)
 
 
 def _write_ordered_set(parts: list[bytes], value: OrderedSet, protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value.items)))
-    _writer_for(len(value.items))(parts, value.items, protocol)
+    _write_array(parts, value.items, protocol)
 
 
 def _write_pairs(parts: list[bytes], value: Pairs, protocol: int) -> None:
-    words = value.words
-    if protocol == 2:
-        _write_list(parts, words, protocol)
-        return
-    parts.append(b"*%d\r\n" % (len(words) // 2))
-    _write_batched(parts, map(list, zip(words[::2], words[1::2], strict=True)), protocol)
+    count, words = len(value.words), iter(value.words)
+    parts.append(b"*%d\r\n" % (count if protocol == 2 else count // 2))
+    pairs = zip(words, words)  # noqa: B905 - `strict` makes the call much slower
+    if count <= _BATCH_ITEMS:
+        _write_each_pair(parts, pairs, b"" if protocol == 2 else ARRAY_HEADERS[2], protocol)
+    else:
+        _write_batched(parts, words if protocol == 2 else map(list, pairs), protocol)
 
 
 def _write_pair_map(parts: list[bytes], value: PairMap, protocol: int) -> None:
@@ -328,7 +351,10 @@ def _write_encoded(parts: list[bytes], value: Encoded, protocol: int) -> None:
 
 def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int) -> None:
     parts.append(b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value))
-    _writer_for(2 * len(value))(parts, chain.from_iterable(value.items()), protocol)
+    if 2 * len(value) > _BATCH_ITEMS:
+        _write_batched(parts, chain.from_iterable(value.items()), protocol)
+    else:
+        _write_each_pair(parts, value.items(), b"", protocol)
 
 
 _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int], None]]] = {

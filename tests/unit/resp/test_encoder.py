@@ -117,6 +117,22 @@ def test_precomputed_headers_match_their_index() -> None:
         assert encode([0] * size, 2) == b"*%d\r\n" % size + b":0\r\n" * size
 
 
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("count", [1, 7, 8, 500, 501])
+@pytest.mark.parametrize("last", [b"", b"%b", bytes(4095), bytes(4096), 0.1, -math.inf, 7, None, [b"x"]], ids=range(9))
+def test_a_collection_is_encoded_as_its_items_are(last: Any, count: int, protocol: int) -> None:
+    for name in (b"name", bytes(4096), 5):
+        pairs = [*((b"%d" % number, b"v") for number in range(count - 1)), (name, last)]
+        each = [encode(first, protocol) + encode(second, protocol) for first, second in pairs]
+        flat = b"*%d\r\n%b" % (2 * count, b"".join(each))
+        assert encode(Pairs(pairs).words, protocol) == flat
+        if protocol == 2:
+            assert encode(dict(pairs), 2) == encode(Pairs(pairs), 2) == flat
+        else:
+            assert encode(dict(pairs), 3) == b"%%%d\r\n%b" % (count, b"".join(each))
+            assert encode(Pairs(pairs), 3) == b"*2\r\n".join([b"*%d\r\n" % count, *each])
+
+
 def test_large_replies_take_linear_time() -> None:
     reply = [[b"%d" % n, n, {b"k": n}] for n in range(20_000)]
     assert read(encode(reply, 3)) == reply

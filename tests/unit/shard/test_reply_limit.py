@@ -114,6 +114,8 @@ def test_every_kind_of_reply_is_measured() -> None:
     for reply in (*kinds, PairMap([(b"", [[b"", [text]]])])):
         assert 5000 <= size_of(reply) < 5300
     assert size_of([None] * LIMIT) > LIMIT
+    mixed = [text, None, 7, 1.5, True]
+    assert size_of(mixed * 4) == 4 * size_of(mixed)  # a long array is measured in another way
 
 
 def test_a_read_is_refused_outside_and_inside_a_run(leader: Leader) -> None:
