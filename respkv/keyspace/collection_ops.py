@@ -18,7 +18,7 @@ from respkv.keyspace.write_txn import WriteTxn
 from respkv.reply_limit import size_of
 from respkv.storage.batch import State, is_expiry
 from respkv.storage.engine import Writer
-from respkv.storage.record import Record
+from respkv.storage.record import Record, make_record
 
 
 class CollectionOps(WriteTxn):
@@ -66,19 +66,24 @@ class CollectionOps(WriteTxn):
 
     def _root(self, key: bytes, whole: bool) -> Page | None:
         """The root page of a collection of any type. Raises RespError (WRONGTYPE) for a string."""
-        batch = self.batch
-        if batch is None:
-            root = None if 0 < (self.engine.expiry(key) or 0) <= self.now_ms else self.pages.applied(key)
-        elif (state := batch.changes.get(key)) is None or is_expiry(state):
-            if not self.exists(key):
+        batch, engine = self.batch, self.engine
+        state = None if batch is None else batch.changes.get(key)
+        if state is None or is_expiry(state):
+            version = engine.record_version(key)
+            if version is None:
                 return None
-            root = self.pages.applied(key)
+            if batch is not None and (state is not None or batch.cleared):
+                if not batch.is_live(key, self.now_ms):
+                    return None
+            elif 0 < (engine.expiry(key) or 0) <= self.now_ms:
+                return None
+            root = self.pages.at_version(key, version)
         else:
             root = self._changed_root(key, state)
+            if root is None and not self.exists(key):
+                return None
         if root is None:
-            if self.exists(key):
-                raise errors.wrong_type()
-            return None
+            raise errors.wrong_type()
         if whole and 0 < root.due_ms <= self.now_ms:
             return timers.without_expired(self, key, root)
         return root
@@ -128,7 +133,7 @@ class CollectionOps(WriteTxn):
         if self.observer is not None:
             self.observer.writing(self, key, puts=True)
         changes = self._begin_write(key)
-        changes.batch.changes[key] = Record(root.type, expire_ms, b"")  # `PageCache.finish` adds the value
+        changes.batch.changes[key] = make_record((root.type, expire_ms, b""))  # `PageCache.finish` adds the value
         if changes.retained:
             changes.retained.pop(key, None)
         self.pages.open(key, root)

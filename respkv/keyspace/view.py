@@ -139,11 +139,8 @@ class ReadView:
     def expire_at_ms(self, key: bytes) -> int:
         """When `key` expires, in milliseconds on the clock of `now_ms`; `NO_EXPIRY` if it has no expiry or is
         absent."""
-        at_ms = self._expire_of(key)
+        at_ms = (self.engine.expiry(key) or 0) if self.batch is None else self.batch.expire_of(key)
         return at_ms if at_ms > self.now_ms else NO_EXPIRY
-
-    def _expire_of(self, key: bytes) -> int:
-        return (self.engine.expiry(key) or 0) if self.batch is None else self.batch.expire_of(key)
 
     def check_expiry_applied(self, key: bytes) -> None:
         """Raises `ReadNeedsLog` if a read would find `key` expired, but its expiry is later than the timestamp of the

@@ -114,14 +114,14 @@ def _keep_pages(self: PageCache) -> None:
     self._open, self.changed, self._expiry_changed = {}, {}, {}
 
 
-def _show_open_pages(self: PageCache, key: bytes) -> Any:
-    return self._open[key] if key in self._open else _applied(self, key)
+def _show_open_pages(self: PageCache, key: bytes, version: int) -> Any:
+    return self._open[key] if key in self._open else _at_version(self, key, version)
 
 
-_applied = PageCache.applied
+_at_version = PageCache.at_version
 
 
-@pytest.mark.parametrize(("name", "mistake"), [("forget", _keep_pages), ("applied", _show_open_pages)])
+@pytest.mark.parametrize(("name", "mistake"), [("forget", _keep_pages), ("at_version", _show_open_pages)])
 def test_histories_detect_pages_that_are_ahead_of_the_applied_state(
     redis: Target, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, mistake: Any
 ) -> None:

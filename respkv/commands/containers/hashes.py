@@ -26,8 +26,7 @@ def _set_all(db: Db, args: list[bytes], name: str) -> int:
     """Sets the field-value pairs of HSET or HMSET, and returns the number of new fields."""
     if len(args) % 2:
         raise errors.arity(name)
-    value = db.changing(HashValue, args[1], whole=False)
-    created = sum(map(value.put, args[2::2], args[3::2]))
+    created = db.changing(HashValue, args[1], whole=False).put_all(args[2:])
     db.notify(HASH, b"hset", args[1])
     return created
 

@@ -5,7 +5,7 @@ A large hash is a B+ tree whose leaf pages hold its fields.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from respkv.fileio.checksum import crc32
@@ -40,6 +40,20 @@ class HashValue(Mapping):
                 raise ReadNeedsLog
             return None
         return value
+
+    def put_all(self, words: Sequence[bytes]) -> int:
+        """Sets fields and returns how many are new. `words` holds alternating fields and values."""
+        root: Any = self.root
+        if type(root) is Root or root.expiries:
+            return sum(map(self.put, words[::2], words[1::2]))
+        self._change()
+        data, rest, bytes_max = root.data, iter(words), self._db.encodings.hash_bytes
+        count = len(data)
+        for field in rest:
+            if len(data.get(field, b"")) > bytes_max:
+                root.was_large = True
+            root.put(field, next(rest))
+        return len(data) - count
 
     def listed_items(self) -> dict[bytes, bytes]:
         """All fields and values, for a reply. Raises RespError at the reply size limit."""

@@ -223,10 +223,11 @@ class PageCache:
             ChangeInFlight: the collection has changes that are not applied yet.
             Damaged: its records are corrupt.
         """
-        engine = self._engine
-        version = engine.record_version(key)
-        if version is None:
-            return None
+        version = self._engine.record_version(key)
+        return None if version is None else self.at_version(key, version)
+
+    def at_version(self, key: bytes, version: int) -> Page | None:
+        """Works like `applied`, for a stored key whose current record version is `version`."""
         if key in self._open:
             raise ChangeInFlight
         root = self._newer.get(key)
@@ -237,7 +238,7 @@ class PageCache:
                 root.unpack()
                 self.recount(root)
             return root
-        records = engine.versions(key, engine.bucket_of(key))
+        records = self._engine.versions(key, self._engine.bucket_of(key))
         if not records or records[0].type & ~TREE_FLAG not in _TYPES:
             return None
         record_type = records[0].type
@@ -430,9 +431,12 @@ class PageCache:
     def _write(self, batch: Batch, root: Page, page: Page, expire_ms: int = 0) -> int:
         """Writes the record of `page` to `batch` and returns 1. If the page is too large, writes nothing and returns
         the number of pages into which it must be split."""
-        record = page.record_within_limits(expire_ms, self._tunables)
-        if record is None:
-            return page.split_count(self._tunables)
+        count, tunables = len(page), self._tunables
+        if count > tunables.page_items_max:
+            return page.split_count(tunables)
+        record = page.record(expire_ms)
+        if page.base_bytes > tunables.page_bytes_max and count > 1:
+            return page.split_count(tunables)
         batch.put_record(page.key, record)
         if not page.deltas:  # recounting at each full rewrite is accurate enough
             self._account(root, page)

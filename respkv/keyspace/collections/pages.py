@@ -29,7 +29,7 @@ from respkv.fileio.checksum import crc32
 from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
 from respkv.keyspace.values import HASH, SET
 from respkv.storage.delta import EXPIRY_MAX, flagged
-from respkv.storage.record import Record
+from respkv.storage.record import Record, make_record
 from respkv.tunables import Tunables
 
 _JOINED_ITEMS: Final = 64
@@ -190,18 +190,10 @@ class Page(_PageState, gc=False, eq=False):
             self.delta_bytes += len(value) + _DELTA_BYTES
             if self.delta_bytes <= self.base_bytes:
                 self.deltas += bool(value)
-                return Record(self.type, ~expire_ms if value else flagged(expire_ms, empty=True), value)
+                return make_record((self.type, ~expire_ms if value else flagged(expire_ms, empty=True), value))
         value = self.image()
         self.base_bytes, self.delta_bytes, self.deltas = len(value), 0, 0
-        return Record(self.type, expire_ms, value)
-
-    def record_within_limits(self, expire_ms: int, tunables: Tunables) -> Record | None:
-        """Like `record`, but returns None if the page has to be split instead."""
-        count = len(self)
-        if count > tunables.page_items_max:
-            return None
-        record = self.record(expire_ms)
-        return None if self.base_bytes > tunables.page_bytes_max and count > 1 else record
+        return make_record((self.type, expire_ms, value))
 
     @property
     def is_underfull(self) -> bool:
