@@ -11,7 +11,7 @@ client-side caching.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.orphans import Orphans
@@ -20,7 +20,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
-from respkv.reply import Reply, RespError
+from respkv.reply import Pairs, Reply, RespError
 from respkv.reply_limit import SCALARS, check_size, size_of
 from respkv.scripting import Ended
 from respkv.shard.protocol import operations
@@ -357,11 +357,20 @@ class Machine:
             self._read_at = now
             self.db.now_ms = self.time.now_ms()
 
-    def _count(self, keys: Sequence[bytes], reply: Reply) -> None:
+    def _count(self, keys: Sequence[bytes], reply: Any) -> None:
         """Counts the hits and misses of a read other than MGET. The reply often proves that all keys exist."""
         kind = type(reply)
-        has_content = (kind is bytes or (kind is dict and len(keys) == 1)) and bool(reply)
-        if has_content or (type(reply) is int and reply >= len(keys)):
+        if kind is bytes:
+            all_exist = bool(reply)
+        elif kind is int:
+            all_exist = reply >= len(keys)
+        elif len(keys) != 1 or not reply:
+            all_exist = False
+        elif kind is list:  # a missing key can give nulls and zeros, as in HMGET, but no string or score
+            all_exist = type(reply[-1]) in (bytes, float)
+        else:
+            all_exist = kind is dict or (kind is Pairs and bool(reply.words))
+        if all_exist:
             self.lookups.hits += len(keys)
             return
         found = sum(map(self.db.exists, keys))

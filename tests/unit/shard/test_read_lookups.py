@@ -1,0 +1,31 @@
+"""A local read counts a hit or a miss for its key, also where it infers that from the reply."""
+
+from pathlib import Path
+
+import pytest
+
+from respkv.commands.core.table import resolve
+from tests.support.one_leader import Leader
+
+READS = {
+    "HSET k f v": "HGETALL k|HMGET k f|HMGET k f g|HKEYS k|HSCAN k 0|HTTL k FIELDS 1 f|HRANDFIELD k 1 WITHVALUES",
+    "ZADD k 1 m": "ZRANGE k 0 -1|ZRANGE k 0 -1 WITHSCORES|ZRANGE k 5 6 WITHSCORES|ZMSCORE k m|ZRANK k m WITHSCORE",
+    "SADD k m": "SMEMBERS k|SMISMEMBER k m|SRANDMEMBER k 2",
+    "RPUSH k a": "LRANGE k 0 -1|LRANGE k 5 6|LPOS k a COUNT 0",
+    "GEOADD k 1 1 m": "GEOHASH k m|GEOPOS k m",
+    "SET k v": "BITFIELD_RO k GET u8 0|GETRANGE k 0 -1",
+}
+
+
+@pytest.mark.parametrize(("write", "reads"), READS.items())
+def test_a_missing_key_is_a_miss_and_an_existing_one_a_hit(tmp_path: Path, write: str, reads: str) -> None:
+    leader = Leader(tmp_path)
+    lookups = leader.machine.lookups
+    for expected in ((0, 1), (1, 0)):
+        for line in reads.split("|"):
+            args = line.encode().split()
+            lookups.hits = lookups.misses = 0
+            leader.machine.answer(resolve(args), args, [b"k"], 0.0)
+            assert (lookups.hits, lookups.misses) == expected, line
+        leader(write)
+    leader.engine.close()
