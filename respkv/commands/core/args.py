@@ -26,7 +26,7 @@ def integer(text: bytes) -> int:
 
     Raises RespError (not an integer or out of range).
     """
-    if text.isdigit() and text >= b"1" and len(text) < _INT_BYTES_MAX - 1:  # the common case
+    if text.isdigit() and (text >= b"1" or text == b"0") and len(text) < _INT_BYTES_MAX - 1:  # the common case
         return int(text)
     if len(text) <= _INT_BYTES_MAX:
         try:

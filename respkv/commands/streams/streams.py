@@ -124,7 +124,7 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
     at, must_exist = 2, False
     strategy, is_approximate, limit, references = b"", False, None, b""
     length_max, least_id = None, ID_MIN
-    while at < len(args):
+    while at < len(args) and not (adds and args[at] == b"*"):
         name, left = args[at].upper(), len(args) - at - 1
         if name in (b"MAXLEN", b"MINID") and left:
             if strategy:

@@ -87,10 +87,12 @@ class Options:
 def _options(args: Sequence[bytes], known: AbstractSet[bytes]) -> Options:
     """Parses the options of SET or GETEX.
 
-    Short option lists such as `EX 60` are common, and are cached because parsing is slow relative to the command.
+    Short option lists such as `NX EX 60` are common, and are cached because parsing is slow relative to the command.
     """
-    is_short = 0 < len(args) <= 2 and len(args[-1]) <= _CACHED_BYTES_MAX
-    return _parse_cached(tuple(args), known) if is_short else Options.parse(args, known)
+    count = len(args)  # only valid lists are cached, and their first word is an option's name
+    if 0 < count <= 3 and len(args[-1]) <= _CACHED_BYTES_MAX and (count < 3 or len(args[1]) <= _CACHED_BYTES_MAX):
+        return _parse_cached(tuple(args), known)
+    return Options.parse(args, known)
 
 
 _parse_cached: Final = lru_cache(1024)(Options.parse)

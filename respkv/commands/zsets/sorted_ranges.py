@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from functools import partial
+from functools import lru_cache, partial
 from math import inf, isnan, nextafter
 from typing import Final
 
@@ -31,6 +31,7 @@ A score of None compares only names (BYLEX). A bound of None is the end of the s
 """
 
 _COMPLEXITY: Final = "O(log(N)+M) for M members"
+_CACHED_WORDS_MAX: Final = 6  # every option once
 
 
 class _ByIndex(msgspec.Struct, frozen=True, gc=False):
@@ -119,7 +120,7 @@ class _Options:
 
     __slots__ = ("by", "count", "offset", "reverse", "with_scores")
 
-    def __init__(self, words: Sequence[bytes], by: bytes | None, reverse: bool | None, *, stores: bool) -> None:
+    def __init__(self, words: Sequence[bytes], by: bytes | None, reverse: bool | None, *, stores: bool = False) -> None:
         """Parses the options in `words`. Raises RespError.
 
         `by` and `reverse` are None if options may set them, and otherwise fixed by the command, as by ZREVRANGEBYSCORE.
@@ -148,6 +149,9 @@ class _Options:
             raise errors.generic("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
         if self.with_scores and by == b"BYLEX":
             raise errors.generic("syntax error, WITHSCORES not supported in combination with BYLEX")
+
+
+_cached_options: Final = lru_cache(256)(_Options)  # clients repeat a few option lists, and valid words are short
 
 
 def _select(db: Db, key: bytes, low: bytes, high: bytes, options: _Options) -> tuple[SortedSetValue | None, int, int]:
@@ -182,7 +186,8 @@ def _limited(start: int, end: int, options: _Options) -> tuple[int, int]:
 
 
 def _zrange(db: Db, args: list[bytes], by: bytes | None, reverse: bool | None) -> Reply:
-    options = _Options(args[4:], by, reverse, stores=False)
+    words = tuple(args[4:])
+    options = (_cached_options if len(words) <= _CACHED_WORDS_MAX else _Options)(words, by, reverse)
     value, start, end = _select(db, args[1], args[2], args[3], options)
     step = -1 if options.reverse else 1
     if options.with_scores:
