@@ -211,7 +211,7 @@ class RocksDB(RocksDBReader):
         self._check_writable()
         if index <= self.applied and not (self.is_loading and index == self.applied):
             raise ValueError(f"index {index} is not above {self.applied}")
-        return Update(self._database, self._layout, self._metadata, index, term, clock_ms)
+        return Update(self._database, self._layout, self._metadata, self._heads, index, term, clock_ms)
 
     def _commit(self, update: Update, columns: Columns, written: Mapping[bytes, object]) -> None:
         summary, size_bytes = update.summary, sum(columns.sizes)

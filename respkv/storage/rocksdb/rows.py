@@ -20,7 +20,8 @@ folded into the base, because fingerprints, checksums and joined deltas rely on 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import pairwise
+from itertools import pairwise, repeat
+from operator import add
 from struct import Struct
 from typing import Final
 
@@ -96,6 +97,11 @@ decode_head: Final = msgspec.msgpack.Decoder(Head).decode
 
 def head_row(bucket: int, key: bytes) -> bytes:
     return _POSITION.pack(HEADS, bucket, hash_of(key)) + key
+
+
+def head_rows(buckets: list[int], keys: list[bytes]) -> list[bytes]:
+    """The `head_row` of each key, without a Python call per key."""
+    return list(map(add, map(_POSITION.pack, repeat(HEADS), buckets, map(hash_of, keys)), keys))
 
 
 def expiring_row(head_row_key: bytes) -> bytes:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from itertools import compress, repeat
 from typing import Final
 
 from msgspec.structs import replace
@@ -31,6 +32,8 @@ _STEP_KEYS: Final = 256
 class Update:
     """The row changes of one entry. It changes nothing itself, and may be built in any thread.
 
+    `heads` are current heads that the caller has already read, which need not be looked up again.
+
     Attributes:
         batch: the changes that make the entry visible, to be written atomically.
         values: receives new value rows, and is `batch` unless the caller replaces it. Nothing refers to these rows
@@ -41,7 +44,14 @@ class Update:
     """
 
     def __init__(
-        self, database: Database, layout: Layout, metadata: Metadata, index: int, term: int, clock_ms: int
+        self,
+        database: Database,
+        layout: Layout,
+        metadata: Metadata,
+        heads: Mapping[bytes, Head | None],
+        index: int,
+        term: int,
+        clock_ms: int,
     ) -> None:
         last = metadata.last
         self.batch = self.values = new_batch()
@@ -51,7 +61,8 @@ class Update:
         self._database = database
         self._layout = layout
         self._metadata = metadata
-        self._heads: dict[bytes, Head | None] = {}  # of the keys that this entry has written so far
+        # The known heads after the records added so far. None is a key that this entry has deleted.
+        self._heads: dict[bytes, Head | None] = {key: head for key, head in heads.items() if head is not None}
 
     def add(self, columns: Columns, read: Read) -> Iterator[int]:
         """Adds the records that `columns` describes. After each short step, yields about how many bytes it has read."""
@@ -60,33 +71,60 @@ class Update:
         for position in range(clears):
             read(sizes[position])
             self._clear(keys[position])
-        summary, heads, section_of = self.summary, self._heads, self._layout.section_of
         for start in range(clears, len(keys), _STEP_KEYS):
-            row_keys = list(map(rows.head_row, buckets[start : start + _STEP_KEYS], keys[start : start + _STEP_KEYS]))
-            short_bytes = 0
-            for position, stored in enumerate(self._database.get_all(row_keys), start):
-                bucket, key, size = buckets[position], keys[position], sizes[position]
-                field = fields[position] if fields else 0
-                if key in heads:
-                    old = heads[key]
-                else:
-                    old = None if stored is None or section_of[bucket] in summary.cleared else decode_head(stored)
-                new: Head | None
-                if field == TOMBSTONE_FIELD or (field < 0 and old is None):  # a delta without a base is dead
-                    read(size)
-                    new = None
-                elif field >= 0 and size < SHORT_BYTES:
-                    data = read(size)
-                    value = data[HEADER_BYTES + len(key) : -TRAILER_BYTES]
-                    new = Head(data[0], field, summary.sequence, summary.clock_ms, value)
-                    short_bytes += size
-                else:
-                    new = yield from self._chained(section_of[bucket], key, old, field, size, read)
-                self._replace(bucket, key, row_keys[position - start], old, new)
-            yield short_bytes
+            step = slice(start, start + _STEP_KEYS)
+            yield from self._add_step(buckets[step], keys[step], sizes[step], fields[step], read)
+
+    def _add_step(
+        self, buckets: list[int], keys: list[bytes], sizes: list[int], fields: Sequence[int], read: Read
+    ) -> Iterator[int]:
+        summary, heads, section_of, put = self.summary, self._heads, self._layout.section_of, self.batch.put
+        version, clock_ms, data_bytes, added = summary.sequence, summary.clock_ms, summary.data_bytes, summary.added
+        row_keys = rows.head_rows(buckets, keys)
+        self._load_heads(buckets, keys, row_keys)
+        short_bytes = 0
+        for bucket, key, row_key, size, field in zip(buckets, keys, row_keys, sizes, fields or repeat(0), strict=False):
+            old = heads.get(key)
+            new: Head | None
+            if field >= 0 and size < SHORT_BYTES:
+                data = read(size)
+                new = Head(data[0], field, version, clock_ms, data[HEADER_BYTES + len(key) : -TRAILER_BYTES])
+                new_bytes = size
+                short_bytes += size
+            elif field == TOMBSTONE_FIELD or (field < 0 and old is None):  # a delta without a base is dead
+                read(size)
+                new, new_bytes = None, 0
+            else:
+                new = yield from self._chained(section_of[bucket], key, old, field, size, read)
+                new_bytes = new.stored_bytes(key)
+            heads[key] = new
+            if new is not None:
+                put(row_key, encode(new))
+                data_bytes[section_of[bucket]] += new_bytes
+            if old is not None:
+                self._release(bucket, key, row_key, old, new)
+            elif new is not None:
+                added.append(bucket)
+                if new.expire_ms:
+                    self._index_expiry(bucket, key, row_key, 0, new.expire_ms)
+        yield short_bytes
+
+    def _load_heads(self, buckets: list[int], keys: list[bytes], row_keys: list[bytes]) -> None:
+        """Adds the stored heads of `keys` to the known ones, unless this entry has cleared their section."""
+        heads, cleared, section_of = self._heads, self.summary.cleared, self._layout.section_of
+        wanted = dict(zip(keys, row_keys, strict=True))
+        for key in wanted.keys() & heads.keys():
+            del wanted[key]
+        for bucket, key in zip(buckets, keys, strict=True) if cleared else ():
+            if section_of[bucket] in cleared:
+                wanted.pop(key, None)
+        stored = self._database.get_all(list(wanted.values()))
+        for key, head in compress(zip(wanted, stored, strict=True), stored):
+            heads[key] = decode_head(head)  # type: ignore[arg-type]  # `compress` has dropped each None
 
     def _clear(self, key: bytes) -> None:
         layout, summary, delete = self._layout, self.summary, self.batch.delete_range
+        self._heads.clear()
         for number in layout.sections_of(layout.group_of(key) if key else range(layout.bucket_count)):
             if number in summary.cleared or not self._metadata.keys.by_section[number]:
                 continue
@@ -100,28 +138,23 @@ class Update:
             self.freed_bytes += summary.data_bytes[number]
             summary.data_bytes[number] = 0
 
-    def _replace(self, bucket: int, key: bytes, row_key: bytes, old: Head | None, new: Head | None) -> None:
-        """Replaces the head of `key`, and updates the counts and the expiry index."""
+    def _release(self, bucket: int, key: bytes, row_key: bytes, old: Head, new: Head | None) -> None:
+        """Removes the rows and the counts of `old` that `new`, the next head of `key`, does not take over."""
+        old_bytes = old.stored_bytes(key)
+        self.summary.data_bytes[self._layout.section_of[bucket]] -= old_bytes
+        self.freed_bytes += old_bytes
+        if old.chain is not None:
+            self._delete_values(old.chain, None if new is None else new.chain)
+        if new is None:
+            self.batch.delete(row_key)
+            self.summary.removed.append(bucket)
+        new_ms = 0 if new is None else new.expire_ms
+        if new_ms != old.expire_ms:
+            self._index_expiry(bucket, key, row_key, old.expire_ms, new_ms)
+
+    def _index_expiry(self, bucket: int, key: bytes, row_key: bytes, old_ms: int, new_ms: int) -> None:
+        """Updates the expiry index and its counts for a changed expiry; 0 is none."""
         summary, section = self.summary, self._layout.section_of[bucket]
-        self._heads[key] = new
-        old_ms = new_ms = growth = 0
-        if new is not None:
-            self.batch.put(row_key, encode(new))
-            new_ms, growth = new.expire_ms, new.stored_bytes(key)
-            if old is None:
-                summary.added.append(bucket)
-        if old is not None:
-            old_ms, old_bytes = old.expire_ms, old.stored_bytes(key)
-            growth -= old_bytes
-            self.freed_bytes += old_bytes
-            if old.chain is not None:
-                self._delete_values(old.chain, None if new is None else new.chain)
-            if new is None:
-                self.batch.delete(row_key)
-                summary.removed.append(bucket)
-        summary.data_bytes[section] += growth
-        if old_ms == new_ms:
-            return
         if old_ms:
             self.batch.delete(rows.deadline_row(section, old_ms, bucket, key))
         else:

@@ -215,6 +215,28 @@ def test_repeated_clears_do_not_accumulate_range_tombstones_in_the_memtable(tmp_
         assert engine._database.statistic("num-entries-active-mem-table") < CLEARS_PER_MEMTABLE
 
 
+def test_a_write_does_not_look_up_a_key_that_was_just_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0read", b"0unread")
+        get_all, looked_up = engine._database.get_all, []
+        monkeypatch.setattr(engine._database, "get_all", lambda keys: looked_up.extend(keys) or get_all(keys))
+        engine.get(b"0read")
+        put(engine, b"0read", b"0unread", b"0new")
+        assert [row_key[rows.KEY_AT :] for row_key in looked_up] == [b"0unread", b"0new"]
+        assert len(engine) == 3
+
+
+def test_a_key_that_was_read_before_its_entry_cleared_it_counts_as_new(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0read", b"0unread")
+        size_bytes = engine.measure_data()
+        engine.get(b"0read")
+        with entry(engine) as batch:
+            batch.clear()
+            batch.put_strings([b"0read", b"0unread"], [b"value"] * 2)
+        assert (len(engine), engine.measure_data()) == (2, size_bytes)
+
+
 def test_searches_for_due_keys_do_not_reread_those_of_other_buckets(tmp_path: Path) -> None:
     def search() -> list[list[bytes]]:
         """Each list is the result of one read."""
