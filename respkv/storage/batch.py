@@ -316,11 +316,15 @@ class Batch:
 
     def columns(self) -> Columns:
         """Encodes the batch as `Columns`, the form in which a storage engine appends it."""
-        keys, states = self._resolved_states()
-        buckets = list(map(self._engine.bucket_of, keys))
+        keys = list(self.changes)
+        states: list[Any] = list(self.changes.values())
         kinds = set(map(type, states))
+        if self._clears or Patch in kinds:
+            keys, states = self._resolved_states()
+            kinds = set(map(type, states))
+        buckets = list(map(self._engine.bucket_of, keys))
         if kinds <= {bytes}:
-            return Columns(buckets, keys, *encode_puts(keys, states))  # type: ignore[arg-type]  # all are bytes
+            return Columns(buckets, keys, *encode_puts(keys, states))
         rows: Sequence[Any] = states
         if kinds != {Record}:
             rows = [state if type(state) is Record else (STRING, 0, _value(state)) for state in states]
@@ -355,18 +359,14 @@ class Batch:
 
     def _resolved_states(self) -> tuple[list[bytes], list[Written]]:
         """Returns the keys to write, clears first, and their states with each patch converted to a record."""
-        changes = self.changes
         states: list[Written] = [_CLEAR] * len(self._clears)
-        if Patch not in set(map(type, changes.values())):
-            states += changes.values()  # type: ignore[arg-type]  # none of them is a patch
-        else:
-            budget_bytes = self._engine.tunables.batch_rewritten_bytes_max
-            for key, state in changes.items():
-                if isinstance(state, Patch):
-                    state = self._record_for_patch(key, state, budget_bytes)
-                    budget_bytes -= len(state.value)
-                states.append(state)
-        return [*self._clears, *changes], states
+        budget_bytes = self._engine.tunables.batch_rewritten_bytes_max
+        for key, state in self.changes.items():
+            if isinstance(state, Patch):
+                state = self._record_for_patch(key, state, budget_bytes)
+                budget_bytes -= len(state.value)
+            states.append(state)
+        return [*self._clears, *self.changes], states
 
     def _record_for_patch(self, key: bytes, patch: Patch, budget_bytes: int) -> Record:
         """Returns the record to write for a patch: a delta, a delta that joins all earlier ones, or the whole string.

@@ -16,7 +16,7 @@ from array import array
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, count, islice, pairwise, repeat
-from operator import or_, setitem
+from operator import lshift, or_, setitem
 
 from respkv.fileio.checksum import crc32
 from respkv.storage.bitcask.chain import extended
@@ -62,7 +62,7 @@ def locate_all(number: int, offset: int, sizes: list[int]) -> Iterable[int]:
     if sizes.count(size) == len(sizes):  # uniform sizes are common
         first, step = first | min(size, SIZE_MASK), size << OFFSET_SHIFT
         return range(first, first + step * len(sizes), step)
-    starts = accumulate([size << OFFSET_SHIFT for size in sizes], initial=first)
+    starts = accumulate(map(lshift, sizes, repeat(OFFSET_SHIFT)), initial=first)
     # Use OR, not addition: CPython allocates a spare digit for a sum, which costs 16 more bytes per key.
     return map(or_, starts, sizes if max(sizes) < SIZE_MASK else [min(size, SIZE_MASK) for size in sizes])
 
@@ -191,7 +191,7 @@ class Keydir:
         if chosen and max(map(len, chosen)) > LEAF_KEYS_MAX:
             for number in set(buckets):
                 self.buckets[number] = bounded(self.buckets[number])
-        if expiries:
+        if any(expiries):
             self.deadlines.set_all(buckets, keys, expiries)
         else:
             self.deadlines.remove_all(buckets, keys)

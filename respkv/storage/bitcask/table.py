@@ -145,7 +145,9 @@ def bounded(table: Table, leaf_keys_max: int = LEAF_KEYS_MAX) -> Table:
 
 def select(items: Sequence[T], indexes: Sequence[int]) -> Sequence[T]:
     """Returns the items at `indexes`. They are fetched in one tight loop, in which the CPU overlaps cache misses."""
-    return itemgetter(*indexes)(items) if len(indexes) > 1 else [items[index] for index in indexes]
+    if not indexes:
+        return ()
+    return itemgetter(*indexes)(items) if len(indexes) > 1 else (items[indexes[0]],)
 
 
 def leaves_of(tables: Iterable[Table]) -> list[Leaf]:
