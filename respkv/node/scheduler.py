@@ -4,6 +4,10 @@ Any event that concerns a replica marks it dirty. `Scheduler.run` lets each dirt
 sends one batch of messages per peer, writes the journal once, and sends the replies that are complete. If the disk is
 fast it also syncs the journal inline (on the event loop) and sends what was waiting for that sync: Raft
 acknowledgements, and the replies to writes that need no other node.
+
+A call of `Scheduler.schedule` during an iteration has no effect, because the iteration ends by sending all output. It
+then schedules the next one only if work is left: a dirty replica or remote handle, or what `Server.end_iteration`
+finds.
 """
 
 from __future__ import annotations
@@ -58,16 +62,18 @@ class Scheduler:
         self._pace = pace
         self._fatal = fatal
         self._dirty: list[Replica] = []
-        self._scheduled = False
+        self._is_remote_dirty = False
+        self._scheduled = False  # stays true during `run`, until only output is left
 
     def wake(self, shard: int) -> None:
-        """Schedules a call of `run`, and marks the replica of `shard`, if the node has one, as having work."""
+        """Schedules a call of `run`, and marks the replica of `shard`, or else the remote handles, as having work."""
         replica = self._replicas.get(shard)
-        if replica is not None and not replica.dirty:
+        if replica is None:
+            self._is_remote_dirty = True
+            self.schedule()
+        elif not replica.dirty:
             replica.dirty = True
             self._dirty.append(replica)
-            self.schedule()
-        elif replica is None and not self._scheduled:
             self.schedule()
 
     def forget(self, replica: Replica) -> None:
@@ -75,7 +81,7 @@ class Scheduler:
         self._dirty = [other for other in self._dirty if other is not replica]
 
     def schedule(self) -> None:
-        """Schedules a call of `run` unless one is already scheduled."""
+        """Schedules a call of `run` unless one is already scheduled or in progress."""
         if not self._scheduled:
             self._scheduled = True
             self._call_soon(self.run)
@@ -89,38 +95,56 @@ class Scheduler:
         if not self.is_running:  # a failed start, or abandoning a suspended command at shutdown, leaves a call behind
             return
         node = self._node
-        server, peers, journal_sync = node.server, node.peers, node.journal_sync
+        server, peers = node.server, node.peers
         try:
             server.begin_iteration()
-            self._scheduled = False
             dirty, self._dirty = self._dirty, []
-            self._pace.poll(sum([replica.handle.batched for replica in dirty]))
-            if any(replica.leader_role.is_suspended for replica in dirty):
-                server.send_queued()  # the next slice of the suspended command takes several milliseconds
+            batched = 0
+            for replica in dirty:
+                batched += replica.handle.batched
+                if replica.leader_role.is_suspended:
+                    server.send_queued()  # the next slice of the suspended command takes several milliseconds
+            self._pace.poll(batched)
             for replica in dirty:
                 replica.pump()
+            self._is_remote_dirty = False
             for handle in self.remote:
                 handle.pump()
             peers.flush()
-            journal_sync.flush()
+            node.journal_sync.flush()
             server.send_replies()
-            scheduled, self._scheduled = self._scheduled, True  # work that the sync unblocks needs no further `run`
             waiting = len(self._dirty)
-            journal_sync.syncer.end_iteration()
-            peers.flush()
-            woken = self._dirty
-            for replica in woken:
-                replica.acknowledge_durable()
-            peers.flush()  # the responses to forwarded writes, for which no further `run` is scheduled
-            server.send_replies()
-            # Only a replica that was woken by the sync alone can be idle now.
-            self._dirty = woken[:waiting] + [replica for replica in woken[waiting:] if not replica.try_idle()]
-            self._scheduled = scheduled
+            node.journal_sync.syncer.end_iteration()
             if self._dirty:
-                self.schedule()
-            for replica in dirty + woken:
+                dirty += self._acknowledge_durable(waiting)
+            peers.flush()
+            for replica in dirty:
                 replica.apply_acknowledged()
+            self._scheduled = False
+            if self._dirty or self._is_remote_dirty:
+                self.schedule()
+            peers.flush()
         except Exception as error:  # noqa: BLE001 - after a failed apply the state cannot be trusted
             self._fatal(error)
             return
         server.end_iteration()
+
+    def _acknowledge_durable(self, waiting: int) -> list[Replica]:
+        """Sends the replies that the inline sync has completed, and returns the replicas that were dirty after it.
+
+        The first `waiting` of them were dirty before the sync and stay so. The others need no further iteration if they
+        are idle afterwards and nothing else has woken them.
+        """
+        node = self._node
+        node.peers.flush()
+        woken, self._dirty = self._dirty, self._dirty[:waiting]
+        synced = woken[waiting:]
+        for replica in synced:
+            replica.dirty = False
+        for replica in woken:
+            replica.acknowledge_durable()
+        node.server.send_replies()
+        for replica in synced:
+            if not replica.leader_role.is_idle:
+                replica.handle.wake()
+        return woken

@@ -229,9 +229,11 @@ class Server(ServerComponents):
         self.writer.send_queued()
 
     def end_iteration(self) -> None:
-        """Writes all replies that this loop iteration has completed."""
+        """Writes all replies that this loop iteration has completed, and schedules another one if work is left."""
         self.writer.flush_scheduled()
         self.send_replies()
+        if self.runner.arrived:
+            self.writer.wake()
         self.shares.end_iteration()
         if self.migrations.is_active:
             self.migrations.end_iteration()

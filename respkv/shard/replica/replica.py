@@ -245,15 +245,6 @@ class Replica:
         """On a shard with one replica, replies at once to the writes that were synced in this event loop iteration."""
         self._run(self.leader_role.acknowledge_durable)
 
-    def try_idle(self) -> bool:
-        """Returns whether this is the shard's only replica and it has no work left.
-
-        Sets `dirty`, the flag that says a call of `pump` is due, to the opposite. `pump` proposes waiting writes and
-        serves reads.
-        """
-        self.dirty = not self.leader_role.is_idle
-        return not self.dirty
-
     def apply_acknowledged(self) -> None:
         """Applies the committed entries whose writes are already acknowledged, or on a follower all committed entries.
 

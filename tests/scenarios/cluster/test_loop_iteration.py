@@ -91,6 +91,40 @@ def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(sim: Si
     assert sim.run_until(lambda: second) == [2]
 
 
+def test_a_write_to_a_remote_shard_that_arrives_during_a_sync_is_forwarded_at_once() -> None:
+    with Sim(nodes=2, shards=2, replicas=1) as sim:
+        node, caller = sim["a"].core, RecordingCaller()
+        [remote], [local] = node.scheduler.remote, node.replicas.values()
+        incr = [b"INCR", sim.keys_of_shard(remote.shard)[0].encode()]
+        assert sim.call("a", incr) == 1  # the first write waits for the leader's log position
+        sync_inline(sim["a"])
+        before(node.journal_sync.syncer, "_sync", lambda *_: remote.write(caller, 0, incr))
+        sim.act("a", lambda: local.handle.submit([b"INCR", sim.keys_of_shard(local.shard.id)[0].encode()]))
+        sim.run_until(lambda: remote.batched)
+        sim.run(0)
+        assert not remote.batched
+
+
+def test_a_replica_that_a_reply_wakes_after_a_sync_runs_again(sim: Sim) -> None:
+    handle = sim.handle("a")
+    sim.act("a", lambda: handle.submit([b"INCR", b"key"], lambda _reply: handle.wake()))
+    run_iteration(sim)
+    assert sim.replica("a").dirty
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_write_causes_no_iteration_without_work(nodes: int) -> None:
+    with Sim(nodes=nodes) as sim:
+        client = sim.connect("a")
+        assert client("INCR key") == 1
+        sim.wait_caught_up()
+        node, events = sim["a"].core, []
+        record(events, began=(node.server, "begin_iteration"), pumped=(sim.replica("a"), "pump"))
+        assert client("INCR key") == 2
+        sim.run(0.0001)
+        assert events == ["began", "pumped"] * (len(events) // 2)
+
+
 def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(sim: Sim) -> None:
     client, journal = sim.client("a"), sim["a"].journal
     for policy in ("no", "always", "no"):
