@@ -116,7 +116,7 @@ class Scheduler:
             waiting = len(self._dirty)
             node.journal_sync.syncer.end_iteration()
             if self._dirty:
-                dirty += self._acknowledge_durable(waiting)
+                dirty = list(dict.fromkeys(dirty + self._acknowledge_durable(waiting)))
             peers.flush()
             for replica in dirty:
                 replica.apply_acknowledged()

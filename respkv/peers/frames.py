@@ -14,6 +14,7 @@ only once.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,7 +23,8 @@ import msgspec
 from respkv.fileio.checksum import crc32
 from respkv.peers.codec import decode, encode
 
-HEADER_BYTES = 8
+_HEADER = struct.Struct("<II")
+HEADER_BYTES = _HEADER.size
 FRAGMENT = 1 << 31
 LAST = 1 << 30
 RAW = 1 << 29
@@ -45,7 +47,7 @@ class Parts(list[bytes]):
 
 
 def header(payload: bytes | memoryview, flags: int = 0) -> bytes:
-    return (len(payload) | flags).to_bytes(4, "little") + crc32(payload).to_bytes(4, "little")
+    return _HEADER.pack(len(payload) | flags, crc32(payload))
 
 
 def shard_of(message: Message) -> int | None:
@@ -111,7 +113,7 @@ class FrameReader:
         BadFrame."""
         while self._have >= self._need:
             data, at = self._joined(), self._at
-            flags = int.from_bytes(data[at : at + 4], "little")
+            flags, checksum = _HEADER.unpack_from(data, at)
             length = flags & LENGTH
             self._check(flags, length)
             end = at + HEADER_BYTES + length
@@ -119,7 +121,7 @@ class FrameReader:
                 self._need = end - at
                 break
             payload = memoryview(data)[at + HEADER_BYTES : end]
-            if crc32(payload) != int.from_bytes(data[at + 4 : at + 8], "little"):
+            if crc32(payload) != checksum:
                 raise BadFrame("a frame has a wrong checksum")
             self._at, self._have, self._need = end, self._have - (end - at), HEADER_BYTES
             if not flags & FRAGMENT:

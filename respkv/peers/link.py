@@ -291,7 +291,7 @@ class Link(asyncio.Protocol):
 
     def flush(self) -> None:
         messages, self.out = self.out, []
-        if not self._bulk and not any(is_large(message) for message in messages):
+        if not self._bulk and not any(map(is_large, messages)):
             self.send_now(messages)
             return
         immediate, ordered, backlogged = [], [], set(self._bulk_shards)

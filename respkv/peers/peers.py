@@ -233,9 +233,10 @@ class Peers:
 
     def flush(self) -> None:
         """Sends the messages queued in this loop iteration, one frame per peer."""
-        waiting, self._waiting = self._waiting, []
-        for link in waiting:
-            link.flush()
+        if self._waiting:
+            waiting, self._waiting = self._waiting, []
+            for link in waiting:
+                link.flush()
 
     # -- called by the vetter
 

@@ -226,7 +226,8 @@ class Server(ServerComponents):
         notified = self.outbox.move_to_connections()
         if notified:
             self.writer.prioritize(notified)
-        self.writer.send_queued()
+        if self.writer.queued:
+            self.writer.send_queued()
 
     def end_iteration(self) -> None:
         """Writes all replies that this loop iteration has completed, and schedules another one if work is left."""

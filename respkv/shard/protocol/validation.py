@@ -23,7 +23,7 @@ from respkv.shard.protocol.large_values import values_of
 from respkv.shard.protocol.messages import check_replies, require_count
 from respkv.shard.protocol.runs import Ops, Puts, Run, decode_runs
 from respkv.shard.protocol.transaction import EXEC_OP
-from respkv.storage.batch import CLEAR_FIELD
+from respkv.storage.batch import CLEAR_FIELD, Columns
 
 CommandCheck = Callable[[list[bytes]], bool]
 
@@ -71,7 +71,8 @@ def _checked_command(command: bytes, is_allowed: CommandCheck) -> Entry | None:
     """Decodes a log entry, or returns None for the 0.1.0 format. Raises BadMessage or ValueError if it is invalid."""
     if is_entry(command):
         entry = decode_entry(command)
-        _check_writes(entry, sum(len(each.records) for each in entry.writes))
+        columns = columns_of(entry.writes)
+        _check_columns(columns, len(columns.records))
         return entry
     _check_runs(legacy.decode(memoryview(command)[1:]).runs, is_allowed)
     return None
@@ -95,17 +96,16 @@ def _check_large(head: bytes, pieces: list[memoryview], is_allowed: CommandCheck
             pass
         _check_runs(runs, is_allowed)
     else:
-        _check_writes(decode_entry(b"\0" + head), sum(map(len, pieces)))
+        _check_columns(columns_of(decode_entry(b"\0" + head).writes), sum(map(len, pieces)))
 
 
-def _check_writes(entry: Entry, records_bytes: int) -> None:
+def _check_columns(columns: Columns, records_bytes: int) -> None:
     """Raises BadMessage if the columns of an entry are inconsistent."""
-    columns = columns_of(entry.writes)
     count = len(columns.keys)
     if not len(columns.buckets) == len(columns.sizes) == count or len(columns.fields) not in {0, count}:
         raise BadMessage("columns of different lengths")
     clears = columns.fields.count(CLEAR_FIELD)
-    if any(client_key(key)[0] < 0 for key in columns.keys[:clears]):
+    if clears and any(client_key(key)[0] < 0 for key in columns.keys[:clears]):
         raise BadMessage("a clear record that does not name a database")
     if sum(columns.sizes) != records_bytes or CLEAR_FIELD in columns.fields[clears:]:
         raise BadMessage("the records do not match their columns")

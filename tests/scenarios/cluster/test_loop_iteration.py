@@ -178,7 +178,7 @@ def test_a_put_is_acknowledged_after_the_sync_and_before_it_is_applied(sim: Sim)
     record(
         events,
         synced=(node.journal_sync.syncer, "_sync"),
-        sent=(node.server.writer, "send_queued"),
+        sent=(node.server, "send_replies"),
         applied=(handle.applier, "apply"),
         answered=(caller, "done"),
     )
@@ -203,11 +203,11 @@ def test_cache_invalidations_are_sent_no_later_than_the_write_is_acknowledged(si
 def test_replies_are_sent_before_a_suspended_execution_resumes(sim: Sim, is_suspended: bool) -> None:
     node, replica, events = sim["a"].core, sim.replica("a"), []
     replica.pump = lambda: events.append("resumed")
-    record(events, sent=(node.server.writer, "send_queued"))
+    record(events, sent=(node.server, "send_queued"), flushed=(node.peers, "flush"))
     with patch.object(replica.leader_role, "is_suspended", is_suspended):
         sim.act("a", replica.handle.wake)
         run_iteration(sim)
-    assert events[:2] == (["sent", "resumed"] if is_suspended else ["resumed", "sent"])
+    assert events[:2] == (["sent", "resumed"] if is_suspended else ["resumed", "flushed"])
 
 
 # --- batches and deadlines
