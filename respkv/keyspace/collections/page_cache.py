@@ -357,9 +357,10 @@ class PageCache:
 
     def forget(self) -> None:
         """Discards all pages with changes that are not applied. They are loaded again when they are needed."""
-        for key in (*self._open, *self.changed):
-            self.drop(key)
-        self._open, self.changed, self._expiry_changed, self._names = {}, {}, {}, []
+        if self._open or self.changed or self._expiry_changed:
+            for key in (*self._open, *self.changed):
+                self.drop(key)
+            self._open, self.changed, self._expiry_changed, self._names = {}, {}, {}, []
         self._in_transaction = False
 
     def finish(self, batch: Batch) -> None:
@@ -378,13 +379,16 @@ class PageCache:
             else:
                 self.drop(key)
         self.changed = {}
-        expiry_changed, changes = self._expiry_changed.items(), batch.changes
-        self._expiry_changed = {key: root for key, root in expiry_changed if is_expiry(changes.get(key, GONE))}
+        if self._expiry_changed:
+            expiry_changed, changes = self._expiry_changed.items(), batch.changes
+            self._expiry_changed = {key: root for key, root in expiry_changed if is_expiry(changes.get(key, GONE))}
         self._in_transaction = False
 
     def refresh_roots(self) -> None:
         """Updates the record version of each cached root page that the last transaction changed, so that the page is
         not reloaded. Call it after the transaction's log entry was applied."""
+        if not (self._open or self._expiry_changed):
+            return
         version_of = self._engine.record_version
         for key, root in (*self._open.items(), *self._expiry_changed.items()):
             if root.version is None and type(root) is Fields:
