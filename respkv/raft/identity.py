@@ -10,8 +10,8 @@ The file (`respkv.fileio.checkedfile`) is stored next to the journal's files, so
 `{"life": incarnation, "met": {"<shard>/<node>": incarnation}}`. A corrupt file is treated as missing. The journal then
 starts a new incarnation, which is safe because a changed incarnation can only suspend a replica's right to vote.
 
-Under `configurations`, the file also keeps the newest committed configuration that each of the node's replicas knows. A
-replica needs it when its stored data includes none: before the shard's first configuration entry, before it has
+Under `configurations`, the file also keeps the newest committed members that each of the node's replicas knows. A
+replica needs them when its data has no configuration: before the shard's first configuration entry, before it has
 received the shard's data, and after corruption. Earlier versions ignore this field.
 """
 
@@ -21,6 +21,7 @@ import os
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
@@ -88,20 +89,29 @@ class Identity:
     def keep_configuration(self, shard: int, committed: Indexed) -> None:
         """Stores the committed configuration of `shard` and forgets the incarnations of its former members.
 
-        If the configuration has changed, this blocks until it is durable.
+        If the members have changed, this blocks until they are durable. An entry that only raises the epoch, as every
+        shard writes after each handover of slots, reaches the file with the next write.
         """
-        if self.configuration(shard) == committed:
+        kept = self.configuration(shard)
+        if kept == committed:
             return
         content = self._content
         content.configurations[shard] = committed
-        if committed.at:
-            for node in content.peers_of(shard).difference(committed.configuration.members):
-                del content.met[f"{shard}/{node}"]
-        self._write()
+        former = content.peers_of(shard).difference(committed.configuration.members) if committed.at else set()
+        for node in former:
+            del content.met[f"{shard}/{node}"]
+        if former or not _only_raises_epoch(kept, committed):
+            self._write()
 
     def _write(self) -> None:
         if self._file is not None:
             checkedfile.write(self._file, self._content, self._disk, mode=0o644)
+
+
+def _only_raises_epoch(before: Indexed, after: Indexed) -> bool:
+    """Returns whether both are configuration entries, and `after` has the same members and a later epoch."""
+    old, new = before.configuration, after.configuration
+    return 0 < before.at < after.at and old.epoch < new.epoch and replace(old, epoch=new.epoch) == new
 
 
 def journal_existed(directory: Path) -> bool:

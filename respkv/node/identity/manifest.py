@@ -73,7 +73,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         joined: the node has run as a single node, or has accepted a peer's directory as part of its own cluster.
         restored_from: if the cluster was restored by copying one directory to all nodes, a digest of that copy.
         restoring: that restore is unfinished.
-        epoch: that of the topology that `members` and `placement` come from.
+        epoch: that of a topology with these `members` and `placement`; above 1 once the topology has changed online.
         fenced: `respkv recover` has rebuilt the cluster without this directory, which must not start again.
     """
 
@@ -166,13 +166,21 @@ def assigned(manifest: Manifest, topology: Topology, node: str) -> Manifest:
 
 
 def following(manifest: Manifest, cluster_map: ClusterMap) -> Manifest:
-    """Returns `manifest` with the cluster id, members and placement of the node's map, and without former peers."""
+    """Returns `manifest` with the cluster id, members and placement of the node's map, and without former peers.
+
+    An epoch above 1 is kept if nothing else changes, so that a handover of slots does not rewrite the file.
+    """
     members = {member.id for member in cluster_map.topology.nodes}
-    return replace(
+    changed = replace(
         assigned(manifest, cluster_map.topology, manifest.node),
         cluster=cluster_map.cluster or manifest.cluster,
         seen={name: start for name, start in manifest.seen.items() if name in members},
         confirmed={name: number for name, number in manifest.confirmed.items() if name in members},
+    )
+    return (
+        manifest
+        if 1 < manifest.epoch < changed.epoch and replace(manifest, epoch=changed.epoch) == changed
+        else changed
     )
 
 

@@ -112,6 +112,17 @@ def member_of(directory: Path, cluster_map: ClusterMap, node: str) -> Path:
     return directory
 
 
+def test_only_the_first_epoch_after_the_founding_changes_the_manifest_by_itself(tmp_path: Path) -> None:
+    founded = replace(inspect(tmp_path, topology(), "n2"), cluster="ours")
+    second = changed(topology())
+    stored = manifest.following(founded, second)
+    assert stored.epoch == 2
+    third = replace(second, topology=replace(second.topology, epoch=3))
+    assert manifest.following(stored, third) == stored
+    fourth = replace(third, topology=third.topology.with_replicas(0, ("n1", "n2")))
+    assert manifest.following(stored, fourth) == replace(stored, placement=(("n1", "n2"),), epoch=4)
+
+
 def test_after_a_change_the_map_decides_the_members_but_not_the_owner(tmp_path: Path) -> None:
     member_of(tmp_path, changed(topology()), "n2")
     assert manifest.inspect(tmp_path, changed(topology(5, 1)), "n2").node == "n2"

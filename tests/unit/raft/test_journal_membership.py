@@ -12,6 +12,7 @@ from respkv.cluster import map_store
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard, Topology
 from respkv.config import Config, load
+from respkv.raft.configuration import Configuration, Indexed
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import ForeignJournal, read_logs
@@ -170,6 +171,21 @@ def test_a_lost_journal_holds_no_replica_and_gets_a_new_incarnation_after_a_chan
     journal.close()
     assert Identity(directory).incarnation != incarnation
     assert map_store.read(config.dir) == stored
+
+
+def test_a_configuration_entry_that_only_raises_the_epoch_does_not_rewrite_the_identity(tmp_path: Path) -> None:
+    identity = Identity(tmp_path)
+
+    def stored_after(at: int, epoch: int, voters: str) -> int:
+        committed = Indexed(at, Configuration(voters=dict.fromkeys(voters, ""), epoch=epoch))
+        identity.keep_configuration(0, committed)
+        assert identity.configuration(0) == committed
+        return Identity(tmp_path).configuration(0).at
+
+    assert stored_after(0, 1, "abc") == 0
+    assert stored_after(5, 2, "abc") == 5  # the first entry replaces the founding members
+    assert stored_after(7, 3, "abc") == 5
+    assert stored_after(9, 4, "ab") == 9
 
 
 def test_the_journal_and_not_the_topology_decides_after_a_change(config: Config) -> None:
