@@ -25,6 +25,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 from functools import cache
+from itertools import groupby
 from typing import Final
 
 from respkv.keyspace.hash_slot import SLOTS
@@ -76,9 +77,10 @@ def owners(ring: Sequence[Tokens]) -> tuple[int, ...]:
 def tokens_for(table: Sequence[int], shards: int) -> list[Tokens]:
     """Returns the ring whose `owners` are `table`: each of the `shards` gets a token per range, at its end."""
     found: list[list[int]] = [[] for _ in range(shards)]
-    for slot, shard in enumerate(table):
-        if slot == SLOTS - 1 or table[slot + 1] != shard:
-            found[shard].append(slot)
+    last = -1
+    for shard, run in groupby(table):
+        last += len(list(run))
+        found[shard].append(last)
     return list(map(tuple, found))
 
 

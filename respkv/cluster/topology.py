@@ -207,6 +207,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return ring.owners([shard.tokens for shard in self.shards])
 
     @cached_property
+    def arc_ends(self) -> tuple[int, ...]:
+        """All tokens and the last slot, in ascending order. The owner can change only after one of these slots."""
+        return tuple(sorted({SLOTS - 1}.union(*(shard.tokens for shard in self.shards))))
+
+    @cached_property
     def _nodes_by_id(self) -> dict[str, Node]:
         return {node.id: node for node in self.nodes}
 
@@ -215,7 +220,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         slots = self.slots
         found: list[list[tuple[int, int]]] = [[] for _ in self.shards]
         start = 0
-        for last in sorted({SLOTS - 1}.union(*(shard.tokens for shard in self.shards))):  # owners change only at tokens
+        for last in self.arc_ends:
             if last == SLOTS - 1 or slots[last + 1] != slots[start]:
                 found[slots[start]].append((start, last))
                 start = last + 1

@@ -15,7 +15,8 @@ While slots are being moved, all nodes sync every write, so the leader adopts a 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 from msgspec.structs import replace
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
     from respkv.shard.replica.replica import Replica
 
 log = structlog.get_logger()
+
+_decode: Final = lru_cache(maxsize=1)(ClusterMap.from_bytes)  # a pending map is examined in every loop iteration
 
 
 class Conflict(NamedTuple):
@@ -82,13 +85,13 @@ class MapRecord:
         return self._successor(self._applied) is not None
 
     def _is_foreign(self, record: SystemRecord) -> bool:
-        return self.cluster not in ("", ClusterMap.from_bytes(record.content).cluster)
+        return self.cluster not in ("", _decode(record.content).cluster)
 
     def _successor(self, record: SystemRecord) -> ClusterMap | None:
         """Returns the map in `record` if it belongs to this cluster and is newer than this node's."""
         if record.version <= self._maps.current.revision or self._is_foreign(record):
             return None
-        return ClusterMap.from_bytes(record.content)
+        return _decode(record.content)
 
     def _revision_to_reach(self, found: SystemRecord) -> int:
         return (self._successor(found) or self._maps.current).revision

@@ -11,9 +11,6 @@ Every state change is a compare-and-set of the map, so a migration cannot be bot
 
 from __future__ import annotations
 
-from itertools import compress, count
-from operator import ne
-
 from msgspec.structs import replace
 
 from respkv.cluster.map import Change, ClusterMap, Migration, Transfer
@@ -107,9 +104,13 @@ def keys_copied(change: Change, view: ReportView) -> int:
 
 def moved_slots(before: Topology, after: Topology) -> frozenset[int]:
     """Returns the slots whose shard differs between two topologies."""
-    if before.slots == after.slots:
-        return frozenset()
-    return frozenset(compress(count(), map(ne, before.slots, after.slots)))
+    moved: list[range] = []
+    first = 0
+    for last in sorted({*before.arc_ends, *after.arc_ends}):
+        if before.slots[last] != after.slots[last]:
+            moved.append(range(first, last + 1))
+        first = last + 1
+    return frozenset().union(*moved)
 
 
 def is_durable_once_committed(cluster_map: ClusterMap, view: ReportView) -> bool:

@@ -127,8 +127,9 @@ def test_any_sequence_of_additions_and_removals_moves_few_slots_and_stays_balanc
             topology = topology.with_slots_moved(each.slots, each.source, each.target)
         topology = topology if is_adding else topology.with_replicas(shard, ())
         topology.check()
-        moved = sum(old != new for old, new in zip(before.slots, topology.slots, strict=True))
-        assert moved == (SLOTS // (len(live) + 1) if is_adding else before.slot_count(shard))
+        moved = {slot for slot in range(SLOTS) if before.slots[slot] != topology.slots[slot]}
+        assert migration.moved_slots(before, topology) == moved
+        assert len(moved) == (SLOTS // (len(live) + 1) if is_adding else before.slot_count(shard))
         counts = [topology.slot_count(each.id) for each in topology.live_shards]
         assert max(counts) - min(counts) <= 1
         assert not slot_plans.to_even_out(topology, MIGRATION_SLOTS_MAX)
