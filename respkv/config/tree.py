@@ -379,7 +379,7 @@ class Config:
         live=True,
     )
     read_cache_bytes: int = option(
-        96 << 20, "read-cache-bytes", size(0, 1 << 40), "Cache size for recently read or written values; 0 disables it."
+        96 << 20, "read-cache-bytes", size(0, 1 << 40), "Cache size for recently read strings; 0 disables it."
     )
     collection_memory: Share = option(
         Share(25, percent=True),
