@@ -49,6 +49,7 @@ from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
+from respkv.shard.protocol.blocking import detach_blocks
 from respkv.shard.protocol.large_values import Offload
 from respkv.shard.protocol.messages import (
     ClientServed,
@@ -452,6 +453,9 @@ class ShardHandle:
         self.forwarding.link_down(peer)
         if self.machine is not None:
             self.machine.wait_queues.lose(peer)
+        for batch in self._unanswered_batches():
+            if batch.origin is not None and batch.origin.node == peer:
+                detach_blocks(batch.runs)
         self.blocked.register_again()
         self.wake()
 

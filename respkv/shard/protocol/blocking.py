@@ -7,12 +7,12 @@ knows that the client was not served, or negative if no leader has queued the cl
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from respkv.commands.waiting import wait_of
 from respkv.reply import RespError, Simple
-from respkv.shard.protocol.runs import command_of
+from respkv.shard.protocol.runs import Ops, Run, command_of
 
 BLOCK_OP: Final = b"\0block"
 WITHDRAW_OP: Final = b"\0withdraw"
@@ -24,6 +24,8 @@ thus learns when a key has data, and nothing is popped yet.
 """
 REROUTED: Final = -2
 """The `known` of a client that has waited on another shard, until a migration moved its key here."""
+DETACHED: Final = -1
+"""The `arrived_ms` of a `Block` that queues no client. Only `detach_blocks` sets it; it is never sent."""
 WAITING: Final = Simple(b"waiting")
 UNKNOWN: Final = Simple(b"unknown")
 """The reply to `Block` or `Withdraw` if the leader cannot tell whether a log entry after `known` served the client."""
@@ -68,6 +70,18 @@ class Withdraw(NamedTuple):
     def decode(cls, args: list[bytes]) -> Withdraw:
         _, node, number, known = args
         return cls(node.decode(), int(number), int(known))
+
+
+def detach_blocks(runs: Iterable[Run]) -> None:
+    """Keeps each `Block` in `runs` from queuing its client, because the connection that delivered it has broken.
+
+    A client whose node has died would stay queued, and an element would be popped for it. A node that is alive sends
+    the `Block` again.
+    """
+    for run in runs:
+        for args in run.commands if isinstance(run, Ops) else ():
+            if args[0] == BLOCK_OP:
+                args[:] = Block.decode(args)._replace(arrived_ms=DETACHED).encode()
 
 
 def without_peek(args: list[bytes]) -> list[bytes]:

@@ -28,7 +28,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.system import client_key, prefix_of
 from respkv.keyspace.values import STREAM
 from respkv.reply import NULL_ARRAY, Reply, RespError
-from respkv.shard.protocol.blocking import PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw, without_peek
+from respkv.shard.protocol.blocking import DETACHED, PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw, without_peek
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.operations import keys_of
@@ -132,10 +132,11 @@ class WaitQueues:
         if is_new and words is sent:  # a peek, or a command that is sent again, has its stream IDs resolved
             words = resolve_stream_ids(db.database(database), words)
             command = wrap_like(command, words)
-        conditions = {prefix_of(database) + key: condition for key, condition in conditions_of(words, wait).items()}
-        waiter = Waiter(arrived_ms, name, command, conditions)
-        self._enqueue(waiter)
-        self._undo_log.append((waiter, True))
+        if arrived_ms != DETACHED:
+            conditions = {prefix_of(database) + key: condition for key, condition in conditions_of(words, wait).items()}
+            waiter = Waiter(arrived_ms, name, command, conditions)
+            self._enqueue(waiter)
+            self._undo_log.append((waiter, True))
         return [WAITING, db.engine.applied, *command]
 
     def withdraw(self, args: list[bytes]) -> Reply:

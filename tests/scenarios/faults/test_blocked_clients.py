@@ -71,3 +71,34 @@ def test_the_next_leader_serves_blocked_clients_in_arrival_order():
         for number, client in enumerate(clients):
             sim.call("c", f"RPUSH q1 {number}")
             assert client.reply() == [b"q1", b"%d" % number]
+
+
+def block_behind_a_slow_write(sim):
+    """Returns a client of node b whose BLPOP has reached the leader, which has not executed it yet."""
+    for name in "abc":
+        sim.slow_disk(name, 0.2)
+    sim.send("a", "INCR slow")
+    sim.run(0.01)
+    client = sim.send("b", "BLPOP q1 0")
+    sim.run_until(lambda: sim.handle("a").inflight.queue)
+    return client
+
+
+def test_nothing_is_popped_for_a_client_whose_node_died_before_the_leader_executed_its_command():
+    with Sim() as sim:
+        block_behind_a_slow_write(sim)
+        sim.kill("b")
+        sim.run(1)
+        assert sim.call("a", "RPUSH q1 x") == 1
+        assert sim.call("a", "LRANGE q1 0 -1") == [b"x"]
+
+
+def test_a_client_is_served_although_its_link_broke_before_the_leader_executed_its_command():
+    with Sim() as sim:
+        client = block_behind_a_slow_write(sim)
+        sim.disconnect("b", "a")
+        sim.run(0.01)
+        sim.reconnect("b", "a")
+        sim.run(2)
+        assert sim.call("a", "RPUSH q1 x") == 1
+        assert client.reply() == [b"q1", b"x"]
