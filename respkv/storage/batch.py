@@ -316,15 +316,11 @@ class Batch:
 
     def columns(self) -> Columns:
         """Encodes the batch as `Columns`, the form in which a storage engine appends it."""
-        keys = list(self.changes)
-        states: list[Any] = list(self.changes.values())
-        kinds = set(map(type, states))
-        if self._clears or Patch in kinds:
-            keys, states = self._resolved_states()
-            kinds = set(map(type, states))
+        keys, states = self._resolved_states()
         buckets = list(map(self._engine.bucket_of, keys))
+        kinds = set(map(type, states))
         if kinds <= {bytes}:
-            return Columns(buckets, keys, *encode_puts(keys, states))
+            return Columns(buckets, keys, *encode_puts(keys, states))  # type: ignore[arg-type]  # all are bytes
         rows: Sequence[Any] = states
         if kinds != {Record}:
             rows = [state if type(state) is Record else (STRING, 0, _value(state)) for state in states]
@@ -358,15 +354,22 @@ class Batch:
         return parts, rows
 
     def _resolved_states(self) -> tuple[list[bytes], list[Written]]:
-        """Returns the keys to write, clears first, and their states with each patch converted to a record."""
+        """Returns the keys to write, clears first, and their states with each patch converted to a record.
+
+        Every encoding must call it, because a subclass may add records.
+        """
+        changes = self.changes
         states: list[Written] = [_CLEAR] * len(self._clears)
-        budget_bytes = self._engine.tunables.batch_rewritten_bytes_max
-        for key, state in self.changes.items():
-            if isinstance(state, Patch):
-                state = self._record_for_patch(key, state, budget_bytes)
-                budget_bytes -= len(state.value)
-            states.append(state)
-        return [*self._clears, *self.changes], states
+        if Patch not in set(map(type, changes.values())):
+            states += changes.values()  # type: ignore[arg-type]  # none of them is a patch
+        else:
+            budget_bytes = self._engine.tunables.batch_rewritten_bytes_max
+            for key, state in changes.items():
+                if isinstance(state, Patch):
+                    state = self._record_for_patch(key, state, budget_bytes)
+                    budget_bytes -= len(state.value)
+                states.append(state)
+        return [*self._clears, *changes], states
 
     def _record_for_patch(self, key: bytes, patch: Patch, budget_bytes: int) -> Record:
         """Returns the record to write for a patch: a delta, a delta that joins all earlier ones, or the whole string.
