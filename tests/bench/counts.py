@@ -15,8 +15,10 @@ WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if each.in
 ROUNDS = 3
 
 
-def _expand(template, number):
-    return re.sub("%[kncr]", str(number), prefix_keys(template).replace("%v", "v" * 64)).split(" ; ")
+def _expand(template, number, turn):
+    """Fills in the placeholders. `%r` differs in each turn, because a ZADD with an unchanged score writes nothing."""
+    template = prefix_keys(template).replace("%v", "v" * 64).replace("%r", str(number + turn))
+    return re.sub("%[knc]", str(number), template).split(" ; ")
 
 
 def _check(reply):
@@ -26,10 +28,10 @@ def _check(reply):
         _check(item)
 
 
-def _exchange(wires, template, pipeline):
+def _exchange(wires, template, pipeline, turn=0):
     """Sends all clients' commands at the same instant, and returns their number."""
     for client, wire in enumerate(wires):
-        commands = [each for i in range(pipeline) for each in _expand(template, client * pipeline + i)]
+        commands = [each for i in range(pipeline) for each in _expand(template, client * pipeline + i, turn)]
         wire.send(*commands)
     for wire in wires:
         for _ in commands:
@@ -66,12 +68,12 @@ def measure(template, fill, profile, clients, pipeline, nodes, shards):
         wires = [sim.connect("a") for _ in range(clients)]
         for setup in [*PROFILES[profile].setup, *filter(None, [fill])]:
             _exchange(wires, setup, pipeline if setup == fill else 1)
-        _exchange(wires, template, pipeline)
+        _exchange(wires, template, pipeline, turn=1)
         before, previous = last_indexes(), sys.gettrace()
         sys._getframe().f_trace_opcodes = True  # Python 3.12 reports opcodes only if this precedes settrace
         sys.settrace(trace)
         try:
-            commands = sum(_exchange(wires, template, pipeline) for _ in range(ROUNDS))
+            commands = sum(_exchange(wires, template, pipeline, turn) for turn in range(2, 2 + ROUNDS))
         finally:
             sys.settrace(previous)
         return commands, last_indexes() - before, calls, instructions
