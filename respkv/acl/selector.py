@@ -383,10 +383,10 @@ class Selector:
     def key_prefixes(self, spec: Spec, database: int) -> tuple[bytes, ...]:
         """Returns prefixes such that `check` allows the command if each of its keys starts with one of them.
 
-        The result is empty if the verdict may depend on other arguments, or the keys are not at `spec.key_slice`.
+        The result is empty if the verdict may depend on other arguments, or the command never has keys.
         """
         access = tuple(flag for key_spec in spec.key_specs for flag in key_spec.access)  # the most that it may need
-        if not spec.first or "movablekeys" in spec.flags or NOT_KEY in access or spec.name in NAMING_DATABASES:
+        if not (spec.first or spec.keys_of) or NOT_KEY in access or spec.name in NAMING_DATABASES:
             return ()
         if not (self.databases is None or database in self.databases) or not self._allows(spec, ()):
             return ()

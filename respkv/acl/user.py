@@ -156,7 +156,7 @@ class User:
             found = (selector.key_prefixes(spec, database) for selector in self.selectors)
             prefixes = self._key_prefixes[spec, database] = next(filter(None, found), ())
         if prefixes:
-            for key in args[spec.key_slice]:
+            for key in args[spec.key_slice] if spec.keys_of is None else spec.keys_of(args):
                 if not key.startswith(prefixes):
                     break
             else:
