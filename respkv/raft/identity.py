@@ -58,6 +58,7 @@ class Identity:
         self._disk = disk or Disk()
         found = None if directory is None else read(directory)
         self._content = found or Incarnations(os.urandom(12).hex(), {})
+        self._has_failed = False  # the last write has failed, so the file may lack a change of members
         if found is None:
             self._write()
 
@@ -100,12 +101,14 @@ class Identity:
         former = content.peers_of(shard).difference(committed.configuration.members) if committed.at else set()
         for node in former:
             del content.met[f"{shard}/{node}"]
-        if former or not _only_raises_epoch(kept, committed):
+        if former or self._has_failed or not _only_raises_epoch(kept, committed):
             self._write()
 
     def _write(self) -> None:
         if self._file is not None:
+            self._has_failed = True
             checkedfile.write(self._file, self._content, self._disk, mode=0o644)
+            self._has_failed = False
 
 
 def _only_raises_epoch(before: Indexed, after: Indexed) -> bool:

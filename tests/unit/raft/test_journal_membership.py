@@ -174,7 +174,8 @@ def test_a_lost_journal_holds_no_replica_and_gets_a_new_incarnation_after_a_chan
 
 
 def test_a_configuration_entry_that_only_raises_the_epoch_does_not_rewrite_the_identity(tmp_path: Path) -> None:
-    identity = Identity(tmp_path)
+    disk = FaultDisk()
+    identity = Identity(tmp_path, disk)
 
     def stored_after(at: int, epoch: int, voters: str) -> int:
         committed = Indexed(at, Configuration(voters=dict.fromkeys(voters, ""), epoch=epoch))
@@ -186,6 +187,9 @@ def test_a_configuration_entry_that_only_raises_the_epoch_does_not_rewrite_the_i
     assert stored_after(5, 2, "abc") == 5  # the first entry replaces the founding members
     assert stored_after(7, 3, "abc") == 5
     assert stored_after(9, 4, "ab") == 9
+    with disk.fail("write", errno.ENOSPC), pytest.raises(OSError, match="space"):
+        stored_after(11, 5, "abd")
+    assert stored_after(13, 6, "abd") == 13  # it makes up for the failed write
 
 
 def test_the_journal_and_not_the_topology_decides_after_a_change(config: Config) -> None:
