@@ -5,9 +5,9 @@ sends one batch of messages per peer, writes the journal once, and sends the rep
 fast it also syncs the journal inline (on the event loop) and sends what was waiting for that sync: Raft
 acknowledgements, and the replies to writes that need no other node.
 
-A call of `Scheduler.schedule` during an iteration has no effect, because the iteration ends by sending all output. It
-then schedules the next one only if work is left: a dirty replica or remote handle, or what `Server.end_iteration`
-finds.
+Until an iteration has applied its entries, a call of `Scheduler.schedule` has no effect, because all output is sent
+after that. The next iteration is scheduled only if work is left: a dirty replica or remote handle, or what
+`Server.end_iteration` finds.
 """
 
 from __future__ import annotations

@@ -356,7 +356,7 @@ class Batch:
     def _resolved_states(self) -> tuple[list[bytes], list[Written]]:
         """Returns the keys to write, clears first, and their states with each patch converted to a record.
 
-        Every encoding must call it, because a subclass may add records.
+        Every encoding must call it, because `respkv.keyspace.chains.ChainBatch` adds records in it.
         """
         changes = self.changes
         states: list[Written] = [_CLEAR] * len(self._clears)

@@ -84,7 +84,7 @@ class BatchedTransactions:
             if command.is_script or (args is not commands[0] and target(connection, command, args) is not handle):
                 return None
         if sum(map(len, chain.from_iterable(commands))) >= handle.tunables.large_value_bytes:
-            return None  # it may exceed the limits on a queued transaction
+            return None  # the general route enforces the size limit of a transaction, which is far above this
         if session.cluster_view and len({slot_of(args[1]) for args in commands}) > 1:
             return None
         for key in session.watched:
