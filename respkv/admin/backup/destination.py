@@ -1,0 +1,36 @@
+"""The interface of a destination. Object names are relative paths with `/` as the separator."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class DestinationError(Exception):
+    """The destination is unreachable, is full or refuses the request. The message is one line that names it."""
+
+
+class Missing(DestinationError):
+    """The object does not exist."""
+
+
+class Exists(DestinationError):
+    """The object already exists."""
+
+
+class Destination(Protocol):
+    """A store of immutable objects. Any thread may call any method, which may raise `DestinationError`.
+
+    `str` gives its name for messages, without credentials.
+    """
+
+    def create(self, name: str, data: bytes) -> None:
+        """Stores a new object atomically and durably. Raises `Exists` if the name is taken, and changes nothing."""
+
+    def read(self, name: str, limit: int | None = None) -> bytes:
+        """Returns an object, or at most its first `limit` bytes. Raises `Missing`."""
+
+    def sizes(self, prefix: str = "") -> dict[str, int]:
+        """Returns the size of each object whose name starts with `prefix`, which is empty or ends with `/`."""
+
+    def delete(self, name: str) -> None:
+        """Deletes an object, if it exists."""
