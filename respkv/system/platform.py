@@ -25,6 +25,8 @@ from typing import Any, Final
 PROC: Final = Path("/proc")
 _PR_SET_THP_DISABLE: Final = 41
 _SYNC_FILE_RANGE_WRITE: Final = 2
+_AT_FDCWD: Final = -100
+_RENAME_NOREPLACE: Final = 1
 _TCP_INFO_BYTES: Final = 136
 _TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received follows it
 _TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
@@ -74,6 +76,22 @@ def allocate(fd: int, size_bytes: int) -> None:
         os.posix_fallocate(fd, 0, size_bytes)
     elif os.fstat(fd).st_size < size_bytes:
         os.ftruncate(fd, size_bytes)
+
+
+def rename_exclusive(old: Path, new: Path) -> None:
+    """Atomically renames a file unless `new` exists. Raises OSError, such as FileExistsError.
+
+    Uses renameat2, which needs no hard links. The fallback, also for file systems such as NFS, is link and unlink.
+    """
+    with suppress(AttributeError):
+        if _libc().renameat2(_AT_FDCWD, bytes(old), _AT_FDCWD, bytes(new), _RENAME_NOREPLACE) == 0:
+            return
+    try:
+        os.link(old, new)
+    except FileExistsError:
+        if old.stat().st_nlink == 1:  # otherwise NFS has retransmitted a request that had succeeded
+            raise
+    old.unlink()
 
 
 def prefetch(fd: int, offset: int, size_bytes: int) -> None:

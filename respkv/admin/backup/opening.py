@@ -1,0 +1,53 @@
+"""Opens a destination from the text that the user gave."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+from respkv.admin.backup.destination import Destination, DestinationError
+from respkv.admin.backup.directory import DirectoryDestination
+
+_URL: Final = re.compile(r"([a-z][a-z0-9+.-]*):/|(s3):", re.IGNORECASE)
+_BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+_USAGE: Final = "give a directory or s3://BUCKET/PREFIX"
+
+
+def open_destination(text: str, *, creates: bool = False) -> Destination:
+    """Opens a directory or `s3://bucket/prefix`. `creates` creates a missing directory, but never a bucket.
+
+    Raises ValueError if `text` is malformed, and `DestinationError`. No message repeats a malformed URL, which may
+    contain a password.
+    """
+    if not text:
+        raise ValueError(f"the destination is empty: {_USAGE}")
+    if url := _URL.match(text):
+        if (scheme := (url[1] or url[2]).lower()) != "s3":
+            raise ValueError(f"{scheme}:// is not supported as a destination: {_USAGE}")
+        return _open_s3(*_parse_s3(text))
+    try:
+        root = Path(text).expanduser()
+    except RuntimeError:
+        raise ValueError(f"cannot find the home directory in {text}: give an absolute path") from None
+    return DirectoryDestination(root, creates=creates)
+
+
+def _parse_s3(url: str) -> tuple[str, str]:
+    """Returns the bucket, and the prefix without a trailing slash."""
+    bucket, _, prefix = url[len("s3://") :].partition("/")
+    if not url.lower().startswith("s3://") or not _BUCKET.fullmatch(bucket):
+        raise ValueError(
+            "the S3 URL has no valid bucket name: write s3://BUCKET/PREFIX, and put the server in AWS_ENDPOINT_URL and "
+            "the credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        )
+    prefix = prefix.removesuffix("/")
+    if prefix and {"", ".", ".."} & set(prefix.split("/")):
+        raise ValueError("the prefix of the S3 URL has an empty, '.' or '..' component: remove it")
+    if "?" in prefix or "#" in prefix or not prefix.isprintable():
+        raise ValueError("the prefix of the S3 URL contains '?', '#' or a control character: remove it")
+    return bucket, prefix
+
+
+def _open_s3(bucket: str, prefix: str) -> Destination:
+    raise DestinationError("S3 destinations need the obstore library: pip install 'respkv[s3]'")
