@@ -251,13 +251,15 @@ For example:
 
 NAME is one of:
 
-    config        every option with its default, commented out
-    systemd       a unit that starts this installation of respkv
-    kubernetes    a StatefulSet of three nodes
-    haproxy       one address for all nodes
-    prometheus    a scrape configuration
-    alerts        Prometheus alert rules
-    grafana       a dashboard
+    config              every option with its default, commented out
+    systemd             a unit that starts this installation of respkv
+    systemd-backup      a unit for continuous backup
+    kubernetes          a StatefulSet of three nodes
+    kubernetes-backup   a Deployment for continuous backup
+    haproxy             one address for all nodes
+    prometheus          a scrape configuration
+    alerts              Prometheus alert rules
+    grafana             a dashboard
 """
 
 _PASSWORD = f"The password can be given in {AUTH_VARIABLE}."

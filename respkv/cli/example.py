@@ -12,7 +12,9 @@ from respkv.cli.output import print_error, refuse
 FILES: Final = {
     "config": "respkv.toml",
     "systemd": "respkv.service",
+    "systemd-backup": "respkv-backup.service",
     "kubernetes": "kubernetes.yaml",
+    "kubernetes-backup": "kubernetes-backup.yaml",
     "haproxy": "haproxy.cfg",
     "prometheus": "prometheus.yml",
     "alerts": "alerts.yml",
@@ -31,7 +33,7 @@ def run(name: str) -> int:
     # A wheel has conf/ inside the package, and a checkout has it beside the package.
     directory = _PACKAGE / "conf" if (_PACKAGE / "conf").is_dir() else _PACKAGE.parent / "conf"
     text = (directory / FILES[name]).read_text(encoding="utf-8")
-    if name == "systemd":
+    if FILES[name].endswith(".service"):
         command = _own_command()
         text = text.replace(_DEFAULT_EXEC_START, f"ExecStart={' '.join(map(_quoted, command))} ")
         _warn_if_hidden(Path(command[0]), Path(sys.executable), _PACKAGE)

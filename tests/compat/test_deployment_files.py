@@ -1,4 +1,4 @@
-"""Validates conf/kubernetes.yaml and conf/alerts.yml, and compares the alert rules with a real node's metrics."""
+"""Validates the deployment files in conf/, and compares the alert rules with a real node's metrics."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
-from tests.support.deployment import ALERTS, MANIFEST, TOOLS, load_yaml, manifest
+from tests.support.deployment import ALERTS, BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml, manifest
 from tests.support.machines import require
 from tests.support.markdown import anchors
 from tests.support.runbooks import sections
@@ -92,11 +92,12 @@ def rules() -> list[dict[str, Any]]:
     return [rule for group in document["groups"] for rule in group["rules"]]
 
 
-def test_the_manifest_matches_the_kubernetes_schemas(tmp_path: Path) -> None:
-    done = run_tool("kubernetes-validate", "--strict", MANIFEST)
-    assert (done.returncode, done.stdout.count("INFO")) == (0, len(manifest())), done.stdout + done.stderr
+@pytest.mark.parametrize("file", [MANIFEST, BACKUP_MANIFEST], ids=["nodes", "archiver"])
+def test_the_manifest_matches_the_kubernetes_schemas(file: Path, tmp_path: Path) -> None:
+    done = run_tool("kubernetes-validate", "--strict", file)
+    assert (done.returncode, done.stdout.count("INFO")) == (0, len(manifest(file))), done.stdout + done.stderr
     misspelled = tmp_path / "misspelled.yaml"
-    misspelled.write_text(MANIFEST.read_text().replace("readinessProbe", "readynessProbe"))
+    misspelled.write_text(file.read_text().replace("runAsNonRoot", "runAsNotRoot"))
     assert run_tool("kubernetes-validate", "--strict", misspelled).returncode != 0
 
 
@@ -121,6 +122,25 @@ def test_kubernetes_starts_all_pods_at_once_but_replaces_none_by_itself() -> Non
     require(str(TOOLS / "kubernetes-validate"))
     spec = manifest()["StatefulSet", "respkv"]["spec"]
     assert (spec["podManagementPolicy"], spec["updateStrategy"]) == ("Parallel", {"type": "OnDelete"})
+
+
+def test_one_archiver_runs_with_the_image_password_and_restrictions_of_the_nodes() -> None:
+    require(str(TOOLS / "kubernetes-validate"))
+    nodes = manifest()["StatefulSet", "respkv"]["spec"]
+    spec = manifest(BACKUP_MANIFEST)["Deployment", "respkv-backup"]["spec"]
+    assert (spec["replicas"], spec["strategy"]) == (1, {"type": "Recreate"})
+    labels = spec["template"]["metadata"]["labels"]
+    assert spec["selector"] == {"matchLabels": labels}
+    assert not nodes["selector"]["matchLabels"].items() <= labels.items()
+    pod, node_pod = spec["template"]["spec"], nodes["template"]["spec"]
+    for key in ("securityContext", "automountServiceAccountToken", "enableServiceLinks"):
+        assert pod[key] == node_pod[key]
+    [archiver], [node] = pod["containers"], node_pod["containers"]
+    assert (archiver["image"], archiver["securityContext"]) == (node["image"], node["securityContext"])
+    [password] = [each for each in node["env"] if each["name"] == "RESPKV_REQUIREPASS"]
+    assert archiver["env"] == [password | {"name": "RESPKVCLI_AUTH"}]
+    [port] = manifest()["Service", "respkv"]["spec"]["ports"]
+    assert f"--url=redis://respkv:{port['port']}" in archiver["args"]
 
 
 # `respkv status` fails twice at the start, as if a pod were being refilled, and twice after each deletion.
@@ -211,10 +231,17 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         assert assumed - served() == set()
 
 
-def test_systemd_accepts_the_printed_unit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["systemd", "systemd-backup"])
+def test_systemd_accepts_the_printed_unit(name: str, tmp_path: Path) -> None:
     require("systemd-analyze")
     unit = tmp_path / "respkv.service"
-    unit.write_bytes(subprocess.check_output([sys.executable, "-m", "respkv", "example", "systemd"], timeout=START_S))
+    unit.write_bytes(subprocess.check_output([sys.executable, "-m", "respkv", "example", name], timeout=START_S))
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=START_S)
     assert done.returncode == 0, done.stderr
     assert unit.name not in done.stderr  # an invalid line is only a warning
+
+
+def test_the_unit_of_the_archiver_has_the_sandbox_of_a_node() -> None:
+    node, archiver = ((ROOT / "conf" / name).read_text() for name in ("respkv.service", "respkv-backup.service"))
+    sandbox = node[node.index("DynamicUser=") :]
+    assert archiver.endswith(sandbox.replace("StateDirectory=respkv", "StateDirectory=respkv-backup"))

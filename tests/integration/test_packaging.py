@@ -58,7 +58,7 @@ def test_a_wheel_prints_every_file(origin: str, tmp_path: Path) -> None:
         command = [sys.executable, "-S", "-m", "respkv", "example", name]
         printed = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True, timeout=START_S)
         expected = (ROOT / "conf" / file).read_text()
-        if name == "systemd":
+        if file.endswith(".service"):
             expected = expected.replace("=/opt/respkv/bin/respkv ", f"={sys.executable} -m respkv ")
         assert printed == expected
 
@@ -70,7 +70,7 @@ def test_a_checkout_prints_its_own_files(capsys: pytest.CaptureFixture[str]) -> 
 
 def test_the_help_and_the_error_for_an_unknown_name_list_every_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["example", "--help"]) == 0
-    assert re.findall(r"^ +(\w+)   +\w", capsys.readouterr().out, re.M) == list(example.FILES)
+    assert re.findall(r"^ +([\w-]+)   +\w", capsys.readouterr().out, re.M) == list(example.FILES)
     assert main(["example", "unit"]) == 2
     assert capsys.readouterr() == ("", f"respkv: NAME: must be one of {', '.join(example.FILES)}, not 'unit'\n")
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import subprocess
+from pathlib import Path
 from typing import Any
 
 from tests.support.cluster import ROOT
 
 TOOLS = ROOT / ".deploy-tools/bin"
 MANIFEST = ROOT / "conf/kubernetes.yaml"
+BACKUP_MANIFEST = ROOT / "conf/kubernetes-backup.yaml"
 ALERTS = ROOT / "conf/alerts.yml"
 _TO_JSON = "import json, sys, yaml; json.dump(list(yaml.safe_load_all(sys.stdin)), sys.stdout)"
 
@@ -20,6 +22,6 @@ def load_yaml(text: str) -> list[Any]:
     return list(json.loads(done.stdout))
 
 
-def manifest() -> dict[tuple[str, str], Any]:
+def manifest(file: Path = MANIFEST) -> dict[tuple[str, str], Any]:
     """Returns the Kubernetes objects by kind and name."""
-    return {(each["kind"], each["metadata"]["name"]): each for each in load_yaml(MANIFEST.read_text())}
+    return {(each["kind"], each["metadata"]["name"]): each for each in load_yaml(file.read_text())}

@@ -1,0 +1,55 @@
+# The archiver, which continuously backs up the cluster of kubernetes.yaml to S3. It belongs in the same namespace.
+# docs/kubernetes.md explains how to create the Secret `respkv-backup`.
+#
+# Set `image` and the destination before you apply this file.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: respkv-backup
+  # Not the nodes' label, by which their Services, their disruption budget and the update loop select pods.
+  labels: {app.kubernetes.io/name: respkv-backup}
+spec:
+  # A destination has one archiver. If pods overlap after an eviction, the new one is refused and restarts.
+  replicas: 1
+  strategy:
+    type: Recreate
+  selector:
+    matchLabels: {app.kubernetes.io/name: respkv-backup}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: respkv-backup}
+    spec:
+      terminationGracePeriodSeconds: 30
+      automountServiceAccountToken: false
+      enableServiceLinks: false  # their variables would begin with RESPKV_, like the options
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 6379
+        runAsGroup: 6379
+        fsGroup: 6379
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        # No probes: the archiver retries by itself, and the nodes report the age of the backup.
+        - name: archiver
+          image: respkv:0.3.0
+          args:
+            - backup
+            - run
+            - s3://bucket/prefix  # or a directory on a volume that you mount
+            - --url=redis://respkv:6379  # any ready node; the archiver then connects to each node by its name
+            - --retention=7d
+            - --base-every=1d
+          env:
+            - name: RESPKVCLI_AUTH
+              valueFrom:
+                secretKeyRef: {name: respkv, key: password}
+          envFrom:
+            - secretRef: {name: respkv-backup}  # the AWS_* variables
+          resources:  # its memory does not grow with the data
+            requests: {cpu: 250m, memory: 512Mi}
+            limits: {memory: 512Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
