@@ -15,7 +15,11 @@ from respkv.reply import RespError
 
 _LIST: Final = re.compile(rb"[+-]?[0-9]{1,20}(,[+-]?[0-9]{1,20})*")
 NAMING_DATABASES: Final = frozenset(("select", "swapdb", "move", "copy"))
-_USING_ALL: Final = frozenset(("flushall", "backup|begin", "backup|claim", "backup|cut", "backup|read"))
+LIKE_BACKUP_BEGIN: Final = ("backup|claim", "backup|cut", "backup|forget", "backup|info", "backup|log", "backup|report")
+"""Commands that need the same rights as BACKUP BEGIN, including permission for that command."""
+READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|read", *LIKE_BACKUP_BEGIN))
+"""Commands that back up all keys without naming any. They require all databases, and `~*` or `%R~*`."""
+_USING_ALL: Final = frozenset(("flushall", *READING_EVERY_KEY))
 _DATA_CATEGORIES: Final = frozenset(("keyspace", "read", "write"))
 _OTHERS_USING_SELECTED: Final = frozenset(("cluster|countkeysinslot", "cluster|getkeysinslot", "debug"))
 

@@ -13,7 +13,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from respkv.acl.catalog import catalog
-from respkv.acl.databases import NAMING_DATABASES, databases_of, parse_list
+from respkv.acl.databases import LIKE_BACKUP_BEGIN, NAMING_DATABASES, READING_EVERY_KEY, databases_of, parse_list
 from respkv.acl.foreign import is_unimplemented
 from respkv.commands.access import NOT_KEY, Access, channels_of, keys_and_access
 from respkv.commands.core.args import INT32_MAX
@@ -26,9 +26,7 @@ _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
 _PREFIX_PATTERN: Final = re.compile(rb"([^*?\[\\]+)\*")
-_READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|claim", "backup|cut", "backup|read"))
-"""Commands that return the values of all keys without naming any. They require `~*` or `%R~*`."""
-_ALSO_REQUIRES: Final = {"backup|claim": "backup|begin", "backup|cut": "backup|begin"}
+_ALSO_REQUIRES: Final = dict.fromkeys(LIKE_BACKUP_BEGIN, "backup|begin")
 """Commands that give the same access as another command, and therefore need permission for that one too."""
 
 UNKNOWN: Final = "Unknown command or category name in ACL"
@@ -369,7 +367,7 @@ class Selector:
         if not (self.every_command or "no_auth" in spec.flags or self._allows(spec, args)):
             return Denial(COMMAND, 0)
         if not self.every_key:
-            if spec.name in _READING_EVERY_KEY and not self.reads_every_key:
+            if spec.name in READING_EVERY_KEY and not self.reads_every_key:
                 return Denial(KEY, 0)
             for position, access in keys_and_access(spec, args):
                 if not self.allows_key(args[position], access):

@@ -52,6 +52,7 @@ from respkv.server.events.pubsub import Messaging
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.endpoints import Endpoints
+from respkv.server.host.log_pages import LogPages
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits
@@ -131,6 +132,7 @@ class ServerComponents:
         self._on_fault = node.on_client_fault
         self.process = ProcessInfo(clock)
         self.snapshots = BackupSnapshots()
+        self.log_pages = LogPages(node.replicas, node.maps, node.cluster_id, node.unix_ms)
         self.debug_flags = DebugFlags()
         self.stats = Stats(clock)
         self.migration_stats = MigrationStats()
@@ -210,6 +212,7 @@ class ServerComponents:
             Journal: self.journal,
             Live: self.config,
             LocalReplicas: self.replicas,
+            LogPages: self.log_pages,
             MapStore: self.maps,
             MetricSources: self.metric_sources,
             Monitors: self.monitors,

@@ -1,10 +1,10 @@
-"""BACKUP: reads point-in-time snapshots of the shards' data files, for `respkv export`.
+"""BACKUP: reads point-in-time snapshots of the shards' data files and their logs, for `respkv export` and backups.
 
 BACKUP BEGIN takes a snapshot of one shard on its leader. BACKUP CUT takes a cut, whose snapshots stay on the leaders
 until BACKUP CLAIM asks for them. A snapshot holds every write that was acknowledged before the command that took it.
 
 A connection has at most one snapshot, which is released when it closes. Writes and merges continue meanwhile. The user
-needs read access to all keys, and CUT and CLAIM also need permission for BEGIN (`respkv.acl.selector`).
+needs read access to all keys, and permission for BEGIN (`respkv.acl.databases`).
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from __future__ import annotations
 import asyncio
 import os
 from functools import partial
+
+from msgspec.msgpack import encode
 
 from respkv import errors
 from respkv.commands.core.args import integer
@@ -21,6 +23,7 @@ from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.shards import has_writes_in_flight
+from respkv.server.host.log_pages import LogPages
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
@@ -43,6 +46,12 @@ class BackupSnapshots(dict[int, Snapshot]):
         self.release(client)
         self[client] = snapshot
         return [[file.name.encode(), file.length] for file in snapshot.files]
+
+    def of(self, client: int) -> Snapshot:
+        """Returns the client's snapshot. Raises RespError if it has none."""
+        if client not in self:
+            raise errors.generic("no backup is in progress; send BACKUP BEGIN first")
+        return self[client]
 
     def release(self, client: int) -> None:
         """Closes the client's snapshot, if it has one."""
@@ -135,11 +144,14 @@ def backup_claim(call: Call, cuts: Cuts, snapshots: BackupSnapshots) -> Reply:
     return snapshots.assign(call.session.id, snapshot)
 
 
+@_backup("BACKUP|INFO", arity=2, summary="Return the snapshot's position in the shard's log, as MessagePack")
+def backup_info(call: Call, snapshots: BackupSnapshots, pages: LogPages) -> Reply:
+    return encode(pages.describe(snapshots.of(call.session.id)))
+
+
 @_backup("BACKUP|READ", arity=4, summary="Read a chunk of a snapshot file", syntax="file:integer offset:integer")
 def backup_read(call: Call, snapshots: BackupSnapshots) -> Reply:
-    snapshot, number, offset = snapshots.get(call.session.id), integer(call.args[2]), integer(call.args[3])
-    if snapshot is None:
-        raise errors.generic("no backup is in progress; send BACKUP BEGIN first")
+    number, offset, snapshot = integer(call.args[2]), integer(call.args[3]), snapshots.of(call.session.id)
     if not (0 <= number < len(snapshot.files) and offset >= 0):
         raise errors.generic("no such file")
     file = snapshot.files[number]
@@ -156,3 +168,16 @@ def backup_read(call: Call, snapshots: BackupSnapshots) -> Reply:
 def backup_end(call: Call, snapshots: BackupSnapshots) -> Reply:
     snapshots.release(call.session.id)
     return OK
+
+
+@_backup(
+    "BACKUP|LOG",
+    arity=4,
+    summary="Read a shard's applied log entries from an index on, as MessagePack",
+    syntax="shard:integer index:integer",
+)
+def backup_log(call: Call, pages: LogPages) -> Reply | Later:
+    shard, index = integer(call.args[2]), integer(call.args[3])
+    if shard < 0 or index < 0:
+        raise errors.generic("the shard and the index must not be negative")
+    return pages.read(shard, index, call.later_exclusive) or LATER

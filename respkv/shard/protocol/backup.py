@@ -13,11 +13,13 @@ class SnapshotInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         history: the id in the manifest of the node's data directory. `respkv recover` replaces it.
+        former_histories: the ids that the cluster had before each `respkv recover`, oldest first.
         index, term: those of the last Raft entry that the snapshot contains.
         now_ms: the node's time of day.
     """
 
     history: str
+    former_histories: tuple[str, ...] = ()
     index: int
     term: int
     now_ms: int

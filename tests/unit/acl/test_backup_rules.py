@@ -1,4 +1,4 @@
-"""ACL rules that deny BACKUP BEGIN also deny the other ways to get a snapshot."""
+"""ACL rules that deny BACKUP BEGIN also deny the other ways to back up the data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from respkv.acl.users import Users
 from respkv.commands.core.table import resolve
 
 
-@pytest.mark.parametrize("command", [b"BACKUP CUT", b"BACKUP CLAIM 0 1"])
+@pytest.mark.parametrize("command", [b"BACKUP CUT", b"BACKUP CLAIM 0 1", b"BACKUP INFO", b"BACKUP LOG 0 1"])
 @pytest.mark.parametrize(
     ("rules", "is_allowed"),
     [
@@ -23,7 +23,9 @@ from respkv.commands.core.table import resolve
         ("%R~* +backup", True),
     ],
 )
-def test_a_cut_also_requires_permission_for_backup_begin(command: bytes, rules: str, is_allowed: bool) -> None:
+def test_other_subcommands_also_require_permission_for_backup_begin(
+    command: bytes, rules: str, is_allowed: bool
+) -> None:
     user = Users.from_text(f"user u {rules}\n".encode(), "users.acl", default_user())[b"u"]
     args = command.split()
     assert (user.check(resolve(args), args, 0) is None) == is_allowed
