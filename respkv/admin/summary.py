@@ -15,8 +15,10 @@ from respkv.admin.changes import describe_progress
 from respkv.admin.overview import NodeStatus, find_leaders, find_mismatches, find_warnings
 from respkv.cluster.map import FIRST_VERSION
 from respkv.control.status import ChangeStatus, ClusterStatus, ShardStatus
+from respkv.printable import printable
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
+BACKUP_WARNING_S: Final = 60  # as in conf/alerts.yml
 _REMEDIES: Final = {
     "disk": "free or add disk space",
     "memory": "delete keys or raise the limit",
@@ -123,6 +125,24 @@ class ChangeSummary(msgspec.Struct, frozen=True, kw_only=True):
     progress: str
 
 
+class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """Continuous backup, as the archivers have reported it to the nodes.
+
+    Attributes:
+        restorable_time: the Unix time of the newest restorable point; None if there is none.
+        restorable_age_seconds: the age of that point, or else the time since the first report.
+        report_age_seconds: the time since the last report.
+        problem: why the archiver is failing, according to that report.
+        description: one line of text with the age of the point.
+    """
+
+    restorable_time: int | None
+    restorable_age_seconds: float
+    report_age_seconds: float
+    problem: str | None
+    description: str
+
+
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The whole cluster.
 
@@ -130,6 +150,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
         healthy: every node in `nodes` is up, not degraded and connected to the cluster, every shard has a leader, and
             no replicas are known to differ.
         cluster: None if no respkv node responded.
+        backup: None if no node that responded has a report from an archiver.
         down_since: the members that neither responded nor are connected to one that did, each with the earliest Unix
             time since which a responding node has had no connection to it.
     """
@@ -137,6 +158,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     healthy: bool
     cluster: ClusterSummary | None
     change: ChangeSummary | None
+    backup: BackupSummary | None
     nodes: tuple[NodeSummary, ...]
     down_since: dict[str, int]
     shards: tuple[ShardSummary, ...]
@@ -163,12 +185,14 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     links = isolated + _address_warnings(nodes, views)
     outages = _refounding_warnings(nodes) + _majority_warnings(shards, down_since) + _prepared_warnings(shards)
     shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
-    warnings = mismatches + outages + shortages + links + settings + idle + zones
+    backup = _backup(nodes)
+    warnings = mismatches + outages + shortages + links + _backup_warnings(backup) + settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not mismatches and not isolated,
         cluster=_cluster(nodes, newest),
         change=None if change is None else _change(change),
+        backup=backup,
         nodes=described,
         down_since=down_since,
         shards=shards,
@@ -178,6 +202,31 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
 
 def _change(change: ChangeStatus) -> ChangeSummary:
     return msgspec.convert(msgspec.structs.asdict(change) | {"progress": describe_progress(change)}, ChangeSummary)
+
+
+def _backup(nodes: Sequence[NodeStatus]) -> BackupSummary | None:
+    """Takes the newest point and the newest report of any node, since the archiver may not reach them all."""
+    infos = [node.info for node in nodes if "backup_restorable_time" in node.info]
+    if not infos:
+        return None
+    points = [(int(info["backup_restorable_time"]), float(info["backup_restorable_age_seconds"])) for info in infos]
+    at, age_s = max(points)  # without a point, this is the longest wait for one
+    last = min(infos, key=lambda info: float(info["backup_report_age_seconds"]))
+    age = _duration(age_s)
+    return BackupSummary(
+        restorable_time=at or None,
+        restorable_age_seconds=age_s,
+        report_age_seconds=float(last["backup_report_age_seconds"]),
+        problem=printable(last["backup_problem"]) or None,
+        description=f"the newest restorable point is {age} old" if at else f"no restorable point after {age}",
+    )
+
+
+def _duration(seconds: float) -> str:
+    for unit, unit_s in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{int(seconds // unit_s)} {unit}"
+    return f"{max(0, int(seconds))} s"
 
 
 def _cluster(nodes: Sequence[NodeStatus], newest: ClusterStatus | None) -> ClusterSummary | None:
@@ -346,6 +395,23 @@ def _degraded_warning(node: NodeStatus) -> str:
         cause += f" ({node.disk_free_bytes >> 20} MiB free, {headroom_bytes >> 20} MiB required)"
     remedy = "; ".join(_REMEDIES[each] for each in shortages if each in _REMEDIES) or "see its log"
     return f"{node.node} is degraded, because {cause}: {remedy}"
+
+
+def _backup_warnings(backup: BackupSummary | None) -> list[str]:
+    if backup is None:
+        return []
+    if backup.report_age_seconds > BACKUP_WARNING_S:
+        last_problem = f" (its last problem: {backup.problem})" if backup.problem else ""
+        cause = f"the archiver has not reported for {_duration(backup.report_age_seconds)}{last_problem}"
+        remedy = "start or reconnect it"
+    elif backup.problem:
+        cause, remedy = f"the archiver is failing ({backup.problem})", "correct that, and it continues by itself"
+    elif backup.restorable_age_seconds > BACKUP_WARNING_S:
+        cause, remedy = "the archiver is behind", "wait if it is copying a base, or else see its log"
+    else:
+        return []
+    forget = "if it was stopped for good, `respkv backup forget` ends this warning"
+    return [f"{backup.description}, and {cause}: {remedy}; {forget}"]
 
 
 def _links_to(name: str, views: Sequence[ClusterStatus]) -> dict[str, bool]:

@@ -75,6 +75,8 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
         out.print(_shards_table(summary))
     if cluster is not None:
         print(describe_cluster(cluster.version, is_upgrade_due=cluster.upgrade_due))
+    if summary.backup is not None:
+        print(f"backup: {summary.backup.description}")
     if change is not None:
         print(printable(f"running `{change.title}`: {change.progress}"))
     for warning in summary.warnings:

@@ -161,11 +161,13 @@ def _table(title: str, *columns: str) -> Table:
 
 
 def _notices(now: dict[str, Any]) -> list[Text]:
-    """Returns the lines above the tables: the protocol version, any membership change, errors and warnings."""
+    """Returns the lines above the tables: the cluster version, the backup, any change, errors and warnings."""
     lines = []
     if cluster := now["cluster"]:
         version = describe_cluster(cluster["version"], is_upgrade_due=cluster["upgrade_due"])
         lines.append(cell(version, "yellow" if cluster["upgrade_due"] else "dim"))
+    if backup := now["backup"]:
+        lines.append(cell(f"backup: {backup['description']}", "dim"))
     if change := now["change"]:
         lines.append(cell(f"running `{change['title']}`: {change['progress']}", "cyan"))
     for node in now["nodes"]:

@@ -112,6 +112,63 @@ def test_a_leader_that_awaits_an_outcome_for_long_is_reported(members: Any, role
     assert re.match(f"shard 1 accepts no writes, because it has waited 12 s .*: {remedy}", warning)
 
 
+def backup_fields(age_s: int, report_age_s: int = 0, problem: str = "", *, has_point: bool = True) -> dict[str, str]:
+    return {
+        "backup_restorable_age_seconds": str(age_s),
+        "backup_restorable_time": str(1_700_000_000 - age_s if has_point else 0),
+        "backup_report_age_seconds": str(report_age_s),
+        "backup_problem": problem,
+    }
+
+
+def with_backup(*fields: dict[str, str]) -> list[NodeStatus]:
+    """Returns a healthy cluster whose first nodes have these INFO fields."""
+    view = status(THREE, [shard(0, "n1 n2 n3")])
+    nodes = [responding("n1", view, "leader"), responding("n2", view, "follower"), responding("n3", view, "follower")]
+    for node, each in zip(nodes, fields, strict=False):
+        node.info |= each
+    return nodes
+
+
+@pytest.mark.parametrize("command", ["status", "top --once --every 0"])
+def test_the_age_of_the_backup_is_shown_only_if_there_is_one(command: str, shown: Any) -> None:
+    text = shown(command, with_backup(backup_fields(60)))
+    assert "backup: the newest restorable point is 60 s old" in text
+    assert "warning" not in text
+    assert not re.search("backup|warning", shown(command, with_backup()))
+
+
+def test_nodes_that_the_archiver_does_not_reach_cause_no_warning(shown: Any) -> None:
+    nodes = with_backup(backup_fields(900, 800, "disk full"), backup_fields(2, 1), backup_fields(0, 1, has_point=False))
+    document = json.loads(shown("status --json", nodes))
+    assert document["warnings"] == []
+    assert document["backup"] == {
+        "restorable_time": 1_699_999_998,
+        "restorable_age_seconds": 2,
+        "report_age_seconds": 1,
+        "problem": None,
+        "description": "the newest restorable point is 2 s old",
+    }
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        (backup_fields(61), "is 61 s old, and the archiver is behind: wait"),
+        (backup_fields(7200, has_point=False), "no restorable point after 2 h, and the archiver is behind"),
+        (backup_fields(1, 0, "disk full\x1b"), "is 1 s old, and the archiver is failing (disk full\\x1b): correct"),
+        (backup_fields(200_000, 190_000), "is 2 days old, and the archiver has not reported for 2 days: start"),
+        (backup_fields(900, 300, "disk full"), "has not reported for 5 min (its last problem: disk full): start"),
+    ],
+)
+def test_an_old_or_failing_backup_is_a_warning_but_not_unhealthy(fields: dict[str, str], expected: str) -> None:
+    summary = summarize(with_backup(fields, backup_fields(0, 10**6, has_point=False)))
+    [warning] = summary.warnings
+    assert expected in warning
+    assert "`respkv backup forget`" in warning
+    assert summary.healthy
+
+
 def test_top_shows_cross_shard_rates_that_are_never_negative() -> None:
     def sample(*counts: int) -> dict[str, Any]:
         counters = dict(zip(CROSS_SHARD_COUNTERS, counts, strict=True))
@@ -204,7 +261,9 @@ def test_a_single_node_without_replicas_is_healthy_if_it_knows_the_leaders() -> 
 
 def test_the_json_document_always_has_the_documented_keys(shown: Any) -> None:
     view = status(THREE, [shard(0, "n1 n2 n3")], change=CHANGE)
-    clusters = [responding("n1", view, "leader"), unreachable("n2")], [responding("n1", None, "leader")]
+    leader = responding("n1", view, "leader")
+    leader.info |= backup_fields(1)
+    clusters = [leader, unreachable("n2")], [responding("n1", None, "leader")]
     new, old, dead = (json.loads(shown("status --json", nodes)) for nodes in (*clusters, [unreachable("n1")]))
     assert new.keys() == old.keys() == dead.keys()
     assert all(node.keys() == new["nodes"][0].keys() for each in (new, old, dead) for node in each["nodes"])
@@ -212,7 +271,7 @@ def test_the_json_document_always_has_the_documented_keys(shown: Any) -> None:
     assert (dead["cluster"], dead["healthy"]) == (None, False)
     parts = new, new["cluster"], new["change"], new["nodes"][0], new["shards"][0], new["shards"][0]["replicas"][0]
     manual = (ROOT / "docs/reference/status.md").read_text()
-    assert [key for part in parts for key in part if f"`{key}`" not in manual] == []
+    assert [key for part in (*parts, new["backup"]) for key in part if f"`{key}`" not in manual] == []
 
 
 def serve(monkeypatch: pytest.MonkeyPatch, by_port: dict[int, tuple[str, ClusterStatus]]) -> None:
