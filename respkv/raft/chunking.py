@@ -123,7 +123,7 @@ def chunks_before(log: ShardLog, entries: list[Entry], position: int, new_from: 
     return chunks
 
 
-def collect(log: ShardLog, index: int) -> tuple[bytes, list[memoryview]]:
+def collect(log: list[Entry], index: int) -> tuple[bytes, list[memoryview]]:
     """Returns the head and body of the large command whose last entry is `index`.
 
     Raises:

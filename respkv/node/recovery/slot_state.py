@@ -14,19 +14,19 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
 from respkv.keyspace.hash_slot import as_ranges
 from respkv.keyspace.slots import SlotRecord, decode_slot_record, encode_slot_record, slot_of_stored
 from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, SLOT_RECORD_KEY, TIMERS_BUCKET, TYPE
-from respkv.raft.chunking import LAST, Body, ChunkedAppend, collect
+from respkv.raft.chunking import Body, ChunkedAppend
 from respkv.raft.log import ShardLog
 from respkv.shard.protocol.cross_shard import Intent, decode_intent, encode_intent
-from respkv.shard.protocol.entry import Written, columns_of, decode_entry, encode_entry, is_entry, written
+from respkv.shard.protocol.entry import Row, Written, columns_of, encode_entry, entry_at, rows_of, written
 from respkv.storage import record
-from respkv.storage.batch import CLEAR_FIELD, Batch, Columns
+from respkv.storage.batch import CLEAR_FIELD, Batch
 from respkv.storage.engine import Engine, Reader
 from respkv.storage.opening import open_engine
 
@@ -69,42 +69,15 @@ class SlotRewrite(msgspec.Struct, frozen=True, kw_only=True):
     kept: Ranges
 
 
-class _Row(NamedTuple):
-    """One record of a log entry or an intent."""
-
-    bucket: int
-    key: bytes
-    field: int
-    encoded: memoryview
-
-    @property
-    def value(self) -> bytes:
-        return bytes(self.encoded[record.HEADER_BYTES + len(self.key) : -record.TRAILER_BYTES])
-
-
-def _rows(columns: Columns) -> Iterator[_Row]:
-    records, start = memoryview(columns.records), 0
-    fields = columns.fields or [0] * len(columns.keys)
-    for bucket, key, size, field in zip(columns.buckets, columns.keys, columns.sizes, fields, strict=True):
-        yield _Row(bucket, key, field, records[start : start + size])
-        start += size
-
-
-def _written(rows: list[_Row]) -> Written:
+def _written(rows: list[Row]) -> Written:
     buckets, keys, fields, encoded = zip(*rows, strict=True) if rows else ((), (), (), ())
     return Written(list(buckets), list(keys), list(map(len, encoded)), b"".join(encoded), list(fields))
 
 
-def _entry_rows(shard_log: ShardLog, index: int) -> Iterable[_Row]:
+def _entry_rows(shard_log: ShardLog, index: int) -> Iterable[Row]:
     """Returns the records that the entry at `index` writes."""
-    command, records = shard_log[index - shard_log.base_index][0], None
-    if command[0] == LAST:
-        head, chunks = collect(shard_log, index)
-        command, records = (b"\0" + head, b"".join(chunks)) if head else (b"".join(chunks), None)
-    if not is_entry(command):
-        return ()
-    columns = columns_of(decode_entry(command).writes)
-    return _rows(columns if records is None else columns._replace(records=records))
+    entry = entry_at(shard_log, index)
+    return () if entry is None else rows_of(entry[1])
 
 
 @contextlib.contextmanager
@@ -129,7 +102,7 @@ class SlotState:
             for index in range(max(1, engine.applied) + 1, shard_log.last_index + 1):
                 self._note(_entry_rows(shard_log, index))
 
-    def _note(self, rows: Iterable[_Row]) -> None:
+    def _note(self, rows: Iterable[Row]) -> None:
         for row in rows:
             if row.field == CLEAR_FIELD:
                 self._unapplied.clear(row.key)
@@ -155,7 +128,7 @@ class SlotState:
     def _prepared_handover(self) -> SlotRecord | None:
         """Returns the slot record that the intent would write, if the intent is a handover."""
         intent = self._intent()
-        for row in () if intent is None else _rows(columns_of([intent.writes])):
+        for row in () if intent is None else rows_of(columns_of([intent.writes])):
             if row.key == SLOT_RECORD_KEY and (after := decode_slot_record(row.value)).epoch != self._record().epoch:
                 return after
         return None
@@ -192,14 +165,14 @@ class SlotState:
             SLOT_RECORD_KEY, encode_slot_record(SlotRecord(rewrite.epoch, clock_ms=self._record().clock_ms)), TYPE
         )
         if (intent := self._intent()) is not None:
-            batch.put(INTENT_KEY, encode_intent(_restricted(intent, kept, next(_rows(batch.columns())))), TYPE)
+            batch.put(INTENT_KEY, encode_intent(_restricted(intent, kept, next(rows_of(batch.columns())))), TYPE)
         yield [written(batch.columns())]
 
     def _settle_handover(self, *, is_committed: bool) -> list[Written]:
         intent = self._intent()
         assert intent is not None
         writes = [*([intent.writes] if is_committed else []), self._removal([INTENT_KEY])]
-        self._note(_rows(columns_of(writes)))
+        self._note(rows_of(columns_of(writes)))
         return writes
 
     def _removal(self, keys: list[bytes]) -> Written:
@@ -209,14 +182,14 @@ class SlotState:
         return written(batch.columns())
 
 
-def _restricted(intent: Intent, kept: set[int], slot_record: _Row) -> Intent:
+def _restricted(intent: Intent, kept: set[int], slot_record: Row) -> Intent:
     """Returns an intent that writes no key outside the slots `kept`, and `slot_record` instead of an older one.
 
     The intent of a FLUSHALL writes the slot record again. Shard 0 still decides whether the intent is applied.
     """
     rows = [
         slot_record if row.key == SLOT_RECORD_KEY else row
-        for row in _rows(columns_of([intent.writes]))
+        for row in rows_of(columns_of([intent.writes]))
         if row.field == CLEAR_FIELD or (slot := slot_of_stored(row.key)) < 0 or slot in kept
     ]
     return Intent(intent.round, _written(rows), intent.origins)

@@ -18,17 +18,18 @@ Entries of version 0.1.0 hold commands instead; see `respkv.shard.protocol.legac
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Annotated, Any, Final
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
 from respkv.keyspace.system import BUCKETS
 from respkv.peers import codec
+from respkv.raft import chunking
 from respkv.reply_limit import ELEMENT_BYTES, size_of
 from respkv.shard.protocol.runs import Puts
 from respkv.storage.batch import Columns
-from respkv.storage.record import OVERHEAD_BYTES
+from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, TRAILER_BYTES
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 FORMAT: Final = 2
@@ -82,6 +83,22 @@ def decode_entry(command: bytes) -> Entry:
     return _decode(memoryview(command)[1:])
 
 
+def entry_at(log: list[tuple[bytes, int, int]], index: int) -> tuple[int, Columns] | None:
+    """Returns the timestamp and records of entry `index` of a Raft log, or None if it is not in the current format.
+
+    The chunks of a large entry are joined. Raises ValueError if they are missing.
+    """
+    command, records = log[index - log[0][1]][0], None
+    if command[0] == chunking.LAST:
+        head, chunks = chunking.collect(log, index)
+        command, records = (b"\0" + head, b"".join(chunks)) if head else (b"".join(chunks), None)
+    if not is_entry(command):
+        return None
+    entry = decode_entry(command)
+    columns = columns_of(entry.writes)
+    return entry.now_ms, columns if records is None else columns._replace(records=records)
+
+
 def written(columns: Columns) -> Written:
     """Converts columns to their wire form."""
     return Written(columns.buckets, columns.keys, columns.sizes, columns.records, list(columns.fields))
@@ -102,6 +119,27 @@ def columns_of(writes: Sequence[Written | Puts]) -> Columns:
         b"".join([each.records for each in writes]),
         fields,
     )
+
+
+class Row(NamedTuple):
+    """One record of a log entry or an intent."""
+
+    bucket: int
+    key: bytes
+    field: int
+    encoded: memoryview
+
+    @property
+    def value(self) -> bytes:
+        return bytes(self.encoded[HEADER_BYTES + len(self.key) : -TRAILER_BYTES])
+
+
+def rows_of(columns: Columns) -> Iterator[Row]:
+    records, start = memoryview(columns.records), 0
+    fields = columns.fields or [0] * len(columns.keys)
+    for bucket, key, size, field in zip(columns.buckets, columns.keys, columns.sizes, fields, strict=True):
+        yield Row(bucket, key, field, records[start : start + size])
+        start += size
 
 
 def encode_replies(replies: list[Any], tunables: Tunables = DEFAULT_TUNABLES) -> bytes:

@@ -1,0 +1,145 @@
+"""Takes snapshots of a cluster's shards with the BACKUP command, and reads their files."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Final
+
+from respkv.admin.client import Address, ClientError
+from respkv.admin.overview import find_leaders, gather
+from respkv.admin.transfer.pipeline import Pipeline
+
+_CHUNK_BYTES: Final = 256 << 10
+_PIPELINED_CHUNKS: Final = 4
+_LEADER_TIMEOUT_S: Final = 10.0  # how long a shard may be without a leader
+_NO_CUT_REASONS: Final = {
+    "ERR unknown subcommand": "the server runs an earlier release",
+    "needs cluster version 2": "the cluster version is 1 (`respkv change upgrade` raises it)",
+    "NOPERM": "the user lacks the ACL rule +backup",
+}
+"""The errors of BACKUP CUT after which the shards are exported one by one, each with its explanation."""
+
+
+class Leaders:
+    """Finds each shard's leader by asking any known node.
+
+    Attributes:
+        slot_counts: the number of slots of each shard, as of the last `find`; None if a change is moving slots.
+    """
+
+    def __init__(self, *nodes: Address) -> None:
+        self.slot_counts: dict[int, int] | None = {}
+        self._nodes = list(nodes)
+        self._addresses: dict[str, Address] = {}
+
+    def address_of(self, node: str) -> Address:
+        """Returns the address that the last `find` saw for the node with this name. Raises ClientError."""
+        if node not in self._addresses:
+            raise ClientError(f"the address of node {node} is unknown; check it with `respkv status`")
+        return self._addresses[node]
+
+    def find(self) -> dict[int, Address]:
+        """Returns the leader of each shard that owns slots. Raises ClientError.
+
+        It waits up to `_LEADER_TIMEOUT_S` for an election.
+        """
+        deadline = time.monotonic() + _LEADER_TIMEOUT_S
+        while True:
+            for endpoint in tuple(self._nodes):
+                try:
+                    return self._ask(endpoint)
+                except ClientError as error:
+                    if time.monotonic() > deadline or error.code:
+                        raise
+            time.sleep(_LEADER_TIMEOUT_S / 100)
+
+    def _ask(self, first: Address) -> dict[int, Address]:
+        nodes = gather(first)
+        if nodes[0].error:
+            raise ClientError(nodes[0].error, nodes[0].reason if nodes[0].refuses else "")
+        leaders = find_leaders(nodes)
+        if not leaders:
+            raise ClientError("the server is not a respkv node; check --url", "ERR")
+        views = filter(None, (node.membership for node in nodes))
+        if (newest := max(views, key=lambda view: view.revision, default=None)) is not None:
+            counts = {shard.id: shard.slots for shard in newest.shards if shard.slots}
+            leaders = {shard: leaders.get(shard) for shard in counts}
+            self.slot_counts = None if newest.change is not None and newest.change.slots else counts
+        if None in leaders.values():
+            raise ClientError("a shard has no leader; `respkv status` shows which nodes to start")
+        addresses = {node.node: Address.parse(node.address) for node in nodes}
+        found = {name: replace(first, host=endpoint.host, port=endpoint.port) for name, endpoint in addresses.items()}
+        self._addresses = found
+        self._nodes = list(dict.fromkeys((*self._nodes, *found.values())))
+        return {shard: found[name] for shard, name in leaders.items() if name is not None}
+
+
+class NoCut(Exception):
+    """The cluster refuses to take a cut for this client; the message says why."""
+
+
+class RemoteSnapshot:
+    """A snapshot of the data files of `shard`, which a server keeps for the connection `node` until it closes.
+
+    `opening` is the BACKUP subcommand that obtains it: BEGIN takes a new snapshot, and CLAIM takes over one that is
+    part of a cut. The constructor and `read` raise ClientError.
+
+    Attributes:
+        files: the name and size of each file.
+    """
+
+    def __init__(self, shard: int, node: Pipeline, *opening: str) -> None:
+        self.shard = shard
+        self.node = node
+        self.files: list[tuple[str, int]] = [(name.decode(), size) for name, size in node.call("BACKUP", *opening)]
+        self.size_bytes = sum(size for _, size in self.files)
+
+    def read(self, number: int) -> Iterator[bytes]:
+        """Yields the contents of file `number` in parts of about a megabyte."""
+        offsets = range(0, self.files[number][1], _CHUNK_BYTES)
+        for start in range(0, len(offsets), _PIPELINED_CHUNKS):
+            began_at = time.monotonic()
+            reads = [("BACKUP", "READ", number, offset) for offset in offsets[start : start + _PIPELINED_CHUNKS]]
+            part = b"".join(self.node.checked(reads))
+            busy_s = time.monotonic() - began_at
+            yield part
+            time.sleep(busy_s)  # leave the node idle at least half of the time
+
+
+def open_shard(
+    leaders: Leaders, slot_counts: dict[int, int] | None, shard: int, connections: ExitStack
+) -> list[RemoteSnapshot]:
+    """Takes a snapshot of one shard. `slot_counts` is the distribution of slots when the export began.
+
+    Snapshots that are not part of a cut would miss or repeat the keys of slots that move between them.
+    """
+    address = leaders.find().get(shard)
+    if address is not None:
+        snapshot = RemoteSnapshot(shard, connections.enter_context(Pipeline(address)), "BEGIN", str(shard))
+        leaders.find()
+        if slot_counts is not None and leaders.slot_counts == slot_counts:
+            return [snapshot]
+    raise ClientError("slots are being moved between shards; run the export again when that change has ended", "ERR")
+
+
+def open_cut(leaders: Leaders, connections: ExitStack) -> list[RemoteSnapshot]:
+    """Takes a cut, and binds each of its snapshots to a connection (BACKUP CLAIM).
+
+    All are claimed at once, because a node soon releases a snapshot that no connection has claimed.
+    """
+    with Pipeline(leaders.find()[0]) as coordinator:
+        try:
+            cut = coordinator.call("BACKUP", "CUT")
+        except ClientError as error:
+            for text, reason in _NO_CUT_REASONS.items():
+                if text in str(error):
+                    raise NoCut(reason) from None
+            raise
+    snapshots = []
+    for name, token, shard in cut:
+        node = connections.enter_context(Pipeline(leaders.address_of(name.decode())))
+        snapshots.append(RemoteSnapshot(shard, node, "CLAIM", str(shard), str(token)))
+    return snapshots
