@@ -2,4 +2,16 @@
 
 The *archiver* is a client that copies snapshots and Raft logs from a cluster into an *archive*, which is a set of
 immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
+
+- A *log object* holds the entries that the archiver has read from all shards since the previous one.
+- Each entry has an *archive time*, in Unix microseconds. A restore to time T applies the entries before T.
+- A *base copy* is a cut, stored as *base pieces* and a *base index* that lists them.
+- A *timeline* is a series of log objects that misses no entry, with the base copies that were taken meanwhile.
+- A *restorable period* is a span of time for which a base copy and all later log objects are intact.
+
+| Part | Modules |
+| --- | --- |
+| The format | `objects`, `listing`, and `destination` with `directory`, `s3` and `opening` |
+| Writing | `archiver`, which runs `nodes`, `sequencer`, `bases` and `upkeep` |
+| Reading | `catalog`, `replay`, `restoring`, `verifying` |
 """
