@@ -51,6 +51,7 @@ from respkv.server.events.peer_messages import PeerMessages
 from respkv.server.events.pubsub import Messaging
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
+from respkv.server.host.archivers import Archivers
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.host.log_pages import LogPages
 from respkv.server.host.process import NodeControl, ProcessInfo
@@ -132,7 +133,6 @@ class ServerComponents:
         self._on_fault = node.on_client_fault
         self.process = ProcessInfo(clock)
         self.snapshots = BackupSnapshots()
-        self.log_pages = LogPages(node.replicas, node.maps, node.cluster_id, node.unix_ms)
         self.debug_flags = DebugFlags()
         self.stats = Stats(clock)
         self.migration_stats = MigrationStats()
@@ -142,6 +142,7 @@ class ServerComponents:
         self._build_events()
         self._build_dispatch(node.wake)
         self._build_control(node)
+        self._build_backup(node)
         self.services = self._list_services()
         self.metric_sources = self._metric_sources()
         self.handlers = Handlers(self.timekeeper, self._handler_components())
@@ -172,6 +173,7 @@ class ServerComponents:
         return MetricSources(
             access=self.access,
             acks=self.acks,
+            archivers=self.archivers,
             changes=self.changes,
             channels=self.channels,
             client_limits=self.client_limits,
@@ -200,6 +202,7 @@ class ServerComponents:
         """Returns the components that a command handler may declare as parameters, by class."""
         return {type(service): service for service in self.services} | {
             Access: self.access,
+            Archivers: self.archivers,
             BackupSnapshots: self.snapshots,
             Channels: self.channels,
             ClientRegistry: self.clients,
@@ -375,6 +378,13 @@ class ServerComponents:
             data_clients=self.clients,
             clock=clock,
         )
+
+    def _build_backup(self, node: NodeParts) -> None:
+        file = self.config.config.dir / "journal" / "archivers"
+        self.archivers = Archivers(
+            file, self.clients, worker=node.worker, disk=node.disk, clock=self.clock, unix_ms=node.unix_ms
+        )
+        self.log_pages = LogPages(node.replicas, node.maps, node.cluster_id, node.unix_ms)
 
     # -- calls from a component to one that is built after it
 

@@ -202,6 +202,7 @@ class Server(ServerComponents):
         self.outbox.tick()
         self.stats.sample()
         self.client_limits.poll()
+        self.archivers.save_if_due()
 
     # -- one loop iteration
 

@@ -18,11 +18,14 @@ from msgspec.msgpack import encode
 from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
+from respkv.config.live import Live
 from respkv.reply import OK, Reply, RespError
 from respkv.server.clients.registry import ClientRegistry
+from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.shards import has_writes_in_flight
+from respkv.server.host.archivers import Archivers
 from respkv.server.host.log_pages import LogPages
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.cross_shard.cuts import Cuts
@@ -181,3 +184,22 @@ def backup_log(call: Call, pages: LogPages) -> Reply | Later:
     if shard < 0 or index < 0:
         raise errors.generic("the shard and the index must not be negative")
     return pages.read(shard, index, call.later_exclusive) or LATER
+
+
+@_backup("BACKUP|REPORT", arity=3, summary="Tell this node what an archiver has stored", syntax="report")
+def backup_report(call: Call, archivers: Archivers, live: Live) -> Reply:
+    require_own_port(call.session, live.config, "BACKUP REPORT")
+    archivers.receive(call.args[2], call.session.id)
+    return OK
+
+
+@_backup("BACKUP|FORGET", arity=2, summary="Drop the reports of all archivers on this node and return their number")
+def backup_forget(call: Call, archivers: Archivers, live: Live) -> Later:
+    require_own_port(call.session, live.config, "BACKUP FORGET")
+    answer = call.later_exclusive()
+
+    def done(error: BaseException | None) -> None:
+        answer(count if error is None else errors.generic(f"the saved reports cannot be deleted: {error}"))
+
+    count = archivers.forget(done)
+    return LATER

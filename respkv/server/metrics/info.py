@@ -178,7 +178,7 @@ def persistence(sources: MetricSources) -> Fields:
 
     The AOF fields describe the journal. The RDB fields report no unsaved changes.
     """
-    journal = sources.journal
+    journal, backup = sources.journal, sources.archivers.status()
     return {
         "loading": 0,
         "async_loading": 0,
@@ -216,6 +216,7 @@ def persistence(sources: MetricSources) -> Fields:
         "aof_buffer_length": 0,
         "aof_pending_bio_fsync": int(journal.sequence > journal.synced),
         "aof_delayed_fsync": 0,
+        **{f"backup_{name}": value for name, value in (vars(backup) if backup else {}).items()},
     }
 
 

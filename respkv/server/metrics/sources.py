@@ -16,6 +16,7 @@ from respkv.server.clients.registry import ClientRegistry
 from respkv.server.events.channels import Channels
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
+from respkv.server.host.archivers import Archivers
 from respkv.server.host.process import ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits
@@ -36,6 +37,7 @@ class MetricSources:
 
     access: Access
     acks: Acks
+    archivers: Archivers
     changes: MembershipChanges
     channels: Channels
     client_limits: ClientLimits

@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 import pytest
 
 from respkv.raft.chunking import LAST, PIECE
 from respkv.server.host.log_pages import PAGE_BYTES
-from respkv.shard.protocol.backup import LogPage, SnapshotInfo
+from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.shard.protocol.entry import decode_entry
 from tests.fuzz.extremes import INT_MAX
+from tests.scenarios.server.archiver import decode, page
 from tests.sim.cluster import Sim
-
-
-def decode(reply: Any) -> LogPage:
-    assert isinstance(reply, bytes), reply
-    return msgspec.msgpack.decode(reply, type=LogPage)
-
-
-def page(sim: Sim, node: str, index: int, shard: int = 0) -> LogPage:
-    return decode(sim.call(node, f"BACKUP LOG {shard} {index}"))
 
 
 def describe(sim: Sim, node: str, shard: int = 0) -> SnapshotInfo:

@@ -42,7 +42,15 @@ def test_commands_that_use_data_need_the_selected_database(tenant: Wire) -> None
 
 def test_commands_need_the_databases_that_they_name(tenant: Wire, admin: Wire) -> None:
     assert tenant("SELECT 1") == tenant("SET k v") == b"OK"
-    backups = "BACKUP BEGIN 0", "BACKUP CUT", "BACKUP CLAIM 0 1", "BACKUP INFO", "BACKUP LOG 0 1"
+    backups = (
+        "BACKUP BEGIN 0",
+        "BACKUP CUT",
+        "BACKUP CLAIM 0 1",
+        "BACKUP INFO",
+        "BACKUP LOG 0 1",
+        "BACKUP REPORT x",
+        "BACKUP FORGET",
+    )
     for line in ("FLUSHALL", *backups, "MOVE k 0", "COPY k c DB 2 REPLACE db 0", "SWAPDB 1 0", "SELECT 3"):
         assert str(tenant(line)) == DENIED, line
     assert admin("ACL LOG 1")[0][2:8] == [b"reason", b"database", b"context", b"toplevel", b"object", b"3"]

@@ -10,7 +10,10 @@ from respkv.acl.users import Users
 from respkv.commands.core.table import resolve
 
 
-@pytest.mark.parametrize("command", [b"BACKUP CUT", b"BACKUP CLAIM 0 1", b"BACKUP INFO", b"BACKUP LOG 0 1"])
+@pytest.mark.parametrize(
+    "command",
+    [b"BACKUP CUT", b"BACKUP CLAIM 0 1", b"BACKUP INFO", b"BACKUP LOG 0 1", b"BACKUP REPORT x", b"BACKUP FORGET"],
+)
 @pytest.mark.parametrize(
     ("rules", "is_allowed"),
     [
