@@ -120,11 +120,17 @@ class Sequencer:
     def shards(self) -> list[int]:
         return sorted(self._shards)
 
-    def wanted_index(self, number: int) -> int | None:
-        """Returns the index from which to read a shard, that of the last entry read. None if it must not be read now."""
-        shard = self._shards.get(number)
-        if shard is None or shard.held:
-            return None
+    def is_held(self, number: int) -> bool:
+        """Whether a shard has held entries. It must not be read meanwhile, which bounds the memory."""
+        return bool(self._shards[number].held)
+
+    def is_needed(self, number: int) -> bool:
+        """Whether `until_us` depends on reading the shard."""
+        return self._shards[number].cursor.owns_slots or bool(self.waiting_for(number))
+
+    def wanted_index(self, number: int) -> int:
+        """Returns the index from which to read a shard: that of the last entry read."""
+        shard = self._shards[number]
         return shard.tail[-1][1] if shard.tail else shard.cursor.index
 
     def waiting_for(self, number: int) -> list[_Held]:

@@ -22,7 +22,7 @@ from respkv.admin.transfer import users
 from respkv.admin.transfer.copying import OnProgress
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.files import Writer
-from respkv.admin.transfer.snapshots import Leaders, NoCut, RemoteSnapshot, open_cut, open_shard
+from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.fileio.disk import naming
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
@@ -42,6 +42,12 @@ _PROGRESS_SCALE: Final = 3
 """In the progress bar, fetching the data files counts as one third, and writing their keys as the rest."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000
 _FREE_SPACE_SHARE: Final = 0.5  # of the temporary directory; the output may need the rest
+_NO_CUT_REASONS: Final = {
+    "ERR unknown subcommand": "the server runs an earlier release",
+    "needs cluster version 2": "the cluster version is 1 (`respkv change upgrade` raises it)",
+    "NOPERM": "the user lacks the ACL rule +backup",
+}
+"""The errors of BACKUP CUT after which the shards are exported one by one, each with its explanation."""
 
 
 class _SyncedWriter:
@@ -77,10 +83,13 @@ def write_backup(
     writer, leaders = Writer(_SyncedWriter(output), aux=aux), Leaders(first)
     export, shards = _Export(writer, on_progress, warn), sorted(leaders.find())
     open_one = partial(open_shard, leaders, leaders.slot_counts)
+    is_sharded = len(shards) > 1 or leaders.slot_counts is None
     try:
-        is_sharded = len(shards) > 1 or leaders.slot_counts is None
         export.write(partial(open_cut, leaders) if is_sharded else partial(open_one, 0))
-    except NoCut as reason:
+    except CutRefused as error:
+        reason = next((reason for text, reason in _NO_CUT_REASONS.items() if text in str(error)), None)
+        if reason is None:
+            raise
         for shard in shards:
             export.write(partial(open_one, shard))
         warn(

@@ -15,12 +15,6 @@ from respkv.admin.transfer.pipeline import Pipeline
 _CHUNK_BYTES: Final = 256 << 10
 _PIPELINED_CHUNKS: Final = 4
 _LEADER_TIMEOUT_S: Final = 10.0  # how long a shard may be without a leader
-_NO_CUT_REASONS: Final = {
-    "ERR unknown subcommand": "the server runs an earlier release",
-    "needs cluster version 2": "the cluster version is 1 (`respkv change upgrade` raises it)",
-    "NOPERM": "the user lacks the ACL rule +backup",
-}
-"""The errors of BACKUP CUT after which the shards are exported one by one, each with its explanation."""
 
 
 class Leaders:
@@ -77,8 +71,8 @@ class Leaders:
         return {shard: found[name] for shard, name in leaders.items() if name is not None}
 
 
-class NoCut(Exception):
-    """The cluster refuses to take a cut for this client; the message says why."""
+class CutRefused(ClientError):
+    """BACKUP CUT has failed."""
 
 
 class RemoteSnapshot:
@@ -134,10 +128,7 @@ def open_cut(leaders: Leaders, connections: ExitStack) -> list[RemoteSnapshot]:
         try:
             cut = coordinator.call("BACKUP", "CUT")
         except ClientError as error:
-            for text, reason in _NO_CUT_REASONS.items():
-                if text in str(error):
-                    raise NoCut(reason) from None
-            raise
+            raise CutRefused(str(error), error.code) from None
     snapshots = []
     for name, token, shard in cut:
         node = connections.enter_context(Pipeline(leaders.address_of(name.decode())))

@@ -1,0 +1,164 @@
+"""The archiver's connections to the nodes: it finds them, reads log pages and snapshots, and sends its report."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from respkv.admin.backup.sequencer import Gap
+from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.overview import NodeStatus, Watcher
+from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
+from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
+
+_TIMEOUT_S: Final = 5.0
+_REFRESH_S: Final = 5.0
+_FULL_PAGE_BYTES: Final = 256 << 10  # a page of this size is worth using even if the leader might have more
+
+T = TypeVar("T")
+
+
+class OtherHistory(Gap):
+    """The nodes belong to another cluster, or `respkv recover` has given the cluster a new history id."""
+
+
+class Members:
+    """The nodes of the cluster to which the node at `first` belongs. Only one thread may call `refresh`."""
+
+    def __init__(self, first: Address) -> None:
+        self._first = first
+        self._watcher = Watcher(first)
+        self._refreshed_at = float("-inf")
+        self._nodes: list[NodeStatus] = []
+
+    def refresh(self) -> None:
+        """Queries the nodes, unless that was done in the last seconds."""
+        if time.monotonic() - self._refreshed_at >= _REFRESH_S:
+            self._nodes = sorted(self._watcher.gather(), key=lambda node: bool(node.error))
+            self._refreshed_at = time.monotonic()
+
+    def mark_outdated(self) -> None:
+        self._refreshed_at = float("-inf")
+
+    @property
+    def addresses(self) -> list[Address]:
+        """The addresses of all nodes, starting with those that responded."""
+        return [node.endpoint for node in self._nodes if node.endpoint is not None] or [self._first]
+
+    def responding_in(self, history: str) -> list[Address]:
+        return [node.endpoint for node in self._nodes if node.endpoint and node.info.get("history_id") == history]
+
+    def has_removed(self, shard: int) -> bool:
+        """Whether `shard`, which has existed, has been removed from the cluster."""
+        views = [node.membership for node in self._nodes if node.membership is not None]
+        return bool(views) and all(each.id != shard for view in views for each in view.shards)
+
+    def open_snapshots(self, connections: ExitStack) -> list[tuple[RemoteSnapshot, SnapshotInfo]]:
+        """Takes consistent snapshots of the shards that own slots, and describes each. Raises ClientError."""
+        leaders = Leaders(*dict.fromkeys([*self.addresses, self._first]))
+        snapshots = _open_cut(leaders, connections)
+        if snapshots is None:
+            shards = leaders.find()
+            snapshots = [
+                each for shard in shards for each in open_shard(leaders, leaders.slot_counts, shard, connections)
+            ]
+            if _open_cut(leaders, connections) is not None:
+                raise ClientError("the cluster has changed while its snapshots were taken", "TRYAGAIN")
+        return [(each, _decode(each.node.call("BACKUP", "INFO"), SnapshotInfo)) for each in snapshots]
+
+
+def _open_cut(leaders: Leaders, connections: ExitStack) -> list[RemoteSnapshot] | None:
+    """Takes a cut. Returns None if the cluster has no cross-shard transactions, and so needs none."""
+    try:
+        return open_cut(leaders, connections)
+    except CutRefused as error:
+        if "only one shard" in str(error) or "needs cluster version 2" in str(error):
+            return None
+        raise
+
+
+def _decode(reply: Any, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(reply, type=kind)
+    except (TypeError, msgspec.DecodeError) as error:
+        raise ClientError(f"unexpected reply to BACKUP: {error}") from None
+
+
+class Connections:
+    """One thread's connections. A node that was slow to fail is skipped for as long again."""
+
+    def __init__(self) -> None:
+        self._clients: dict[Address, Client] = {}
+        self._skipped: dict[Address, tuple[float, ClientError]] = {}
+
+    def call(self, address: Address, *args: str | bytes) -> Any:
+        """Sends a command, connecting if necessary. Raises ClientError."""
+        began_at = time.monotonic()
+        if address in self._skipped and began_at < self._skipped[address][0]:
+            raise ClientError(str(self._skipped[address][1]))
+        try:
+            if address not in self._clients:
+                self._clients[address] = Client(address, _TIMEOUT_S)
+            return self._clients[address].call(*args)
+        except ClientError as error:
+            if not error.code:
+                self._skipped[address] = 2 * time.monotonic() - began_at, error.with_traceback(None)
+            if error.code in ("", "NOAUTH") and address in self._clients:
+                self._clients.pop(address).close()
+            raise
+
+    def close(self) -> None:
+        while self._clients:
+            self._clients.popitem()[1].close()
+
+
+class LogReader:
+    """Reads each shard's log from its leader, or from another replica if the leader is unknown or lacks the entries."""
+
+    def __init__(self, members: Members, connections: Connections) -> None:
+        self._members = members
+        self._connections = connections
+        self._last_used: dict[int, list[Address]] = {}
+
+    def read(self, shard: int, index: int, history: str) -> LogPage:
+        """Returns a page that is complete, or has entries after `index`. Raises `Gap`, or ClientError if none does."""
+        best: LogPage | None = None
+        gap: Gap | None = None
+        failure = ClientError(f"shard {shard} has no reachable leader", "CLUSTERDOWN")
+        for address in dict.fromkeys([*self._last_used.get(shard, ()), *self._members.addresses]):
+            try:
+                page = _decode(self._connections.call(address, "BACKUP", "LOG", str(shard), str(index)), LogPage)
+            except ClientError as error:
+                if error.code not in ("", "TRYAGAIN", "LOADING"):
+                    failure = error
+                continue
+            if page.history != history:
+                gap = gap or OtherHistory("the cluster has another history id")
+            elif index < page.base_index:
+                gap = Gap(f"shard {shard} has trimmed its log beyond entry {index}, the last that is archived")
+            elif page.is_complete or sum(len(entry[0]) for entry in page.entries[1:]) >= _FULL_PAGE_BYTES:
+                self._last_used[shard] = [address]
+                return page
+            elif len(page.entries) > (1 if best is None else len(best.entries)):
+                best = page
+        self._last_used.pop(shard, None)
+        self._members.mark_outdated()
+        if best is None:
+            raise gap or failure
+        return best
+
+
+def send_report(members: Members, connections: Connections, history: str, report: ArchiverReport) -> list[ClientError]:
+    """Sends `report` to every node that responds and has the history id `history`. Returns the error replies."""
+    members.refresh()
+    refusals = []
+    for address in members.responding_in(history):
+        try:
+            connections.call(address, "BACKUP", "REPORT", msgspec.msgpack.encode(report))
+        except ClientError as error:
+            if error.code:
+                refusals.append(error)
+    return refusals
