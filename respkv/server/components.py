@@ -384,7 +384,7 @@ class ServerComponents:
         self.archivers = Archivers(
             file, self.clients, worker=node.worker, disk=node.disk, clock=self.clock, unix_ms=node.unix_ms
         )
-        self.log_pages = LogPages(node.replicas, node.maps, node.cluster_id, node.unix_ms)
+        self.log_pages = LogPages(node.replicas, node.maps, self.archivers, node.cluster_id, self.clock, node.unix_ms)
 
     # -- calls from a component to one that is built after it
 

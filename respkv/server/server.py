@@ -122,6 +122,7 @@ class Server(ServerComponents):
             on_forwarded_flush=partial(self.script_flushes.notify, shard),
             participant=self.cross_shard.participant_of(shard),
             step_down_recipients=self._step_down_recipients,
+            needed_by_archivers=partial(self._needed_by_archivers, shard),
             script_server=script_server,
             cross_shard=self.cross_shard.hooks[shard],
             may_split_slots=self.capabilities.may_split_slots,
@@ -132,6 +133,11 @@ class Server(ServerComponents):
         if not self.maps.current.has_changed:
             return []
         return [name for name in peers.links if peers.version_of(name) >= MEMBERSHIP_VERSION]
+
+    def _needed_by_archivers(self, shard: int, base_index: int) -> int | None:
+        if self.degradation.is_degraded or not self.disk_space.has_surplus:  # a backup must never cost availability
+            return None
+        return self.archivers.needed_after(shard, base_index)
 
     def restore(self, command: list[bytes]) -> None:
         """Sends `command`, which pushes back an undelivered element, to the shard that owns its key."""
@@ -145,7 +151,9 @@ class Server(ServerComponents):
         """Starts using a new local replica of `shard`, or with None stops using the one that is being dropped."""
         replicas = [other for other in self.replicas if other.shard.id != shard]
         if replica is None:
-            lookups = self.replicas.of(shard).machine.lookups  # the node's counters must not go backwards
+            dropped = self.replicas.of(shard)
+            self.log_pages.keep_unstored(dropped)
+            lookups = dropped.machine.lookups  # the node's counters must not go backwards
             self.stats.hits += lookups.hits
             self.stats.misses += lookups.misses
         else:
@@ -203,6 +211,7 @@ class Server(ServerComponents):
         self.stats.sample()
         self.client_limits.poll()
         self.archivers.save_if_due()
+        self.log_pages.release_stored()
 
     # -- one loop iteration
 

@@ -1,6 +1,7 @@
 """Serves the applied Raft entries of this node's replicas to the archiver (`respkv.admin.backup`).
 
-Entries are sent as they are stored, so the node decodes nothing.
+Entries are sent as they are stored, so the node decodes nothing. The last entries of a replica that the node has
+dropped are served for a while longer, because after the removal of a shard no other replica has them.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import accumulate
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.msgpack import encode
 from msgspec.structs import replace
@@ -19,14 +20,25 @@ from msgspec.structs import replace
 from respkv.cluster.map_store import MapStore
 from respkv.raft.log import Entry
 from respkv.reply import Reply, RespError
+from respkv.server.host.archivers import Archivers
 from respkv.shard.pipeline.callers import awaited
 from respkv.shard.protocol.backup import LogPage, SnapshotInfo
 from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import Snapshot
+from respkv.system.clock import Clock
 
 PAGE_BYTES: Final = 1 << 20
 PAGE_ENTRIES: Final = 8192  # bounds the time that a page of tiny entries takes
 BARRIER_S: Final = 0.25  # after this long without the read barrier, a page is returned as incomplete
+DROPPED_S: Final = 60.0  # how long the entries of a dropped replica are kept at most
+
+
+class _DroppedLog(NamedTuple):
+    """The end of a dropped replica's log. Its first entry is the base."""
+
+    entries: list[Entry]
+    ahead_ms: int
+    expires_at: float
 
 
 class LogPages:
@@ -39,12 +51,21 @@ class LogPages:
     """
 
     def __init__(
-        self, replicas: Mapping[int, Replica], maps: MapStore, cluster_id: Callable[[], str], unix_ms: Callable[[], int]
+        self,
+        replicas: Mapping[int, Replica],
+        maps: MapStore,
+        archivers: Archivers,
+        cluster_id: Callable[[], str],
+        clock: Clock,
+        unix_ms: Callable[[], int],
     ) -> None:
         self._replicas = replicas
         self._maps = maps
+        self._archivers = archivers
         self._cluster_id = cluster_id
+        self._now = clock.now
         self._unix_ms = unix_ms
+        self._dropped: dict[int, _DroppedLog] = {}  # by shard
 
     def describe(self, snapshot: Snapshot) -> SnapshotInfo:
         """Returns the position of `snapshot` in its shard's log. Raises RespError if the cluster has no id yet."""
@@ -75,6 +96,21 @@ class LogPages:
         _run_barrier(replica, after_barrier)
         return None
 
+    def keep_unstored(self, replica: Replica) -> None:
+        """Keeps the applied entries that a running archiver has not stored, of a replica that is being dropped."""
+        shard, log, applied = replica.shard.id, replica.group.log, replica.group.applied
+        stored = self._archivers.stored_by_running(shard)
+        if stored is not None and max(stored, log.base_index) < applied:
+            entries = log[max(0, stored - log.base_index) : applied + 1 - log.base_index]
+            self._dropped[shard] = _DroppedLog(entries, replica.machine.time.ahead_ms(), self._now() + DROPPED_S)
+
+    def release_stored(self) -> None:
+        """Frees the entries of dropped replicas once they are stored or expired. Call it about once a second."""
+        for shard, dropped in list(self._dropped.items()):
+            stored = self._archivers.stored_by_running(shard)
+            if stored is None or stored >= dropped.entries[-1][1] or self._now() >= dropped.expires_at:
+                del self._dropped[shard]
+
     def _history(self) -> str:
         history = self._maps.current.cluster or self._cluster_id()
         if not history:
@@ -82,16 +118,19 @@ class LogPages:
         return history
 
     def _page(self, shard: int, index: int, now_ms: int) -> LogPage:
-        replica = self._replicas.get(shard)
-        if replica is None:
+        log: list[Entry]
+        if (replica := self._replicas.get(shard)) is not None:
+            log, last, ahead_ms = replica.group.log, replica.group.applied, replica.machine.time.ahead_ms()
+        elif (dropped := self._dropped.get(shard)) is not None:
+            log, last, ahead_ms = dropped.entries, dropped.entries[-1][1], dropped.ahead_ms
+        else:
             raise RespError(f"TRYAGAIN this node holds no replica of shard {shard}; send BACKUP LOG to its leader")
-        log = replica.group.log
         return LogPage(
             history=self._history(),
-            base_index=log.base_index,
-            entries=_slice(log, index, replica.group.applied),
+            base_index=log[0][1],
+            entries=_slice(log, index, last),
             now_ms=now_ms,
-            ahead_ms=replica.machine.time.ahead_ms(),
+            ahead_ms=ahead_ms,
             is_complete=False,
         )
 

@@ -74,6 +74,11 @@ class Degradation:
         self._now = clock.now
         self._episodes: dict[str, _Episode] = {}
 
+    @property
+    def is_degraded(self) -> bool:
+        """Whether this node is degraded."""
+        return self._node in self._episodes
+
     def extend_report(self, report: Report) -> Report:
         """Adds this node's current shortages to its report."""
         is_short = {

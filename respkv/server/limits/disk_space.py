@@ -61,6 +61,7 @@ class DiskSpaceMonitor:
     Attributes:
         is_low: less than `disk-headroom-bytes` were free at the last poll.
         is_critical: less than half of that was free.
+        has_surplus: the journal could grow by two more files before the disk is low.
     """
 
     def __init__(self, live: Live, disk: Disk, handles: Sequence[ShardHandle]) -> None:
@@ -69,6 +70,7 @@ class DiskSpaceMonitor:
         self._handles = handles
         self._usage_known = True
         self.is_low = self.is_critical = False
+        self.has_surplus = True
         self._reclaimed = 0  # reclaim requests so far; selects the next engine round-robin
 
     def poll(self) -> None:
@@ -88,6 +90,7 @@ class DiskSpaceMonitor:
         engines: list[Maintenance] = [handle.machine.engine for handle in self._handles if handle.machine is not None]
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
+        self.has_surplus = free >= config.disk_headroom_bytes + 2 * config.journal_segment_bytes
         restriction = restriction_for(free, config.disk_headroom_bytes)
         self.is_critical = restriction is not None and restriction.least < Growth.ADDS
         if self.is_low is not (restriction is not None):

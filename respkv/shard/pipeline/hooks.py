@@ -49,6 +49,8 @@ class ServerHooks:
     """
     step_down_recipients: Callable[[], list[str]]
     """Returns the peers that a leader notifies when it steps down (`SteppedDown`)."""
+    needed_by_archivers: Callable[[int], int | None]
+    """Given the index of the log base, returns the index after which entries are kept for a backup, or None."""
 
     # Passed on to the state machine; see `MachineSettings`.
     script_server: ScriptServer

@@ -6,7 +6,8 @@ the data files if a follower needs them as a snapshot, and runs the engine's own
 merges).
 
 Trimming normally leaves a tail of `journal-keep-bytes` for followers. If few writes are arriving and that tail keeps an
-old segment from being deleted, the entries that all members of the shard have are trimmed too.
+old segment from being deleted, the entries that all members of the shard have are trimmed too. Entries that the
+archiver of a continuous backup has not stored are exempt from both, up to a limit.
 
 Blocking work runs as jobs in the worker thread. Each job holds the lock `files`, and so does the code that closes the
 engine.
@@ -26,6 +27,8 @@ from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
 KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
+ARCHIVE_TIMES_MAX = 4  # the same for a lagging archiver; less, so that snapshot transfers have room
+RELEASE_ENTRIES = 50_000  # per pass, of those that were kept for an archiver: trimming millions would block the loop
 
 
 class ReplicaMaintenance:
@@ -33,7 +36,7 @@ class ReplicaMaintenance:
 
     `on_corruption` is called when corruption is found. `fatal` is called for any other error, after which the disk
     cannot be trusted. `trimmable(index)` returns how far, up to `index`, the log may be trimmed without removing
-    entries that the receiver of a snapshot still needs.
+    entries that the receiver of a snapshot still needs. `needed_by_archivers` is that of `ServerHooks`.
     """
 
     def __init__(
@@ -47,6 +50,7 @@ class ReplicaMaintenance:
         on_corruption: Callable[[Damaged], None],
         fatal: Callable[[BaseException], None],
         trimmable: Callable[[int], int],
+        needed_by_archivers: Callable[[int], int | None],
     ) -> None:
         self.files = threading.Lock()
         self.verify_requested = False
@@ -61,6 +65,8 @@ class ReplicaMaintenance:
         self._on_corruption = on_corruption
         self._fatal = fatal
         self._trimmable = trimmable
+        self._needed_by_archivers = needed_by_archivers
+        self._held_after: int | None = None  # the index after which entries are kept for an archiver
         self._synced_at = self._now()
         self._synced_bytes = self._seen_bytes = engine.written_bytes
         self._verified_at = float("-inf")
@@ -192,14 +198,29 @@ class ReplicaMaintenance:
         self._candidate = now, min([group.applied, *map(group.matched, group.nodes if group.leader else ())])
 
     def _trim(self) -> None:
-        """Trims the shard's Raft log up to the synced index, except for a tail that followers may still need."""
+        """Trims the shard's Raft log up to the synced index, except for a tail that followers or archivers may need."""
         shard_log = self.group.log
         synced = min(self.engine.synced, self.group.applied)
-        index = max(self._tail(self._trimmable(synced), 1), self._tail(synced, KEEP_TIMES_MAX))
+        trimmable = self._trimmable(synced)
+        unneeded = self._archived(trimmable)
+        index = max(
+            self._tail(unneeded, 1), self._tail(trimmable, ARCHIVE_TIMES_MAX), self._tail(synced, KEEP_TIMES_MAX)
+        )
         if self._journal.is_idle and self.group.shard in self._journal.pinned():
-            index = max(index, min(self._stored_by_all, self._trimmable(synced)))
+            index = max(index, min(self._stored_by_all, unneeded))
         if index > shard_log.base_index:
             shard_log.trim(index)
+
+    def _archived(self, limit: int) -> int:
+        """Returns the index, at most `limit`, up to which no entry is kept for an archiver."""
+        base = self.group.log.base_index
+        index = self._needed_by_archivers(base)
+        if self._held_after is not None:
+            released = max(base, self._held_after) + RELEASE_ENTRIES
+            if released < (limit if index is None else index):
+                index = released
+        self._held_after = index
+        return limit if index is None else min(index, limit)
 
     def _tail(self, limit: int, times: int) -> int:
         """Returns the index, at most `limit`, up to which the Raft log must be trimmed to fit the retention size.

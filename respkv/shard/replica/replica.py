@@ -110,7 +110,7 @@ class Replica:
         self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
         store.is_only_replica = not group.is_replicated
         self.snapshots = Snapshots(group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used)
-        self.maintenance: ReplicaMaintenance = self._make_maintenance()
+        self.maintenance: ReplicaMaintenance = self._make_maintenance(hooks)
         self.leader_role = handle.attach(group, machine, hooks, offload=worker.submit, fatal=fatal, pace=pace)
         self.cleanup = GarbageCollector(handle, worker, fatal)
         self.transfers = LeaderTransfers(shard, node, group, handle, self.leader_role)
@@ -178,7 +178,7 @@ class Replica:
             tunables=self.handle.tunables,
         )
 
-    def _make_maintenance(self) -> ReplicaMaintenance:
+    def _make_maintenance(self, hooks: ServerHooks) -> ReplicaMaintenance:
         return ReplicaMaintenance(
             self.engine,
             self.group,
@@ -188,6 +188,7 @@ class Replica:
             on_corruption=self._on_corruption,
             fatal=self._fatal,
             trimmable=self.snapshots.trimmable,
+            needed_by_archivers=hooks.needed_by_archivers,
         )
 
     @property

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
+from respkv.cli import recover
 from respkv.raft.chunking import LAST, PIECE
-from respkv.server.host.log_pages import PAGE_BYTES
+from respkv.server.host.log_pages import PAGE_BYTES, PAGE_ENTRIES, _slice
 from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.shard.protocol.entry import decode_entry
 from tests.fuzz.extremes import INT_MAX
-from tests.scenarios.server.archiver import decode, page
+from tests.scenarios.server.archiver import decode, page, report
 from tests.sim.cluster import Sim
+from tests.sim.storage import files_of
 
 
 def describe(sim: Sim, node: str, shard: int = 0) -> SnapshotInfo:
@@ -79,6 +83,30 @@ def test_a_large_value_arrives_as_chunks_in_several_pages() -> None:
         assert sum(len(command) for command, _, _ in entries) > 3 * PAGE_BYTES
 
 
+def test_a_page_of_tiny_entries_is_bounded() -> None:
+    log = [(b"", index, 1) for index in range(1, 3 * PAGE_ENTRIES)]
+    assert _slice(log, 5, len(log)) == log[4 : 4 + PAGE_ENTRIES]
+
+
+def test_entries_that_are_not_committed_are_not_served() -> None:
+    with Sim() as sim:
+        before = page(sim, "a", 1).entries
+        sim.isolate("a")
+        sim.send("a", "SET key value")
+        sim.run_until(lambda: sim.replica("a").group.log.last_index > before[-1][1])
+        assert page(sim, "a", 1).entries == before
+
+
+def test_a_node_without_a_cluster_id_asks_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Sim(nodes=1) as sim:
+        pages = sim["a"].server.log_pages
+        monkeypatch.setattr(pages, "_maps", SimpleNamespace(current=SimpleNamespace(cluster="")))
+        monkeypatch.setattr(pages, "_cluster_id", str)
+        wire = sim.send("a", "BACKUP BEGIN 0", "BACKUP INFO", "BACKUP LOG 0 1")
+        assert isinstance(wire.reply(), list)
+        assert all(str(wire.reply()).startswith("TRYAGAIN the nodes have not agreed") for _ in range(2))
+
+
 def test_a_deposed_leader_promptly_returns_an_incomplete_page() -> None:
     with Sim() as sim:
         sim.isolate("a")
@@ -107,3 +135,22 @@ def test_a_page_waits_for_the_settlement_of_an_intent_but_not_for_long() -> None
         sim.hold(targets="b", sources="a")
         assert [page(sim, "b", 1, shard=1).is_complete for _ in range(2)] == [False, False]
         assert locks.are_held
+
+
+def test_a_recovery_starts_a_new_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recover.log, "setup", lambda _level: None)  # the simulation keeps receiving the log events
+    flags = recover.Flags(save_summary=None, summaries=(), recreate_lost_shards=False, yes=True)
+    with Sim(nodes=1) as sim:
+        histories = [describe(sim, "a").history]
+        for _ in range(2):
+            sim.call("a", report())
+            sim.run(1)
+            sim.kill("a")
+            assert recover.run([sim["a"].disk.root], flags) == 0
+            sim["a"].disk.install(files_of(sim, "a"))  # `recover` has bypassed the simulated disk
+            sim.rejoin("a")
+            info = describe(sim, "a")
+            assert info.former_histories == tuple(histories)
+            assert page(sim, "a", 1).history == info.history not in histories
+            assert "backup_problem" in sim.info("a")
+            histories.append(info.history)

@@ -108,7 +108,7 @@ def test_invalid_reports_are_refused(sim: Sim) -> None:
 
 def test_a_problem_becomes_one_plain_info_value(sim: Sim) -> None:
     sim.call("a", report(problem="no\r\nrole:\x1b, a=b " + "é" * 400))
-    assert sim.client("a").info()["backup_problem"] == "no  role: , a:b ".ljust(300, "é")
+    assert fields(sim)["problem"] == "no  role: , a:b ".ljust(300, "é")
 
 
 def test_reports_survive_a_restart_until_they_are_forgotten(sim: Sim) -> None:

@@ -194,6 +194,22 @@ def test_the_log_is_kept_for_outgoing_snapshots(replica: Replica, monkeypatch: p
     assert trimmed_to(replica, 2 * KEEP_ENTRIES) == 7
 
 
+def test_many_entries_that_were_kept_for_an_archiver_are_trimmed_in_steps(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shard_log, last = replica.group.log, 2 * maintenance.RELEASE_ENTRIES
+    shard_log.extend((b"", index, 1) for index in range(2, last + 1))
+    replica.group.core.jump_to(last)
+    monkeypatch.setattr(replica.maintenance, "engine", SimpleNamespace(synced=last))
+    monkeypatch.setattr(replica.maintenance, "_stored_by_all", last)
+    monkeypatch.setattr(replica._journal, "pinned", lambda: {0: last})
+    replica._journal.is_idle = True
+    for needed, base in ((5, 5), (None, 5 + maintenance.RELEASE_ENTRIES), (None, last)):
+        monkeypatch.setattr(replica.maintenance, "_needed_by_archivers", lambda _base, needed=needed: needed)
+        replica.maintenance._trim()
+        assert shard_log.base_index == base
+
+
 def idle_rounds(replica: Replica, time: ManualTime, *times_s: float) -> int:
     """Runs a round at each of the given times while the journal is idle and pinned. Returns the log's base index."""
     replica._journal.is_idle = True
