@@ -84,8 +84,9 @@ class Archivers:
         report, now_ms = _decode(data), self._unix_ms()
         self._check_exclusive(report)
         previous = self._received.pop(report.archive, None)
-        if previous is not None and not (report.indexes or report.restorable_ms):  # it has not read its archive yet
-            report = replace(previous.report, run=report.run, problem=report.problem)
+        if previous is not None and not report.restorable_ms:  # it is starting, or cannot read its archive
+            known = previous.report
+            report = replace(report, restorable_ms=known.restorable_ms, indexes=report.indexes or known.indexes)
         self._received[report.archive] = _Received(report, previous.first_ms if previous else now_ms, now_ms)
         self._senders[report.archive] = client, self._now()
         for archive in list(self._received)[:-ARCHIVES_MAX]:

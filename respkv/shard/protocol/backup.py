@@ -52,7 +52,8 @@ class ArchiverReport(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         archive: the random id of the archive.
         run: the random id of the archiver's process.
-        restorable_ms: the newest time that can be restored, or 0 if there is none.
+        restorable_ms: the newest time that can be restored, or 0 if it knows none. With 0, a node keeps the previous
+            time, and also the previous `indexes` if these are empty.
         indexes: the last stored Raft entry of each shard. Nothing is stored of a shard that it omits.
         problem: why the archiver is failing, as one line; empty if it is not.
     """

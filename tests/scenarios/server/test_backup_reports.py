@@ -59,6 +59,8 @@ def test_an_archiver_that_has_not_read_its_archive_keeps_the_previous_position(s
     sim.call("a", report(run="next", problem="unreachable"))
     assert (fields(sim)["restorable_time"], fields(sim)["problem"]) == ("5", "unreachable")
     assert sim["a"].server.archivers.needed_after(0, 1) == 3
+    sim.call("a", report(run="next", indexes={0: 4}))  # it is copying a new base
+    assert (fields(sim)["restorable_time"], sim["a"].server.archivers.needed_after(0, 1)) == ("5", 4)
 
 
 def test_the_problem_of_an_archiver_that_was_replaced_is_not_shown(sim: Sim) -> None:
