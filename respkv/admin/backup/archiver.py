@@ -279,7 +279,7 @@ class Archiver:
                 latest = self._next_head(latest)
 
     def _upkeep_pass(self, upkeep: Upkeep, head: Head) -> None:
-        upkeep.survey()
+        upkeep.survey(head.timeline, head.number)
         base = upkeep.current_base(head.timeline)
         self._base = None if base is None else (head.timeline, base.contents.from_us)
         # Both clocks must agree that an object is old.

@@ -33,9 +33,13 @@ class Upkeep:
         self._listing = Listing([], [], [])
         self._bases: list[Base] = []
 
-    def survey(self) -> None:
-        """Begins a pass: lists the archive and finds its intact base copies."""
+    def survey(self, timeline: int, number: int) -> None:
+        """Begins a pass: lists the archive up to the given log object, and finds its intact base copies.
+
+        Later objects are ignored, because a listing can skip one that is being created and yet include the next.
+        """
         self._listing, self._bases = Listing.of(self._archive), []
+        self._listing.logs = [each for each in self._listing.logs if (each.timeline, each.first) <= (timeline, number)]
         for folder in self._listing.bases:
             try:
                 if folder.is_finished:
