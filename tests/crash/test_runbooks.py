@@ -199,6 +199,20 @@ def maintain(directory: Path) -> None:
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
 
+def undo_a_flushall(directory: Path) -> None:
+    site = start_cluster(directory)
+    site.follow("Continuous backup")
+    node = site["n1"]
+    node.call("MSET", "last", "before", "both", "before")
+    node.call("FLUSHALL")
+    node.call("SET", "both", "after")
+    site.run("any", "until respkv backup list /var/lib/respkv-backup | grep FLUSHALL; do sleep 1; done")
+    site.follow("Undo a FLUSHALL")
+    node.check_keys()
+    assert node.call("MGET", "last", "both") == [b"before", b"after"]
+    site.follow("Check the archive")
+
+
 def upgrade_from_0_2_and_roll_back(directory: Path) -> None:
     (directory / "src/respkv-c092177").rename(directory / "src/respkv-0.2.0")
     site = start_cluster(directory, "0.2.0")
@@ -237,6 +251,12 @@ def upgrade_from_the_release(directory: Path) -> None:
 def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
     require("bash", "openssl", "redis-cli")
     run_isolated(scenario, tmp_path)
+
+
+@pytest.mark.slow
+def test_undo_a_flushall(tmp_path: Path) -> None:
+    require("bash")
+    run_isolated(undo_a_flushall, tmp_path)
 
 
 @pytest.mark.campaign
