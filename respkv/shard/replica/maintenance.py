@@ -177,12 +177,16 @@ class ReplicaMaintenance:
     def retention_used(self) -> float:
         """Returns how full this shard's Raft log or the whole journal is, whichever is fuller, as a fraction.
 
-        1 is the most that is retained during snapshot transfers: `KEEP_TIMES_MAX` times the usual size.
+        1 is the most that is retained during snapshot transfers: `KEEP_TIMES_MAX` times the usual size. All that may
+        be kept for an archiver counts as the usual size, so that a stopped one does not hurry the transfers.
         """
         config = self._config
         log_share = self.group.log.bytes / max(1, KEEP_TIMES_MAX * self._keep_bytes)
         journal_bytes = self._journal.file_bytes - 2 * config.journal_segment_bytes
-        return max(log_share, journal_bytes / max(1, KEEP_TIMES_MAX * config.journal_keep_bytes))
+        used = max(log_share, journal_bytes / max(1, KEEP_TIMES_MAX * config.journal_keep_bytes))
+        if self._held_after is None:
+            return used
+        return 1 - (1 - used) * (KEEP_TIMES_MAX - 1) / (KEEP_TIMES_MAX - ARCHIVE_TIMES_MAX)
 
     def _track_members(self) -> None:
         """Advances the index up to which all members have the log."""

@@ -9,6 +9,7 @@ import pytest
 from respkv.server.host.archivers import RECENT_S
 from respkv.server.host.log_pages import DROPPED_S
 from respkv.shard.replica.maintenance import ARCHIVE_TIMES_MAX
+from respkv.shard.replica.snapshots import RETENTION_IDLE
 from tests.scenarios.server.archiver import page, report
 from tests.sim.cluster import Sim
 from tests.sim.degraded import degrade
@@ -110,6 +111,13 @@ def test_a_node_that_is_short_of_a_resource_holds_nothing(sim: Sim, shortage: st
         degrade(sim["b"], 0.9 if shortage == "disk" else 1.0)
     sim.run(2)
     assert [has_usual_size(sim, name) for name in "abc"] == [False, True, False]
+
+
+def test_kept_entries_do_not_make_a_snapshot_transfer_exceed_its_rate(sim: Sim) -> None:
+    tell_all(sim, {0: write(sim, 0.1)})
+    write(sim, ARCHIVE_TIMES_MAX - 0.5)
+    assert not has_usual_size(sim, "a")
+    assert sim.replica("a").maintenance.retention_used() <= RETENTION_IDLE
 
 
 def test_a_snapshot_is_transferred_while_entries_are_kept(sim: Sim) -> None:
