@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 HOST: Final = "127.0.0.1"
 LOG: Final = "respkv.log"
 _TRIES: Final = 5  # attempts with new ports, in case another process takes one first
-_REMOVE: Final = "import shutil, sys; shutil.rmtree(sys.argv[1], ignore_errors=True)"
 _POLL_S: Final = 1.0
 _open_channels: set[socket.socket] = set()  # keeps a node running when its `Server` is garbage collected
 
@@ -265,7 +264,7 @@ def _exit_with_parent(parent_pid: int, temporary: str | None) -> None:
     if temporary is None:
         os.kill(os.getpid(), signal.SIGTERM)
     else:
-        os.execv(sys.executable, [sys.executable, "-I", "-c", _REMOVE, temporary])  # noqa: S606 - no shell is needed
+        launch.exit_removing(temporary, status=0)
 
 
 def _main(words: list[str]) -> int:

@@ -162,6 +162,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Tracking clients get a full invalidation when a shard's leader has sent nothing for this long."""
     acks_timeout_s: float = 0.5
     """After this time, WAIT counts no followers for a leader that has not responded, and asks again."""
+    export_stall_s: float = 60.0
+    """An export for SYNC fails if its client stops reading for this long, as with Redis's `repl-timeout`."""
     handover_first_limit_s: float = 0.25
     """How long the gates may stay closed before a handover starts. Each retry doubles it, up to the cluster timeout."""
 

@@ -53,6 +53,7 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.archivers import Archivers
 from respkv.server.host.endpoints import Endpoints
+from respkv.server.host.exports import Exports
 from respkv.server.host.log_pages import LogPages
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
@@ -133,6 +134,7 @@ class ServerComponents:
         self._on_fault = node.on_client_fault
         self.process = ProcessInfo(clock)
         self.snapshots = BackupSnapshots()
+        self.exports = Exports(node.worker, clock, node.tunables)
         self.debug_flags = DebugFlags()
         self.stats = Stats(clock)
         self.migration_stats = MigrationStats()
@@ -211,6 +213,7 @@ class ServerComponents:
             CrossShardRoute: self.cross_shard_route,
             Cuts: self.cross_shard.cuts,
             DebugFlags: self.debug_flags,
+            Exports: self.exports,
             Hooks: self.hooks,
             Journal: self.journal,
             Live: self.config,
@@ -413,6 +416,7 @@ class ServerComponents:
         self.outbox.forget(connection)
         self.traffic.gone(connection.socket)
         self.snapshots.release(connection.session.id)
+        self.access.passwords.forget(connection.session)
         self.gate.forget(connection)
         self.pause.forget(connection)
 

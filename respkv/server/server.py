@@ -212,6 +212,7 @@ class Server(ServerComponents):
         self.client_limits.poll()
         self.archivers.save_if_due()
         self.log_pages.release_stored()
+        self.access.passwords.expire()
 
     # -- one loop iteration
 

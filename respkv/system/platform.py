@@ -281,6 +281,12 @@ def trim_heap() -> None:
         _libc().malloc_trim(0)
 
 
+def prefer_for_oom_kill() -> None:
+    """Makes this process the kernel's first choice when memory runs out. The fallback does nothing."""
+    with suppress(OSError):
+        (PROC / "self/oom_score_adj").write_text("1000")
+
+
 def disable_huge_pages() -> None:
     """Turns transparent huge pages off for this process and its children. The fallback does nothing."""
     with suppress(OSError, AttributeError):

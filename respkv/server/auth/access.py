@@ -27,6 +27,7 @@ from respkv.config.live import Live
 from respkv.keyspace.system import NONE, SystemRecord
 from respkv.reply import RespError
 from respkv.server.auth.configured import ConfiguredUsers
+from respkv.server.auth.passwords import RecentPasswords
 from respkv.server.clients.connection import Connection
 from respkv.system.clock import Clock
 
@@ -62,6 +63,7 @@ class Access:
         line_of: Callable[[Connection, str], bytes],
     ) -> None:
         self.denials = Denials()
+        self.passwords = RecentPasswords(clock)
         self.known = True
         self.record: SystemRecord = NONE
         self._subscriptions_of = subscriptions_of
@@ -260,6 +262,7 @@ class Access:
             self._log_denial(connection, Denial(AUTH, 0), TOPLEVEL, command.decode().lower(), command, name)
             raise errors.wrong_pass()
         connection.authenticated(user)
+        self.passwords.keep(connection.session, password)
 
     def check(self, connection: Connection, spec: Spec, args: Sequence[bytes], context: bytes = TOPLEVEL) -> None:
         """Logs a denial and raises RespError (NOPERM) unless the connection's user may run this command.

@@ -28,6 +28,7 @@ from respkv.server.commands import (  # noqa: F401 - importing them registers th
     memory,
     pubsub,
     role,
+    sync,
     tracking,
     transactions,
     wait,

@@ -61,14 +61,6 @@ def replicaof(call: Call) -> Reply:
 
 
 @_replication(
-    "SYNC",
-    arity=1,
-    flags="admin noscript no_async_loading no_multi",
-    since="1.0.0",
-    summary="Refused: shards are replicated by Raft",
-    complexity="",
-)
-@_replication(
     "PSYNC",
     arity=-3,
     flags="admin noscript no_async_loading no_multi",
@@ -77,18 +69,13 @@ def replicaof(call: Call) -> Reply:
     complexity="",
     syntax="replicationid offset:integer",
 )
-@_replication(
-    "REPLCONF",
-    arity=-1,
-    flags="admin noscript loading stale allow_busy",
-    since="3.0.0",
-    summary="Refused: shards are replicated by Raft",
-    doc_flags="syscmd",
-)
-def sync(call: Call) -> Reply:
-    """Refuses a Redis replica. It retries PSYNC once a second after NOMASTERLINK, but at once after ERR."""
-    code = "NOMASTERLINK" if call.spec.name == "psync" else "ERR"
-    raise RespError(f"{code} {_name(call.args[0])} is not supported: {_RAFT}; {_EXPORT}")
+def psync(call: Call) -> Reply:
+    raise replica_refused(call, "NOMASTERLINK")  # a replica then retries once a second, but after ERR at once
+
+
+def replica_refused(call: Call, code: str = "ERR") -> RespError:
+    """Returns the error for a command of a Redis replica."""
+    return RespError(f"{code} {_name(call.args[0])} is not supported: {_RAFT}; {_EXPORT}")
 
 
 def _migrate_keys(args: Sequence[bytes]) -> list[bytes]:

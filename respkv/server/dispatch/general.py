@@ -80,8 +80,8 @@ _QUEUED: Final = encode(QUEUED, 2)
 
 
 def may_block(spec: Spec | None) -> bool:
-    """Returns whether a command may wait indefinitely for other clients or for replicas."""
-    return spec is not None and ("blocking" in spec.flags or spec.name == "wait")
+    """Returns whether a command may wait indefinitely for other clients, for replicas or for an export."""
+    return spec is not None and ("blocking" in spec.flags or spec.name in ("wait", "sync"))
 
 
 class GeneralRoute:

@@ -315,6 +315,6 @@ def test_time_returns_the_current_time(sim: Sim, wire: Wire) -> None:
 
 def test_replication_commands_point_to_import_and_export(wire: Wire) -> None:
     assert "respkv import redis://" in error(wire("REPLICAOF localhost 6379"))
-    for command in ("SYNC", "PSYNC ? -1", "REPLCONF rdb-only 1"):  # `redis-cli --rdb` sends these
+    for command in ("SYNC", "PSYNC ? -1", "REPLCONF listening-port 6380", "REPLCONF capa eof capa psync2"):
         assert "respkv export" in error(wire(command))
     assert error(wire("PSYNC ? -1")).startswith("NOMASTERLINK ")  # after any other error, a replica retries at once
