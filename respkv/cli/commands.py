@@ -11,7 +11,7 @@ from cyclopts.exceptions import UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
 from respkv.admin.tls import move_to_environment
-from respkv.cli import change_commands, node_commands
+from respkv.cli import backup_commands, change_commands, node_commands
 from respkv.cli.connection import DEFAULT_URL, NO_SOURCE_TLS, NO_TLS, TLS_HELP, SourceTlsFlags, TlsFlags, Url
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted
 from respkv.cli.output import refuse, resolve_path_argument
@@ -270,6 +270,8 @@ app = App(
 )
 for _group in change_commands.GROUPS:
     app.command(_group)
+app.command(backup_commands.backup)
+app.command(backup_commands.restore, name="restore", help=backup_commands.RESTORE)
 app.command(node_commands.config)
 app.command(node_commands.health, name="health", help=node_commands.HEALTH)
 

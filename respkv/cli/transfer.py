@@ -55,7 +55,7 @@ _USERS_OMITTED: Final = "the backup does not include ACL users; --users includes
 
 
 @dataclass(frozen=True)
-class _Import:
+class Import:
     """The target's nodes, the options and the progress of an import.
 
     `unsupported` collects the data that respkv cannot import. `replaces` overwrites existing keys, and `keeps_existing`
@@ -83,7 +83,7 @@ class _Import:
         """Prints the result of the copy."""
         print(self.tally.describe_result(), flush=True)
         if self.tally.doubtful:
-            _warn(
+            warn(
                 f"{counted(self.tally.doubtful, 'key')} already existed when sent again after a failure; "
                 "any that the target had before the import were not overwritten"
             )
@@ -105,7 +105,7 @@ def _split_database(url: str) -> tuple[str, int | None]:
     return (f"{match[1]}?{match[3] or ''}", int(match[2]) or None) if match else (url, None)
 
 
-def _target_address(url: str, only_database: int | None) -> Address:
+def target_address(url: str, only_database: int | None) -> Address:
     """Parses --url, which may name a database only if the source names the same one."""
     url, database = _split_database(url)
     if database not in (None, only_database):
@@ -115,7 +115,7 @@ def _target_address(url: str, only_database: int | None) -> Address:
     return address_of(url)
 
 
-def _warn(text: str) -> None:
+def warn(text: str) -> None:
     print_error(f"warning: {text}")
 
 
@@ -143,42 +143,42 @@ def run_import(
         source, only_database = _split_database(source)
         address = address_of(source, "SOURCE")
     remedy = how_to_complete(is_live=address is not None, replaces=replaces, keeps_existing=keeps_existing)
-    _exit_on_signals()
+    exit_on_signals()
     try:
-        target = nodes_of(_target_address(url, only_database))
+        target = nodes_of(target_address(url, only_database))
         unsupported = Unsupported(print_error, skips=skips_unsupported)
-        job = _Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables)
-        with failing_on_eviction(target[0]), _reporting_incomplete(tally, remedy):
+        job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables)
+        with failing_on_eviction(target[0]), reporting_incomplete(tally, remedy):
             if address is None:
                 _import_file(Path(source) if source else None, job, with_users=with_users)
             else:
                 _import_server(address, job, once=once)
     except (ClientError, FileError) as error:
-        return _failed(error)
+        return failed(error)
     return 0
 
 
 @contextmanager
-def _reporting_incomplete(tally: Tally, remedy: str) -> Iterator[None]:
+def reporting_incomplete(tally: Tally, remedy: str, noun: str = "import") -> Iterator[None]:
     """Says how much an import has written if it stops midway, and how to complete it."""
     try:
         yield
     except (KeyboardInterrupt, SystemExit):
-        print_error(f"the import was interrupted and is incomplete: {tally.describe_written()}; {remedy}")
+        print_error(f"the {noun} was interrupted and is incomplete: {tally.describe_written()}; {remedy}")
         raise
     except Exception as error:
         if tally.is_partial:
             ending = "" if START_AGAIN in str(error) else f"; {remedy}"  # such an error has its own remedy
-            print_error(f"the import is incomplete: {tally.describe_written()}{ending}")
+            print_error(f"the {noun} is incomplete: {tally.describe_written()}{ending}")
         raise
 
 
-def _import_file(path: Path | None, job: _Import, *, with_users: bool) -> None:
+def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
     """Imports a file, or standard input if `path` is None."""
     name = path or "standard input"
     with ExitStack() as closing:
         with progress(f"reading {name}") as on_progress:
-            file = closing.enter_context(open_as_rdb(path, on_progress, _warn, job.unsupported))
+            file = closing.enter_context(open_as_rdb(path, on_progress, warn, job.unsupported))
         stored = stored_users(file)
         if with_users and stored is None:
             raise FileError(f"{name} has no ACL users; only `respkv export --users` includes them")
@@ -186,13 +186,13 @@ def _import_file(path: Path | None, job: _Import, *, with_users: bool) -> None:
         job.report()
     if with_users and stored is not None:
         # Users come last, because they may change the credentials of --url.
-        count = restore_users(stored, job.target[0], _warn, keeps_existing=job.keeps_existing)
+        count = restore_users(stored, job.target[0], warn, keeps_existing=job.keeps_existing)
         print(f"{counted(count, 'user')} restored")
     elif stored is not None:
         print_error("the file has ACL users, which were not restored; --users restores them")
 
 
-def _failed(error: Exception) -> int:
+def failed(error: Exception) -> int:
     text = str(error)
     if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
         text += "; --replace overwrites existing keys and functions, and --keep-existing keeps them"
@@ -202,7 +202,7 @@ def _failed(error: Exception) -> int:
     return 1
 
 
-def _import_server(address: Address, job: _Import, *, once: bool) -> None:
+def _import_server(address: Address, job: Import, *, once: bool) -> None:
     """Imports a running server, or all masters of a Redis Cluster."""
     _check_login(address)
     with _explain_permission_errors(address):
@@ -227,22 +227,22 @@ def _replicate(address: Address, tunables: Tunables) -> Replication:
         return Replication(address, tunables)
 
 
-def _import_by_scan(addresses: Sequence[Address], job: _Import, refusal: ReplicationRefused) -> None:
-    _warn(
+def _import_by_scan(addresses: Sequence[Address], job: Import, refusal: ReplicationRefused) -> None:
+    warn(
         f"{addresses[0]} refuses replication ({str(refusal).strip()}), so it is copied with SCAN and DUMP. This copy "
         "is not one point in time, and later writes are not followed: stop all writes first, and verify the result "
         "with `respkv compare`"
     )
     with tempfile.TemporaryFile() as snapshot:
         with progress(f"scanning {addresses[0]}") as on_progress, naming(tempfile.gettempdir()):
-            write_snapshot(addresses, snapshot, on_progress, _warn, job.only_database)
+            write_snapshot(addresses, snapshot, on_progress, warn, job.only_database)
             snapshot.flush()
         job.copy(snapshot, addresses[0])
         job.report()
 
 
 def _import_as_replica(
-    first: Replication, masters: dict[str, Address], job: _Import, *, once: bool, follows: bool
+    first: Replication, masters: dict[str, Address], job: Import, *, once: bool, follows: bool
 ) -> None:
     """Copies the snapshot of each source master, starting with `first`, and then replays their replication streams.
 
@@ -380,7 +380,7 @@ def _describe_lag(following: Following, replications: list[Replication], masters
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
 
 
-def _exit_on_signals() -> None:
+def exit_on_signals() -> None:
     """Makes SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that temporary files are removed."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:  # `nohup` ignores SIGHUP
@@ -392,12 +392,12 @@ def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool
         raise ConfigError("FILE", f"{path} already exists and is not a regular file")
     if path.exists() and not replaces:
         raise ConfigError("FILE", f"{path} already exists; --replace replaces it once the export is complete")
-    _exit_on_signals()
+    exit_on_signals()
     try:
-        with creating(path, _warn, replaces=replaces, is_private=with_users) as output:  # users have password hashes
+        with creating(path, warn, replaces=replaces, is_private=with_users) as output:  # users have password hashes
             count = _export(output, url, str(path), with_users=with_users)
     except ClientError as error:
-        return _failed(error)
+        return failed(error)
     print(f"{counted(count, 'key')} written to {printable(path)}")
     return 0
 
@@ -405,11 +405,11 @@ def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool
 def run_export_to_stream(url: str, *, with_users: bool = False) -> int:
     if sys.stdout.isatty():
         raise ConfigError("FILE", "is required when standard output is a terminal")
-    _exit_on_signals()
+    exit_on_signals()
     try:
         count = _export(sys.stdout.buffer, url, "standard output", with_users=with_users)
     except ClientError as error:
-        return _failed(error)
+        return failed(error)
     print(f"{counted(count, 'key')} written", file=sys.stderr)
     return 0
 
@@ -417,7 +417,7 @@ def run_export_to_stream(url: str, *, with_users: bool = False) -> int:
 def _export(output: BinaryIO, url: str, name: str, *, with_users: bool) -> int:
     os.nice(_NICE)
     with progress(f"writing {name}") as on_progress:
-        count = write_backup(address_of(url), output, on_progress, _warn, with_users=with_users)
+        count = write_backup(address_of(url), output, on_progress, warn, with_users=with_users)
     output.flush()
     if not with_users:
         print_error(_USERS_OMITTED)
@@ -433,13 +433,13 @@ def run_compare(source: str, url: str) -> int:
             _check_login(address)
             masters = slot_owners(address) if is_cluster(address) else [address]
             old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
-            new = closing.enter_context(ReadingPipeline(_target_address(url, only_database)))
+            new = closing.enter_context(ReadingPipeline(target_address(url, only_database)))
             with progress("comparing") as on_progress:
                 for database, name, reason in differences(old, new, on_progress, only_database):
                     count += 1
                     if count <= _DIFFERENCES_SHOWN:
                         print(f"{printable(name)} (database {database}): {printable(reason)}")
     except ClientError as error:
-        return _failed(error)
+        return failed(error)
     print(f"{counted(count, 'key')} differ{'s' if count == 1 else ''}" if count else "no difference")
     return int(count > 0)

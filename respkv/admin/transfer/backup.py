@@ -10,7 +10,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -50,7 +50,7 @@ _NO_CUT_REASONS: Final = {
 """The errors of BACKUP CUT after which the shards are exported one by one, each with its explanation."""
 
 
-class _SyncedWriter:
+class SyncedWriter:
     """A file writer that syncs after every write.
 
     Otherwise a node on this machine that syncs its Raft log could have to wait until the whole export is flushed.
@@ -80,7 +80,7 @@ def write_backup(
     and OSError.
     """
     aux = {users.AUX_FIELD: users.fetch_users(first)} if with_users else {}
-    writer, leaders = Writer(_SyncedWriter(output), aux=aux), Leaders(first)
+    writer, leaders = Writer(SyncedWriter(output), aux=aux), Leaders(first)
     export, shards = _Export(writer, on_progress, warn), sorted(leaders.find())
     open_one = partial(open_shard, leaders, leaders.slot_counts)
     is_sharded = len(shards) > 1 or leaders.slot_counts is None
@@ -144,7 +144,7 @@ class _Export:
             for number, (name, _) in enumerate(snapshot.files):
                 with (path / name).open("wb") as file:
                     for part in snapshot.read(number):
-                        self._advance(_SyncedWriter(file).write(part))
+                        self._advance(SyncedWriter(file).write(part))
         snapshot.node.close()
 
     def _advance(self, amount: float) -> None:
@@ -171,16 +171,30 @@ class _Export:
         shutil.rmtree(path)
 
     def _write_keys(self, machine: Machine, progress_per_key: float) -> None:
-        for number, name, expire_ms, payload in live_keys(machine.db, machine.time.now_ms()):
-            self._writer.add(number, name, expire_ms, payload)
-            if payload[0] == streams.CODE and _has_unportable_item(machine.db.database(number), name):
-                self._warn(
-                    f"stream {name!r} in database {number} has a field or value that Redis 8.8 and Valkey 9.1 cannot "
-                    "read from this file; respkv and Redis 7.0 can. To move it there, copy it with XRANGE and XADD"
-                )
-            self.key_count += 1
-            if self.key_count % _PROGRESS_INTERVAL_KEYS == 0:
-                self._advance(_PROGRESS_INTERVAL_KEYS * progress_per_key)
+        keys = live_keys(machine.db, machine.time.now_ms())
+        self.key_count += write_keys(self._writer, machine.db, keys, self._warn, self._advance, progress_per_key)
+
+
+def write_keys(
+    writer: Writer,
+    db: Db,
+    keys: Iterable[tuple[int, bytes, int, bytes]],
+    warn: Callable[[str], None],
+    advance: Callable[[float], None],
+    progress_per_key: float,
+) -> int:
+    """Writes `keys`, which are `live_keys` of `db`, and returns their number."""
+    count = 0
+    for count, (number, name, expire_ms, payload) in enumerate(keys, 1):
+        writer.add(number, name, expire_ms, payload)
+        if payload[0] == streams.CODE and _has_unportable_item(db.database(number), name):
+            warn(
+                f"stream {name!r} in database {number} has a field or value that Redis 8.8 and Valkey 9.1 cannot "
+                "read from this file; respkv and Redis 7.0 can. To move it there, copy it with XRANGE and XADD"
+            )
+        if count % _PROGRESS_INTERVAL_KEYS == 0:
+            advance(_PROGRESS_INTERVAL_KEYS * progress_per_key)
+    return count
 
 
 def _has_unportable_item(db: Db, name: bytes) -> bool:

@@ -50,7 +50,7 @@ def copy_file(
         raise FileError("the file is empty")
     tally = tally or Tally()
     is_in_range, checked = cache(partial(has_database, nodes, tunables)), 0
-    existing_libraries = cache(partial(_libraries_at, nodes[0]))
+    existing_libraries = cache(lambda: {rdb.dump_libraries([code]) for code in libraries_at(nodes[0])})
 
     def is_selected(key: Key) -> bool:
         return only_database in (None, key.position.database)
@@ -92,8 +92,8 @@ def _unsupported(key: Key) -> str:
     return f"of {key.unsupported_type}" if key.unsupported_type else unsupported_name(key.name)
 
 
-def _libraries_at(node: Address) -> set[bytes]:
-    """Returns the payload of each function library of the target, or none if they cannot be read.
+def libraries_at(node: Address) -> list[bytes]:
+    """Returns the code of each function library of the target, or none if they cannot be read.
 
     The import skips these libraries instead of reporting a conflict, because importing one database after another
     encounters the same libraries each time.
@@ -102,8 +102,13 @@ def _libraries_at(node: Address) -> set[bytes]:
         with Pipeline(node) as server:
             payload = server.call("FUNCTION", "DUMP")
     except ClientError:
-        return set()
-    return {rdb.dump_libraries([code]) for code in rdb.load_libraries(payload, _LIBRARY_BYTES_MAX)}
+        return []
+    return libraries_in(payload)
+
+
+def libraries_in(payload: bytes) -> list[bytes]:
+    """Returns the code of each library in a payload of FUNCTION DUMP."""
+    return rdb.load_libraries(payload, _LIBRARY_BYTES_MAX)
 
 
 def _copy(items: Iterable[Key | Library], restorer: Restorer, on_offset: Callable[[int], None], admit: Admit) -> None:

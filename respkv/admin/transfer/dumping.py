@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from respkv.commands.keys.transfer import payload_of
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import DATABASES_MAX
 
 
-def live_keys(shard: Db, now_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:
-    """Yields the database, name, expiry and payload of each key that has not expired by `now_ms`.
+def live_keys(
+    shard: Db, now_ms: int, is_selected: Callable[[int, bytes], bool] = lambda _database, _name: True
+) -> Iterator[tuple[int, bytes, int, bytes]]:
+    """Yields the database, name, expiry and payload of each selected key that has not expired by `now_ms`.
 
     Removing a hash's expired fields needs a write, so the shard is read as of time 0. As in the RDB files of Redis, a
     payload may therefore contain expired fields, which are dropped when it is loaded.
@@ -19,6 +21,8 @@ def live_keys(shard: Db, now_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]
     for number in range(DATABASES_MAX):
         db = shard.database(number)
         for name in db.keys.in_disk_order():
+            if not is_selected(number, name):
+                continue
             expire_ms = db.expire_at_ms(name)
             if not 0 < expire_ms <= now_ms:
                 payload = payload_of(db, name)

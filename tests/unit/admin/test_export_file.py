@@ -11,7 +11,7 @@ from typing import BinaryIO
 import pytest
 
 from respkv.admin.client import ClientError
-from respkv.admin.transfer.backup import _SyncedWriter
+from respkv.admin.transfer.backup import SyncedWriter
 from respkv.cli import transfer
 from respkv.config import ConfigError
 from tests.support.cluster import ROOT
@@ -22,11 +22,11 @@ CONTENT = b"REDIS0010" + bytes(10_000)
 @pytest.fixture(autouse=True)
 def fake_backup(monkeypatch: pytest.MonkeyPatch) -> None:
     def export(output: BinaryIO, *_: object, with_users: bool) -> int:
-        _SyncedWriter(output).write(CONTENT)
+        SyncedWriter(output).write(CONTENT)
         return 0
 
     monkeypatch.setattr(transfer, "_export", export)
-    monkeypatch.setattr(transfer, "_exit_on_signals", lambda: None)
+    monkeypatch.setattr(transfer, "exit_on_signals", lambda: None)
 
 
 def test_a_name_that_ends_in_gz_selects_gzip(tmp_path: Path) -> None:

@@ -1,0 +1,66 @@
+"""Reads every object of an archive, while an archiver may be merging and deleting objects."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.destination import Missing
+from respkv.admin.backup.listing import Listing
+from respkv.admin.backup.objects import Archive, BadObject, BaseIndex
+from respkv.admin.transfer.copying import OnProgress
+
+_READS_IN_FLIGHT: Final = 4  # each holds one object in memory
+_PASSES_MAX: Final = 10
+
+
+def check_objects(archive: Archive, on_progress: OnProgress) -> tuple[Catalog, dict[str, int]]:
+    """Returns the catalog with every bad object, and the size of each object that was checked.
+
+    If an object is absent, another pass reads those that have replaced it. It counts as missing only if that pass
+    needs it too. Raises `DestinationError`, and `ArchiveError` as `Catalog.read` does.
+    """
+    checked: dict[str, BadObject | None] = {}
+    absent: set[str] = set()
+    passes_left = _PASSES_MAX
+    while True:
+        catalog = Catalog.read(archive)
+        sizes = _needed(archive, catalog.listing)
+        names, absent_before, absent = [name for name in sizes if name not in checked], absent, set()
+        done, total = 0, sum(sizes[name] for name in names)
+        with ThreadPoolExecutor(_READS_IN_FLIGHT) as pool:
+            for name, found in zip(names, pool.map(partial(_problem, archive), names), strict=True):
+                if not isinstance(found, Missing):
+                    checked[name] = found
+                elif name in absent_before:
+                    checked[name] = BadObject(name, "is missing")
+                else:
+                    absent.add(name)
+                on_progress(done := done + sizes[name], total)
+        passes_left -= 1
+        if not absent or not passes_left:
+            catalog.bad |= {name: bad for name, bad in checked.items() if bad is not None and name in sizes}
+            return catalog, sizes
+
+
+def _needed(archive: Archive, listing: Listing) -> dict[str, int]:
+    """Returns the size of each log object, and of each object that a finished base copy has or should have."""
+    sizes = {log.name: log.size for log in listing.logs}
+    for folder in listing.bases:
+        if folder.is_finished:
+            sizes |= folder.sizes
+            with suppress(Missing, BadObject):  # the index is among the objects that are checked
+                for shard, copy in archive.read(folder.index_name, BaseIndex)[0].shards.items():
+                    sizes |= {folder.piece_name(shard, number): size for number, size in enumerate(copy.pieces)}
+    return sizes
+
+
+def _problem(archive: Archive, name: str) -> BadObject | Missing | None:
+    try:
+        archive.read(name, object)
+    except (BadObject, Missing) as error:
+        return error.with_traceback(None)  # its frames hold the object's data
+    return None

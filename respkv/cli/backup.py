@@ -1,0 +1,99 @@
+"""`respkv backup run` and `forget`: run the archiver, and retire one."""
+
+from __future__ import annotations
+
+import os
+import signal
+from concurrent.futures import Future
+from threading import Event, Thread
+from typing import Final
+
+from respkv import log
+from respkv.admin.backup.archiver import Archiver, Schedule
+from respkv.admin.backup.destination import Destination, DestinationError
+from respkv.admin.backup.objects import ArchiveError
+from respkv.admin.backup.opening import open_destination
+from respkv.admin.backup.times import parse_duration_us
+from respkv.admin.client import Client, ClientError
+from respkv.admin.overview import gather
+from respkv.cli.credentials import with_login_hint
+from respkv.cli.output import print_error, say
+from respkv.cli.status import address_of
+from respkv.config import ConfigError
+from respkv.printable import counted
+
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_STOP_TIMEOUT_S: Final = 1.0
+_FORGET_TIMEOUT_S: Final = 30.0
+
+
+def destination_of(text: str, *, creates: bool = False) -> Destination:
+    """Opens DEST. Raises ConfigError and `DestinationError`."""
+    try:
+        return open_destination(text, creates=creates)
+    except ValueError as error:
+        raise ConfigError("DEST", str(error)) from None
+
+
+def schedule_of(retention: str, base_every: str, interval: str) -> Schedule:
+    """Parses the flags of `respkv backup run`. Raises ConfigError."""
+    return Schedule(
+        retention_s=_seconds("--retention", retention, "1s", "36500d"),
+        base_every_s=_seconds("--base-every", base_every, "1s", "36500d"),
+        interval_s=_seconds("--interval", interval, "10ms", "1m"),
+    )
+
+
+def _seconds(flag: str, text: str, least: str, most: str) -> float:
+    try:
+        duration_us = parse_duration_us(text)
+    except ValueError as error:
+        raise ConfigError(flag, str(error)) from None
+    if not parse_duration_us(least) <= duration_us <= parse_duration_us(most):
+        raise ConfigError(flag, f"must be between {least} and {most}")
+    return duration_us / 1e6
+
+
+def run_archiver(destination: str, url: str, schedule: Schedule, log_format: str) -> int:
+    """Runs the archiver in another thread, because a signal cannot interrupt a request to the destination."""
+    address, stop, outcome = address_of(url), Event(), Future[None]()
+
+    def archive() -> None:
+        try:
+            Archiver(destination_of(destination, creates=True), address, schedule, stop).run()
+            outcome.set_result(None)
+        except BaseException as error:  # noqa: BLE001 - the main thread raises it
+            outcome.set_exception(error)
+
+    def exit_soon(number: int, _frame: object) -> None:
+        for each in _STOP_SIGNALS:
+            signal.signal(each, signal.SIG_IGN)
+        stop.set()
+        thread.join(_STOP_TIMEOUT_S)
+        log.get_logger().info("backup_stopped", signal=signal.Signals(number).name)
+        os._exit(0)  # other threads may be blocked in the destination's library, which must not be finalized
+
+    log.setup("info", log_format)
+    (thread := Thread(target=archive, daemon=True)).start()
+    for number in _STOP_SIGNALS:
+        signal.signal(number, exit_soon)
+    try:
+        outcome.result()
+    except (ArchiveError, ClientError, DestinationError) as error:
+        print_error(with_login_hint(str(error)))
+        return 1
+    return 0
+
+
+def run_forget(url: str) -> int:
+    status = 0
+    for node in gather(address_of(url)):
+        try:
+            if node.error or node.endpoint is None:
+                raise ClientError(node.error)
+            with Client(node.endpoint, _FORGET_TIMEOUT_S) as client:
+                say(f"{node.node}: {counted(client.call('BACKUP', 'FORGET'), 'archiver')} forgotten")
+        except ClientError as error:
+            print_error(f"{node.node} has not forgotten its archivers: {with_login_hint(str(error))}")
+            status = 1
+    return status

@@ -1,0 +1,169 @@
+"""Declares the command group `respkv backup` and `respkv restore`, with their flags and help texts."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from cyclopts import App, Parameter
+
+from respkv.cli.connection import DEFAULT_URL, NO_TLS, TlsFlags, Url
+from respkv.cli.credentials import AUTH_VARIABLE
+from respkv.cli.output import refuse, resolve_path_argument
+
+RUN = """Backs up a cluster continuously, until SIGTERM or Ctrl-C.
+
+For example:
+
+    respkv backup run /mnt/backup --url 10.0.0.1:6379
+    respkv backup run s3://bucket/prefix --url 10.0.0.1:6379 --retention 30d
+
+It stores a base copy, and then follows the log of every shard. While the
+cluster or the destination fails, it retries and reports the problem. It can be
+stopped at any moment, and continues where the archive ends.
+
+The exit status is 1 if the cluster refuses the credentials, or if DEST belongs
+to another cluster or another running archiver.
+"""
+
+LIST = """Shows the restorable periods of an archive, its gaps and its flushes.
+
+For example:
+
+    respkv backup list /mnt/backup
+
+It reads only the headers of the objects. The exit status is 1 if it finds a
+missing or corrupt object.
+"""
+
+VERIFY = """Checks every object of an archive, and restores its newest point as a trial.
+
+For example:
+
+    respkv backup verify /mnt/backup
+
+The archiver may keep running. The trial needs room in TMPDIR for the data of
+all shards. The exit status is 1 if an object is bad or the trial fails.
+"""
+
+FORGET = """Makes all nodes forget the archivers that were stopped for good.
+
+For example:
+
+    respkv backup forget --url 10.0.0.1:6379
+
+The nodes then stop retaining their logs for them, and stop reporting the age of
+their backups. A running archiver is known again within seconds. The exit
+status is 1 if a node was not reached.
+"""
+
+RESTORE = """Restores a point in time from the archive of `respkv backup run`, into an RDB
+file or a running cluster of any shape.
+
+For example:
+
+    respkv restore /mnt/backup --to newest.rdb
+    respkv restore /mnt/backup --at '10m ago' --url localhost:9001
+    respkv restore /mnt/backup --before-flush --url localhost:7001 \\
+        --keep-existing
+    respkv restore /mnt/backup --at 14:05 --match 'cart:*' --to carts.rdb.gz
+
+The default is the newest restorable point. --at restores the state just before
+a time, which can have these forms:
+
+    '10m ago', '1h30m ago', '10 minutes ago'
+    14:05                         the most recent such local time
+    '2030-01-31 14:05:00'         local time
+    2030-01-31T14:05:00+01:00, '2030-01-31 13:05:00.250000 UTC'
+    1896095100.25, 1896095100250  Unix time in seconds or milliseconds
+
+A target that has keys within --database and --match is refused, unless
+--keep-existing or --replace is given. Neither removes the target's other keys.
+The restore needs room in TMPDIR for the data of all shards.
+"""
+
+Dest = Annotated[str, Parameter(name="DEST", help="The archive: a directory, or s3://BUCKET/PREFIX.")]
+
+backup = App(name="backup", help="Runs a continuous backup, and inspects its archive.", version_flags=[])
+
+
+@backup.command(name="run", help=RUN)
+def _run(
+    destination: Dest,
+    /,
+    *,
+    url: Url = DEFAULT_URL,
+    retention: Annotated[str, Parameter(help="How long the past stays restorable.")] = "7d",
+    base_every: Annotated[str, Parameter(help="Longest time between base copies.")] = "1d",
+    interval: Annotated[str, Parameter(help="Time between reads of the logs, from 10ms to 1m.")] = "1s",
+    log_format: Annotated[Literal["console", "json"], Parameter(help="Human-readable, or JSON lines.")] = "console",
+    tls: TlsFlags = NO_TLS,
+) -> int:
+    from respkv.cli import backup
+
+    return backup.run_archiver(
+        destination, tls.url(url), backup.schedule_of(retention, base_every, interval), log_format
+    )
+
+
+@backup.command(name="list", help=LIST)
+def _list(destination: Dest, /, *, json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False) -> int:
+    from respkv.cli import backup_list
+
+    return backup_list.run(destination, as_json=json)
+
+
+@backup.command(name="verify", help=VERIFY)
+def _verify(destination: Dest, /) -> int:
+    from respkv.cli import restore
+
+    return restore.run_verify(destination)
+
+
+@backup.command(name="forget", help=FORGET)
+def _forget(*, url: Url = DEFAULT_URL, tls: TlsFlags = NO_TLS) -> int:
+    from respkv.cli import backup
+
+    return backup.run_forget(tls.url(url))
+
+
+_URL = f"Any node of the cluster to load. The password can be given in {AUTH_VARIABLE}."
+_FUNCTIONS = "Include the function libraries. [default: unless --database or --match is given]"
+
+
+def restore(
+    destination: Dest,
+    /,
+    *,
+    at: Annotated[str | None, Parameter(help="The time to restore. [default: the newest]")] = None,
+    before_flush: Annotated[
+        bool, Parameter(negative="", help="Restore the state before the newest FLUSHALL or FLUSHDB.")
+    ] = False,
+    timeline: Annotated[int | None, Parameter(help="The timeline, if several cover the time.")] = None,
+    to: Annotated[str | None, Parameter(help="The RDB file to write. A name that ends in .gz selects gzip.")] = None,
+    url: Annotated[str | None, Parameter(help=_URL)] = None,
+    database: Annotated[int | None, Parameter(help="Restore only this database.")] = None,
+    match: Annotated[str | None, Parameter(help="Restore only the keys that match this glob pattern.")] = None,
+    keep_existing: Annotated[bool, Parameter(negative="", help="Add only keys that the target lacks.")] = False,
+    replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys, or an existing file.")] = False,
+    functions: Annotated[bool | None, Parameter(help=_FUNCTIONS)] = None,
+    users: Annotated[bool, Parameter(negative="", help="Include the ACL users and their password hashes.")] = False,
+    tls: TlsFlags = NO_TLS,
+) -> int:
+    from respkv.cli import restore
+
+    if (to is None) == (url is None):
+        return refuse("give either --to FILE or --url URL")
+    if keep_existing and replace:
+        return refuse("--keep-existing cannot be combined with --replace")
+    if url is None and (keep_existing or tls != NO_TLS):
+        return refuse(f"{'--keep-existing needs' if keep_existing else 'the TLS options need'} --url")
+    request = restore.Request(
+        destination,
+        restore.time_of(at, before_flush=before_flush),
+        before_flush,
+        timeline,
+        restore.selection_of(database, match, with_functions=functions, with_users=users),
+    )
+    if url is not None:
+        return restore.run_to_cluster(request, tls.url(url), replaces=replace, keeps_existing=keep_existing)
+    return restore.run_to_file(request, resolve_path_argument("--to", to or ""), replaces=replace)

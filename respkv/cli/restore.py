@@ -1,0 +1,187 @@
+"""`respkv restore`, and `respkv backup verify`, which restores as a trial."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from respkv.admin.backup import restoring
+from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.destination import DestinationError
+from respkv.admin.backup.objects import Archive, ArchiveError
+from respkv.admin.backup.restoring import Contents, NotRestorable, Point, Restore, Selection, check_target
+from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
+from respkv.admin.backup.verifying import check_objects
+from respkv.admin.client import ClientError
+from respkv.admin.transfer.backup import SyncedWriter
+from respkv.admin.transfer.evictions import failing_on_eviction
+from respkv.admin.transfer.files import FileError, Output
+from respkv.admin.transfer.output import creating
+from respkv.admin.transfer.tally import Tally
+from respkv.admin.transfer.target import nodes_of
+from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.users import restore_users
+from respkv.cli.backup import destination_of
+from respkv.cli.backup_list import describe_periods, report_bad_objects
+from respkv.cli.output import print_error, progress, say
+from respkv.cli.status import human_bytes
+from respkv.cli.transfer import Import, exit_on_signals, failed, reporting_incomplete, target_address, warn
+from respkv.config import ConfigError
+from respkv.keyspace.system import DATABASES_MAX
+from respkv.printable import counted, printable
+from respkv.tunables import Tunables
+
+_FAILURES: Final = (ArchiveError, ClientError, DestinationError, FileError)
+
+
+@dataclass(frozen=True)
+class Request:
+    """What to restore from `destination`: the time `at_us`, the point `before_flush`, or else the newest point."""
+
+    destination: str
+    at_us: int | None
+    before_flush: bool
+    timeline: int | None
+    selection: Selection
+
+
+def time_of(at: str | None, *, before_flush: bool) -> int | None:
+    """Parses --at. Raises ConfigError."""
+    if at is not None and before_flush:
+        raise ConfigError("--at", "cannot be combined with --before-flush")
+    try:
+        return None if at is None else parse_time_us(at, _now_us())
+    except ValueError as error:
+        raise ConfigError("--at", str(error)) from None
+
+
+def selection_of(
+    database: int | None, match: str | None, *, with_functions: bool | None, with_users: bool
+) -> Selection:
+    """Raises ConfigError."""
+    if database is not None and database not in range(DATABASES_MAX):
+        raise ConfigError("--database", f"must be between 0 and {DATABASES_MAX - 1}")
+    if match == "":
+        raise ConfigError("--match", "is empty; omit it to restore all keys")
+    if with_functions is None:
+        with_functions = database is None and match is None
+    return Selection(database, None if match is None else os.fsencode(match), with_functions, with_users)
+
+
+def _now_us() -> int:
+    return time.time_ns() // 1000
+
+
+def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
+    if path.exists() and not path.is_file():
+        raise ConfigError("--to", f"{path} already exists and is not a regular file")
+    if path.exists() and not replaces:
+        raise ConfigError("--to", f"{path} already exists; --replace replaces it once the restore is complete")
+    exit_on_signals()
+    try:
+        archive, catalog, point = _choose(request)
+        with creating(path, warn, replaces=replaces, is_private=request.selection.with_users) as output:
+            contents = _write(Restore(archive, catalog, point, request.selection, warn), SyncedWriter(output))
+    except _FAILURES as error:
+        return _failed(error)
+    say(f"{counted(contents.key_count, 'key')} written to {path}")
+    return 0
+
+
+def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing: bool) -> int:
+    selection, allows_existing = request.selection, replaces or keeps_existing
+    address = target_address(url, selection.database)
+    exit_on_signals()
+    try:
+        archive, catalog, point = _choose(request)
+        check_target(address, selection, Contents(), allows_existing=allows_existing)
+        with restoring.in_temporary_directory():
+            file = tempfile.TemporaryFile()  # noqa: SIM115 - closed below
+        with file.raw:  # closing `file` would try again to write what a full disk has refused
+            with restoring.in_temporary_directory():
+                contents = _write(Restore(archive, catalog, point, selection, warn, _now_us() // 1000), file)
+                file.flush()
+            check_target(address, selection, contents, allows_existing=allows_existing)
+            job = Import(
+                nodes_of(address), Unsupported(print_error, skips=False), replaces, keeps_existing, None, Tally(),
+                Tunables.from_environment(),
+            )  # fmt: skip
+            flag = "--replace" if replaces else "--keep-existing"
+            remedy = f"to complete it, run it again with --at '{format_time(point.time_us)}' {flag}"
+            with failing_on_eviction(address), reporting_incomplete(job.tally, remedy, "restore"):
+                job.copy(file, "the keys")
+        job.report()
+        if contents.expired_count:
+            say(f"{counted(contents.expired_count, 'key')} left out, having expired since that point")
+        if contents.users:  # last, because they may change the credentials of --url
+            count = restore_users(contents.users, address, warn, keeps_existing=keeps_existing)
+            say(f"{counted(count, 'user')} restored")
+    except _FAILURES as error:
+        return _failed(error)
+    return 0
+
+
+def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
+    """Reads the catalog, and chooses and prints the point."""
+    archive = Archive(destination_of(request.destination))
+    with progress(f"reading {archive.destination}"):
+        catalog = Catalog.read(archive)
+    try:
+        if request.before_flush:
+            point = _before_flush(catalog, request)
+        elif request.at_us is not None:
+            point = restoring.point_at(catalog, request.at_us, request.timeline)
+        else:
+            point = restoring.newest_point(catalog, request.timeline, warn)
+    except NotRestorable:
+        report_bad_objects(catalog)
+        raise
+    say(f"restoring the state as of {format_with_age(point.time_us, _now_us())}, timeline {point.period.timeline}")
+    return archive, catalog, point
+
+
+def _before_flush(catalog: Catalog, request: Request) -> Point:
+    series = restoring.before_flush(catalog, request.selection.database, request.timeline, _now_us(), warn)
+    when = format_time(series.point.time_us)
+    if series.flush_count == 1:
+        say(f"the newest flush was at {when}")
+    else:
+        say(f"the newest {series.flush_count} flushes were within a second of each other; the first was at {when}")
+    if count := series.earlier_count:
+        say(f"the archive has {count} earlier flush{'es' * (count > 1)}; see `respkv backup list`, and use --at")
+    return series.point
+
+
+def _write(restore: Restore, output: Output) -> Contents:
+    with progress("replaying the archive") as on_progress:
+        return restore.write(output, on_progress)
+
+
+def _failed(error: Exception) -> int:
+    failed(error)
+    if isinstance(error, NotRestorable) and error.periods:
+        print(*map(printable, describe_periods(error.periods)), sep="\n", file=sys.stderr)
+    return 1
+
+
+def run_verify(destination: str) -> int:
+    exit_on_signals()
+    try:
+        archive = Archive(destination_of(destination))
+        with progress(f"checking {archive.destination}") as on_progress:
+            catalog, sizes = check_objects(archive, on_progress)
+        say(f"{counted(len(sizes), 'object')} checked ({human_bytes(sum(sizes.values()))}), {len(catalog.bad)} bad")
+        report_bad_objects(catalog)
+        say(*describe_periods(catalog.periods()))
+        point = restoring.newest_point(catalog, None, warn)
+        with Path(os.devnull).open("wb") as nowhere:
+            contents = _write(Restore(archive, catalog, point, Selection(), warn), nowhere)
+    except _FAILURES as error:
+        return _failed(error)
+    say(f"trial restore of {format_with_age(point.time_us, _now_us())}: {counted(contents.key_count, 'key')}")
+    return int(bool(catalog.bad))
