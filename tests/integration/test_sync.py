@@ -155,6 +155,7 @@ def test_a_node_that_is_short_of_disk_space_refuses_with_the_reason(node: NodePr
             assert wire("PING") == b"PONG"
     finally:
         node.call("CONFIG", "SET", "disk-headroom-bytes", before)
+        wait_until(lambda: node.call("SET", "large 0", os.urandom(1 << 20)), "writes are accepted")
 
 
 def test_the_child_fails_rather_than_export_the_shards_at_different_times(node: NodeProcess) -> None:
