@@ -31,6 +31,7 @@ from tests.bench.applications import (
     choose_cpu_rows,
     choose_workloads,
 )
+from tests.bench.backup import BackupBench
 from tests.bench.collections import KINDS
 from tests.bench.driver import DriverError, Load, find_driver
 from tests.bench.peers import REPOSITORY
@@ -366,10 +367,7 @@ def measure_sharding(
                 printed.append(table)  # the tables before a failure are kept
         except (PeerError, ServerError, DriverError) as error:
             bench.problems.add(f"the benchmark stopped: {error}")
-    print(*printed, ", ".join(f"{name}: {value}" for name, value in facts.items()), sep="\n")
-    for problem in sorted(bench.problems):
-        print(f"Note: {problem}")
-    return 1 if bench.problems else 0
+    return _print_tables(printed, facts, bench.problems)
 
 
 @app.command(name="scaling")
@@ -404,10 +402,50 @@ def measure_scaling(
                 printed.append(bench.cpu_table())
         except (PeerError, ServerError, DriverError) as error:
             bench.problems.add(f"the benchmark stopped: {error}")
-    print(*printed, ", ".join(f"{name}: {value}" for name, value in facts.items()), sep="\n")
-    for problem in sorted(bench.problems):
-        print(f"Note: {problem}")
-    return 1 if bench.problems else 0
+    return _print_tables(printed, facts, bench.problems)
+
+
+@app.command(name="backup")
+def measure_backup(
+    *,
+    only: Literal["log", "restore", "memory"] | None = None,
+    nodes: Literal[1, 3] = 1,
+    rounds: PositiveInt = 4,
+    seconds: PositiveFloat = 2.0,
+    keys: PositiveInt = 300_000,
+    mib: PositiveFloat = 1000,
+) -> int:
+    """Measure the cost of a continuous backup and the speed of a restore. Prints Markdown tables: about 3 minutes.
+
+    Parameters
+    ----------
+    only
+        Run only this part. `log` measures the cost of archiving, and the replay.
+    nodes
+        Number of nodes in each cluster.
+    rounds
+        Number of alternating measurements with and without an archiver; the medians are printed.
+    seconds
+        Duration of each run. Give a whole number, because the archiver reads once a second.
+    keys
+        Number of keys in the part `restore`.
+    mib
+        Size of the data in the part `memory`, which is compared with a tenth of it.
+    """
+    with _prepared(Load("", pipeline=1, seconds=seconds)) as (base, facts):
+        if base.driver.binary is None:
+            raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+        bench, printed = BackupBench(base, nodes), []
+        try:
+            if only in (None, "log"):
+                printed += bench.log_tables(rounds)
+            if only in (None, "restore"):
+                printed.append(bench.restore_table(keys))
+            if only in (None, "memory"):
+                printed.append(bench.memory_table(mib))
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    return _print_tables(printed, facts, bench.problems)
 
 
 @app.command(name="catchup")
@@ -587,6 +625,14 @@ def _print(results: Results, table: Table) -> int:
     for note in results.notes:
         output.print(f"Note: {note}", markup=False, highlight=False)
     return 1 if results.failed else 0
+
+
+def _print_tables(tables: list[str], facts: dict[str, str], problems: set[str]) -> int:
+    """Prints Markdown tables, the description of the machine and the problems, and returns the exit status."""
+    print(*tables, ", ".join(f"{name}: {value}" for name, value in facts.items()), sep="\n")
+    for problem in sorted(problems):
+        print(f"Note: {problem}")
+    return 1 if problems else 0
 
 
 @contextmanager

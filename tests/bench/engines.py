@@ -6,7 +6,6 @@ RocksDB cannot compress them.
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -15,6 +14,7 @@ from pathlib import Path
 from statistics import median
 
 from tests.bench.driver import Driver, DriverError, Load, Sample
+from tests.bench.processes import memory_bytes
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
 FILL_KEYS = 100_000  # per run of the load generator, which has a time limit
@@ -38,12 +38,13 @@ def compare(directory: Path, driver: Driver, keys: dict[str, int], load: Load, r
             (node,) = running.enter_context(_cluster(directory / engine, 1, engine)).nodes
             began_at = time.monotonic()
             _fill(driver, node, count, load.value_bytes)
-            rate, peak_bytes = count / (time.monotonic() - began_at), _memory(node, "VmHWM")
+            rate, peak_bytes = count / (time.monotonic() - began_at), memory_bytes(node.pid, "VmHWM")
             report(f"{engine}: loaded {count:,} keys at {rate:,.0f}/s; peak RSS {peak_bytes / MIB:,.0f} MiB")
             crash_s, restart_s = _restart(node, node.kill, count), _restart(node, lambda n=node: n.stop(WAIT_S), count)
             report(
                 f"{engine}: serves {restart_s:.1f} s after a start ({crash_s:.1f} s after kill -9), with an RSS of "
-                f"{_memory(node, 'VmRSS') / MIB:,.0f} MiB and {int(node.shards()[0]['bytes']) / MIB:,.0f} MiB of files"
+                f"{memory_bytes(node.pid, 'VmRSS') / MIB:,.0f} MiB and "
+                f"{int(node.shards()[0]['bytes']) / MIB:,.0f} MiB of files"
             )
             nodes[engine] = node
         for command in ("GET %k", "SET %k %u"):
@@ -59,7 +60,7 @@ def compare(directory: Path, driver: Driver, keys: dict[str, int], load: Load, r
                     f"({ratio:.2f} of Bitcask), p99 {median(each.p99_ms for each in found):.2f} ms"
                 )
         for engine, node in nodes.items():
-            report(f"{engine}: peak RSS since the restart {_memory(node, 'VmHWM') / MIB:,.0f} MiB")
+            report(f"{engine}: peak RSS since the restart {memory_bytes(node.pid, 'VmHWM') / MIB:,.0f} MiB")
 
 
 def compaction_elections(directory: Path, driver: Driver, keys: int, seconds: float, report: Report) -> int:
@@ -121,11 +122,6 @@ def _restart(node: NodeProcess, end: Callable[[], object], keys: int) -> float:
     if (found := node.call("DBSIZE")) < keys:
         raise DriverError(f"only {found} of {keys} keys are left after a restart")
     return seconds
-
-
-def _memory(node: NodeProcess, field: str) -> int:
-    """Returns a field of /proc/PID/status in bytes."""
-    return 1024 * int(re.findall(rf"{field}:\s+(\d+)", Path(f"/proc/{node.pid}/status").read_text())[0])
 
 
 def _term(cluster: TestCluster) -> int:

@@ -1,9 +1,10 @@
-"""Starts and stops the benchmark's server processes, waits for readiness and measures their CPU time.
+"""Starts and stops the benchmark's server processes, waits for readiness and measures their CPU time and memory.
 
 Each server runs in its own session, so Ctrl-C reaches only the harness, which then shuts the servers down cleanly.
 """
 
 import os
+import re
 import signal
 import subprocess
 import time
@@ -37,6 +38,11 @@ def _process_seconds(pid: int) -> float:
         return 0.0
     children_user, children_system = stat.rpartition(")")[2].split()[13:15]
     return own + (int(children_user) + int(children_system)) / TICKS_PER_S
+
+
+def memory_bytes(pid: int, field: str) -> int:
+    """Returns a field of /proc/PID/status, such as VmHWM."""
+    return 1024 * int(re.findall(rf"{field}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
 
 
 def descendants(pid: int) -> list[int]:

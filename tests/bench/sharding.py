@@ -122,7 +122,7 @@ class ShardingBench:
             cpu, rps = ratios(ours, theirs, "server_cpu_us"), ratios(ours, theirs, "rps")
             is_met = median(cpu) <= 1 + SLOWDOWN_MAX and median(rps) >= 1 - SLOWDOWN_MAX
             cpu_us = f"{_median(ours, 'server_cpu_us'):.1f}"
-            rows.append([title, cpu_us, _spread(cpu), _rate(ours), _spread(rps), format_verdict(is_met)])
+            rows.append([title, cpu_us, format_spread(cpu), _rate(ours), format_spread(rps), format_verdict(is_met)])
         columns = ["Command", "CPU us", "Ratio (quartiles)", "ops/s", "Ratio (quartiles)", f"Within {SLOWDOWN_MAX:.0%}"]
         return markdown(f"Single-shard commands on {nodes} with three shards, relative to {against}", columns, rows)
 
@@ -163,7 +163,9 @@ class ShardingBench:
                 latencies = [f"{_median(own, figure):.2f}" for figure in ("p50_ms", "p99_ms")]
                 other_rps = _median(background[name], "rps") if name in background else 0
                 share = f"{other_rps / (other_rps + _median(own, 'rps')):.1%}"
-                rows.append([title, name, share, *latencies, _rate(own), _spread(ratios(own, samples["None"], "rps"))])
+                rows.append(
+                    [title, name, share, *latencies, _rate(own), format_spread(ratios(own, samples["None"], "rps"))]
+                )
         columns = ["Command", "Other traffic", "Its share", "p50 ms", "p99 ms", "ops/s", "Ratio (quartiles)"]
         return markdown(f"Other traffic at {CROSS_SHARD_SHARE:.0%} of the undisturbed throughput", columns, rows)
 
@@ -187,7 +189,7 @@ class ShardingBench:
             for name, own in samples.items():
                 found = ratios(own, baseline, "rps")
                 verdict = "" if library == "bullmq" else format_verdict(median(found) >= JOB_RATIO_MIN)
-                rows.append([name, _rate(baseline), _rate(own), _spread(found), verdict])
+                rows.append([name, _rate(baseline), _rate(own), format_spread(found), verdict])
         columns = ["Library", "One shard", "Three shards", "Ratio (quartiles)", f"At least {JOB_RATIO_MIN}"]
         return markdown(f"Jobs per second on three nodes, with {JOB_CLIENTS} clients", columns, rows)
 
@@ -297,7 +299,7 @@ def _rate(samples: Iterable[Sample]) -> str:
     return f"{_median(samples, 'rps'):,.0f}"
 
 
-def _spread(values: list[float]) -> str:
+def format_spread(values: list[float]) -> str:
     low, middle, high = quantiles(values, method="inclusive") if len(values) > 1 else 3 * values
     return f"{middle:.2f} ({low:.2f} to {high:.2f})"
 

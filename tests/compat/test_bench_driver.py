@@ -13,7 +13,9 @@ import pytest
 
 from tests.bench import etcd
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_workloads
+from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
+from tests.bench.runs import Bench
 from tests.support.cluster import ROOT, wait_until
 
 pytestmark = pytest.mark.campaign
@@ -213,3 +215,17 @@ def test_cpu_time_is_measured_for_another_version_and_a_client_profile(driver: D
         (sample,) = results.samples[row][workloads[0]].values()
         assert sample.server_cpu_us > 0
         assert sample.setup_cpu_s > 0
+
+
+# ---- the backup benchmark ----
+
+
+def test_the_backup_benchmark_measures_each_of_its_targets(driver: Driver, tmp_path: Path) -> None:
+    load = Load("", 1, keyspace=100, seconds=0, requests=200)
+    bench = BackupBench(Bench(driver, load, tmp_path / "servers", lambda _: None), nodes=1)
+    cost, _, replay = bench.log_tables(rounds=1, workloads=WORKLOADS[-1:])
+    assert "| `MSET`, two of three shards |" in cost
+    assert "| `MSET`, two of three shards | 400 |" in replay  # the warm-up is archived too
+    assert "| `--url` |" in bench.restore_table(keys=100)
+    assert "| 10 |" in bench.memory_table(mib=10)
+    assert bench.problems == set()
