@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -127,12 +128,21 @@ class Replay:
                 engine.append(entry.index, term, max(engine.clock_ms, entry.clock_ms), columns_of([entry.writes]))
 
     def _entries_of(self, shard: int) -> Iterator[LogEntry]:
+        """Inflating a block releases the GIL, so a thread reads the next one while the caller applies the entries."""
         path = self._log_path(shard)
         path.touch()
-        with path.open("rb") as file:
-            while size := int.from_bytes(file.read(_LENGTH_BYTES)):
-                yield from Block(shard, file.read(size)).entries()
+        with path.open("rb") as file, ThreadPoolExecutor(1) as reader:
+
+            def read_block() -> tuple[int, list[LogEntry]]:
+                size = int.from_bytes(file.read(_LENGTH_BYTES))
+                return size, Block(shard, file.read(size)).entries() if size else []
+
+            size, entries = read_block()
+            while size:
+                following = reader.submit(read_block)
+                yield from entries
                 self._advance(size)
+                size, entries = following.result()
 
     @staticmethod
     def _settle(engine: Engine, decision: bytes | None) -> None:
