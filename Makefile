@@ -38,7 +38,7 @@ unexport PYTHONDONTWRITEBYTECODE
 LOWEST := unit/shard/test_messages integration/test_cli unit/peers/test_codec \
 	unit/commands/test_conditional unit/config/test_config unit/storage/test_deadlines integration/test_listener \
 	unit/test_metrics_and_log unit/peers/test_peers unit/raft/test_pysyncobj_adapter unit/keyspace/test_rdb \
-	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension
+	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension contract/test_destination
 
 # These compatibility tests run a second time, against Redis 8.
 NEWER := command_docs redis_8 import_export
@@ -78,6 +78,7 @@ tools:
 	@.ci/browser
 	@.ci/go
 	@.ci/haproxy
+	@.ci/seaweedfs
 	@.ci/deploy $(PYTHON)
 
 test-quick: .venv/.stamp-dev
@@ -134,7 +135,7 @@ fuzz: .venv/.stamp-dev
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED) --engine $(ENGINE)
 
 clean:
-	rm -rf .venv .venv-lowest .redis-8 .valkey .deploy-tools .venv-libraries build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
+	rm -rf .venv .venv-lowest .redis-8 .valkey .seaweedfs .deploy-tools .venv-libraries build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
 	find respkv tests \( -name __pycache__ -o -name node_modules \) -type d -prune -exec rm -rf {} +
 
 .venv/.stamp: pyproject.toml

@@ -114,7 +114,8 @@ class DirectoryDestination:
                 for directory in reversed(self._directories(name)):
                     with suppress(FileExistsError):
                         directory.mkdir(0o700)
-                return platform.rename_exclusive(temporary, self._root / name)
+                platform.rename_exclusive(temporary, self._root / name)
+                return
             except FileExistsError:
                 raise Exists(f"{self}: {name} already exists") from None
             except FileNotFoundError:

@@ -50,4 +50,8 @@ def _parse_s3(url: str) -> tuple[str, str]:
 
 
 def _open_s3(bucket: str, prefix: str) -> Destination:
-    raise DestinationError("S3 destinations need the obstore library: pip install 'respkv[s3]'")
+    try:
+        from respkv.admin.backup.s3 import S3Destination
+    except ImportError as error:
+        raise DestinationError("an S3 destination needs the package obstore: run `pip install 'respkv[s3]'`") from error
+    return S3Destination(bucket, prefix)
