@@ -126,6 +126,25 @@ groups:
           summary: A membership change is making no progress.
           runbook_url: docs/operations.md#watch-or-cancel-a-change
 
+      # The newest point of any node counts. If no node knows one, the longest wait for one does.
+      - alert: RespkvBackupStale
+        expr: >-
+          (min by (job, namespace) (respkv_backup_restorable_age_seconds and respkv_backup_restorable_timestamp_seconds > 0)
+          or max by (job, namespace) (respkv_backup_restorable_age_seconds)) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The writes of the last {{ $value | humanizeDuration }} are not backed up.
+          runbook_url: docs/monitoring.md#backup-age
+
+      - alert: RespkvBackupFailing
+        expr: max by (job, namespace) (respkv_backup_failing and respkv_backup_restorable_age_seconds <= 60) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The archiver reports a problem, which `respkv status` shows.
+          runbook_url: docs/monitoring.md#backup-age
+
       - alert: RespkvUpgradeUnfinished
         expr: max by (job, namespace) (respkv_cluster_upgrade_due) == 1
         for: 7d

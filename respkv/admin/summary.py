@@ -137,8 +137,8 @@ class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     restorable_time: int | None
-    restorable_age_seconds: float
-    report_age_seconds: float
+    restorable_age_seconds: int
+    report_age_seconds: int
     problem: str | None
     description: str
 
@@ -209,24 +209,24 @@ def _backup(nodes: Sequence[NodeStatus]) -> BackupSummary | None:
     infos = [node.info for node in nodes if "backup_restorable_time" in node.info]
     if not infos:
         return None
-    points = [(int(info["backup_restorable_time"]), float(info["backup_restorable_age_seconds"])) for info in infos]
+    points = [(int(info["backup_restorable_time"]), int(info["backup_restorable_age_seconds"])) for info in infos]
     at, age_s = max(points)  # without a point, this is the longest wait for one
-    last = min(infos, key=lambda info: float(info["backup_report_age_seconds"]))
+    last = min(infos, key=lambda info: int(info["backup_report_age_seconds"]))
     age = _duration(age_s)
     return BackupSummary(
         restorable_time=at or None,
         restorable_age_seconds=age_s,
-        report_age_seconds=float(last["backup_report_age_seconds"]),
+        report_age_seconds=int(last["backup_report_age_seconds"]),
         problem=printable(last["backup_problem"]) or None,
         description=f"the newest restorable point is {age} old" if at else f"no restorable point after {age}",
     )
 
 
-def _duration(seconds: float) -> str:
+def _duration(seconds: int) -> str:
     for unit, unit_s in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * unit_s:
-            return f"{int(seconds // unit_s)} {unit}"
-    return f"{max(0, int(seconds))} s"
+            return f"{seconds // unit_s} {unit}"
+    return f"{seconds} s"
 
 
 def _cluster(nodes: Sequence[NodeStatus], newest: ClusterStatus | None) -> ClusterSummary | None:

@@ -20,6 +20,7 @@ from respkv.admin.client import Address
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
 from respkv.cli.top import _command_deltas
+from tests.scenarios.server.archiver import report
 from tests.support.cluster import ROOT, START_S, TestCluster, free_ports, running_cluster
 from tests.support.running import embedded_server
 
@@ -147,6 +148,16 @@ def test_a_browser_renders_the_page_and_executes_no_user_content(
     assert "&lt;img src=x onerror=" in page
     assert "<img" not in page
     assert "<title>respkv</title>" in page
+
+
+@needs_chromium
+def test_a_browser_shows_the_age_and_the_problem_of_the_backup(tmp_path: Path) -> None:
+    port = free_ports(1)
+    with embedded_server(metrics_port=port) as server, server.client() as client:
+        client.execute_command(*report(restorable_ms=1000, problem=HOSTILE))
+        page = rendered(port, tmp_path)
+    assert '<span id="backup">backup: the newest restorable point is ' in page
+    assert "days old, and the archiver is failing (&lt;img " in page
 
 
 def test_a_returning_node_causes_no_spike_in_command_rates() -> None:

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 
+from tests.scenarios.server.archiver import report
 from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
 from tests.support.deployment import ALERTS, BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml, manifest
 from tests.support.machines import require
@@ -45,10 +47,22 @@ HEALTHY = {
     'change_running{instance="n1"}': 0,
     'change_progress_ratio{instance="n1"}': "_",
     'cluster_upgrade_due{instance="n1"}': 0,
+    'backup_restorable_age_seconds{instance="n1"}': "_",
+    'backup_restorable_timestamp_seconds{instance="n1"}': "_",
+    'backup_failing{instance="n1"}': "_",
+    'backup_restorable_age_seconds{instance="n2"}': "_",
+    'backup_restorable_timestamp_seconds{instance="n2"}': "_",
+    'backup_failing{instance="n2"}': "_",
 }
 
-# Situation: (minutes, the metrics of n1 that differ from HEALTHY, the alerts that fire by then). A value is a constant,
-# or a series in promtool's notation with one sample per minute.
+
+def backup(age_s: int | str, point: int = 1, failing: int = 0, node: str = "n1") -> dict[str, int | str]:
+    values = {"restorable_age_seconds": age_s, "restorable_timestamp_seconds": point, "failing": failing}
+    return {f'backup_{name}{{instance="{node}"}}': value for name, value in values.items()}
+
+
+# Situation: (minutes, the series, or metrics of n1, that differ from HEALTHY, the alerts that fire by then). A value is
+# a constant, or a series in promtool's notation with one sample per minute.
 SITUATIONS: dict[str, tuple[int, dict[str, int | str], dict[str, dict[str, str]]]] = {
     "healthy": (120, {}, {}),
     "majority lost": (3, {"shard_has_majority": 0, "shard_is_leader": 0}, {"NoMajority": SHARD}),
@@ -75,6 +89,14 @@ SITUATIONS: dict[str, tuple[int, dict[str, int | str], dict[str, dict[str, str]]
     "old repair": (90, {"shard_repairs": 1}, {}),
     "slow change": (61, {"change_running": 1, "change_progress_ratio": "0+0.01x61", "shard_is_learner": 1}, {}),
     "stuck change": (31, {"change_running": 1, "change_progress_ratio": "0.1 0.2x31"}, {"ChangeStuck": {}}),
+    "backup current": (20, backup(2), {}),
+    "archiver restarted": (8, backup("1 61 121 181 1x4"), {}),
+    "archiver stopped": (8, backup("1+60x8"), {"BackupStale": {}}),
+    "no first base": (8, backup("1+60x8", point=0) | backup(5, point=0, node="n2"), {"BackupStale": {}}),
+    "destination full": (20, backup("1+60x20", failing=1), {"BackupStale": {}}),
+    "bases fail": (20, backup(2, failing=1), {"BackupFailing": {}}),
+    "archiver misses a node": (20, backup("1+60x20", failing=1) | backup(2, node="n2"), {}),
+    "new node knows no point": (8, backup("1+60x8") | backup(5, point=0, node="n2"), {"BackupStale": {}}),
     "eight days": (8 * 1440, {"cluster_upgrade_due": 1}, {"UpgradeUnfinished": {}, "ReplicasNotCompared": SHARD}),
     "single node": (3 * 1440, {"shard_voters": 1, "shard_voters_up": 1}, {}),
 }
@@ -176,6 +198,7 @@ def unit_test(name: str, severities: dict[str, str]) -> dict[str, Any]:
     for series, healthy in HEALTHY.items():
         metric, _, labels = series.partition("{")
         value = changed.get(metric, healthy) if 'instance="n1"' in labels else healthy
+        value = changed.get(series, value)
         values = value if isinstance(value, str) else f"{value}x{minutes}"
         prefix = "" if metric == "up" else "respkv_"
         inputs.append({"series": f'{prefix}{metric}{{job="respkv",{labels}', "values": values})
@@ -225,10 +248,14 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
     with running_cluster(tmp_path, nodes=1, shards=1, start=False) as cluster:
         cluster["n1"].options["METRICS_PORT"] = str(port)
         cluster.start()
+        with redis.Redis(cluster["n1"].host, cluster["n1"].port) as client:
+            client.execute_command(*report())
         cluster.join("n2", DISK_HEADROOM_BYTES=str(1 << 50))
         cluster.change("shard", "replicas", "2", "--no-wait")  # waits for disk space on n2
         wait_until(lambda: ("respkv_change_progress_ratio", frozenset()) in served(), "the change is reported")
         assert assumed - served() == set()
+        drawn = set(re.findall(r"respkv_\w+", (ROOT / "conf/grafana.json").read_text()))
+        assert drawn - {name for name, _ in served()} == set()
 
 
 @pytest.mark.parametrize("name", ["systemd", "systemd-backup"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from respkv.cluster.comparison import ComparisonReport
+from respkv.server.metrics.backup import BACKUP_GAUGES
 from respkv.server.metrics.cross_shard import register_cross_shard_counters
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.membership import MEMBERSHIP_GAUGES
@@ -37,6 +38,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     for name, about, read in _SHARD:
         metrics.register(name, about, _by_shard(sources, read), labels=("shard",))
     metrics.register_gauges(sources.changes.status, MEMBERSHIP_GAUGES)
+    metrics.register_gauges(sources.archivers.status, BACKUP_GAUGES)
     metrics.register(
         "replica_mismatch",
         "1 if the replicas of the shard are known to differ.",
