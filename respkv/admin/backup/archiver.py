@@ -1,6 +1,6 @@
 """The archiver. It has three threads, so that a slow node or a large upload delays nothing else:
 
-- The main thread reads the logs, and stores a log object every interval.
+- One reads the logs, and stores a log object every interval.
 - Another takes base copies, merges log objects and deletes old ones.
 - A third sends the report to the nodes, which then retain their logs and show the age of the backup.
 
@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from threading import Condition, Event, Lock, Thread
+from threading import Event, Lock, Thread
 from typing import Final, TypeVar
 
 import structlog
@@ -23,7 +23,7 @@ import structlog
 from respkv.admin.backup.bases import Head, Postponed, take_base
 from respkv.admin.backup.destination import Destination, DestinationError, Exists, Missing
 from respkv.admin.backup.listing import Listing
-from respkv.admin.backup.nodes import Connections, LogReader, Members, OtherHistory, send_report
+from respkv.admin.backup.nodes import UNAVAILABLE_CODES, Connections, LogReader, Members, OtherHistory, send_report
 from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject, Label, log_name
 from respkv.admin.backup.sequencer import Gap, Sequencer, first_header
 from respkv.admin.backup.upkeep import Upkeep
@@ -37,7 +37,9 @@ OBJECT_BYTES: Final = 16 << 20
 _RETRY_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = 1.0
 _UPKEEP_INTERVAL_S: Final = 60.0
-_UPKEEP_RETRY_S: Final = 2.0
+_POLL_S: Final = 0.1
+_STALL_S: Final = 5.0  # a request to the destination that takes longer is reported as a problem
+_EXIT_S: Final = 2.0
 _PERMANENT_CODES: Final = frozenset(("NOAUTH", "WRONGPASS", "NOPERM", "DENIED"))
 _RIGHTS: Final = "+backup +info +cluster|nodes %R~*"
 
@@ -67,12 +69,13 @@ class Archiver:
         self._stop = stop
         self._run_id = secrets.token_hex(8)
         self._label: Label | None = None
-        self._history = ""
+        self._histories: tuple[str, ...] = ("",)  # the cluster's history ids; the last is the current one
         self._head: Head | None = None
-        self._head_changed = Condition()
         self._base: tuple[int, int] | None = None  # the timeline of a base copy that the log follows, and its time
         self._restorable_us = 0
-        self._problems = dict.fromkeys(("store", "read", "base", "report"), "")
+        self._problems = dict.fromkeys(("store", "stall", "read", "base", "report"), "")
+        self._storing_since: float | None = None
+        self._has_reported = False
         self._reporting = Lock()
         self._report_connections = Connections()
         self._failure: BaseException | None = None
@@ -85,12 +88,14 @@ class Archiver:
             ClientError: the cluster refuses the credentials at the start.
         """
         # Daemon threads, because a request to the destination cannot be interrupted. Any moment is safe for an exit.
-        for work in (self._keep_reporting, self._keep_up):
-            Thread(target=self._guarded, args=(work,), daemon=True).start()
-        with closing(Connections()) as connections:
-            self._guarded(lambda: self._keep_following(LogReader(self._members, connections)))
-        with self._reporting:
-            self._report_connections.close()
+        works = self._keep_following, self._keep_up, self._keep_reporting
+        threads = [Thread(target=self._guarded, args=(work,), daemon=True) for work in works]
+        for thread in threads:
+            thread.start()
+        self._stop.wait()
+        deadline = time.monotonic() + _EXIT_S
+        for thread in threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
         if self._failure is not None:
             raise self._failure
 
@@ -103,8 +108,6 @@ class Archiver:
         except BaseException as error:  # noqa: BLE001 - `run` raises it
             self._failure = self._failure or error
         self._stop.set()
-        with self._head_changed:
-            self._head_changed.notify_all()
 
     def _sleep(self, seconds: float) -> None:
         if self._stop.wait(max(0.0, seconds)):
@@ -121,6 +124,7 @@ class Archiver:
 
     def _retrying(self, activity: str, action: Callable[[], T]) -> T:
         while True:
+            self._storing_since = time.monotonic() if activity == "store" else None
             try:
                 result = action()
             except Exists:
@@ -129,19 +133,22 @@ class Archiver:
                 if isinstance(error, ClientError) and error.code in _PERMANENT_CODES and self._label is None:
                     raise ClientError(_describe(error), error.code) from None
                 self._note(activity, error)
-                self._sleep(_RETRY_S)
             else:
                 self._note(activity, None)
                 return result
+            finally:
+                self._storing_since = None
+            self._sleep(_RETRY_S)
 
     # -- the log
 
-    def _keep_following(self, reader: LogReader) -> None:
+    def _keep_following(self) -> None:
         ended = 0  # the timeline that cannot be continued
         while True:
             head = self._begin(ended)
             try:
-                self._follow(head, reader)
+                with closing(Connections()) as connections:
+                    self._follow(head, LogReader(self._members, connections))
             except OtherHistory:  # `_begin` decides, because the page may have come from a node that was left out
                 pass
             except Gap as gap:
@@ -153,46 +160,59 @@ class Archiver:
         """Claims the archive, and returns the head from which to continue, or the start of a new timeline."""
         snapshots = self._retrying("read", self._describe_cut)
         header = first_header(snapshots)
-        self._label = self._retrying("store", lambda: self._checked_label(snapshots[0]))
-        self._history = header.history
+        self._histories = *snapshots[0].former_histories, header.history
+        self._retrying("store", self._check_label)
         self._report()
         head = self._retrying("store", self._read_head)
         if isinstance(head, Head) and head.timeline != ended and head.header.history == header.history:
             log.info("backup_resumed", destination=str(self._archive.destination), timeline=head.timeline)
+            self._head = head  # upkeep can then make room in a full destination
             return head
         timeline = 1 + (head.timeline if isinstance(head, Head) else head)
         log.info("backup_timeline_begun", destination=str(self._archive.destination), timeline=timeline)
         return Head(timeline, 0, header)
 
     def _describe_cut(self) -> dict[int, SnapshotInfo]:
+        if self._label is None:
+            self._members.check_login()
+        else:
+            self._members.mark_outdated()
+            self._members.refresh(self._histories[-1])
         with ExitStack() as connections:
             snapshots = {snapshot.shard: info for snapshot, info in self._members.open_snapshots(connections)}
         if len({info.history for info in snapshots.values()}) > 1:
             raise ClientError("the leaders of the shards belong to different clusters; see `respkv status`")
         return snapshots
 
-    def _checked_label(self, cluster: SnapshotInfo) -> Label:
-        """Returns the archive's label, after creating it if necessary. Raises `ArchiveError`."""
+    def _check_label(self) -> None:
+        """Reads the archive's label, and replaces it if it is missing or corrupt. Raises `ArchiveError`."""
         try:
             label = self._archive.read(LABEL, Label)[0]
-        except (Missing, BadObject):
-            head = self._read_head()
-            history = head.header.history if isinstance(head, Head) else cluster.history
-            label = self._label or Label(secrets.token_hex(8), history)
-            self._archive.destination.delete(LABEL)
+        except (Missing, BadObject) as error:
+            if isinstance(head := self._read_head(), Head):
+                self._check_history(head.header.history)
+            if isinstance(error, BadObject):
+                self._archive.destination.delete(LABEL)
+            label = self._label or Label(secrets.token_hex(8), self._histories[-1])
             self._archive.write(LABEL, label)
-        if label.history not in (cluster.history, *cluster.former_histories):
+        self._check_history(label.history)
+        self._label = label
+
+    def _check_history(self, history: str) -> None:
+        if history not in self._histories:
             raise ArchiveError(
-                f"{self._archive.destination} holds the backup of another cluster (history id {label.history}, not "
-                f"{cluster.history}); check --url, or choose another destination"
+                f"{self._archive.destination} holds the backup of another cluster (history id {history}, not "
+                f"{self._histories[-1]}); check --url, or choose another destination"
             )
-        return label
 
     def _read_head(self) -> Head | int:
-        """Returns the newest log object or, if the last timeline has no readable one, that timeline's number or 0."""
+        """Returns the newest log object or, if the last timeline cannot be continued, that timeline's number or 0."""
         listing = Listing.of(self._archive)
         with suppress(BadObject):
-            if listing.logs and (last := listing.logs[-1]).timeline == listing.last_timeline:
+            last = listing.logs[-1] if listing.logs else None
+            # If the first log object of a base copy is lost, its number must not be given to other entries.
+            needed = max(((base.timeline, base.first_log) for base in listing.bases), default=(0, 0))
+            if last is not None and (last.timeline, last.last) >= needed:
                 return Head(last.timeline, last.last, self._archive.read_log(last.name)[0])
         return listing.last_timeline
 
@@ -242,19 +262,16 @@ class Archiver:
             head = Head(head.timeline, head.number + 1, header)
             name = log_name(head.timeline, head.number, head.number)
             self._retrying("store", lambda: self._archive.write_log(name, header, blocks))
-        if head.number:
-            with self._head_changed:
-                self._head = head
-                self._head_changed.notify_all()
+            self._head = head
         return head
 
     # -- base copies and upkeep
 
-    def _next_head(self, known: Head | None) -> Head:
-        with self._head_changed:
-            self._head_changed.wait_for(lambda: self._head is not known or self._stop.is_set())
-        if self._stop.is_set() or self._head is None:
-            raise _Stopped
+    def _poll_head(self) -> Head:
+        """Raises `Postponed` while the destination fails, so that no snapshot stays open on the nodes meanwhile."""
+        self._sleep(_POLL_S)
+        if self._problems["store"] or self._problems["stall"] or self._head is None:
+            raise Postponed("the log cannot be stored")
         return self._head
 
     def _keep_up(self) -> None:
@@ -263,22 +280,28 @@ class Archiver:
             self._archive, retention_us=int(1e6 * schedule.retention_s), base_every_us=int(1e6 * schedule.base_every_s)
         )
         interval_s = min(_UPKEEP_INTERVAL_S, schedule.base_every_s / 2, schedule.retention_s / 2)
+        timeline, next_at, backoff_s = 0, 0.0, _RETRY_S
         while True:
-            head = self._next_head(None)
-            next_at = time.monotonic() + interval_s
+            self._sleep(_POLL_S)
+            if (head := self._head) is None or (head.timeline == timeline and time.monotonic() < next_at):
+                continue
+            timeline, next_at = head.timeline, time.monotonic() + interval_s
             try:
                 self._upkeep_pass(upkeep, head)
-            except (ClientError, DestinationError, Postponed) as error:
-                is_harmless = isinstance(error, Postponed) and upkeep.current_base(head.timeline) is not None
-                self._note("base", None if is_harmless else error)
-                next_at = next_at if is_harmless else time.monotonic() + _UPKEEP_RETRY_S
+            except Postponed as reason:
+                has_base = upkeep.current_base(timeline) is not None
+                self._note("base", None if has_base else reason)
+                next_at = next_at if has_base else time.monotonic() + _RETRY_S
+            except (ClientError, DestinationError) as error:
+                self._note("base", error)
+                next_at = time.monotonic() + backoff_s
+                backoff_s = min(2 * backoff_s, interval_s)  # each attempt may read all data from the nodes
             else:
                 self._note("base", None)
-            latest = head
-            while time.monotonic() < next_at and latest.timeline == head.timeline:
-                latest = self._next_head(latest)
+                backoff_s = _RETRY_S
 
     def _upkeep_pass(self, upkeep: Upkeep, head: Head) -> None:
+        self._check_label()  # the directory may have been emptied, or another one mounted in its place
         upkeep.survey(head.timeline, head.number)
         base = upkeep.current_base(head.timeline)
         self._base = None if base is None else (head.timeline, base.contents.from_us)
@@ -286,27 +309,34 @@ class Archiver:
         upkeep.delete_unneeded(min(head.header.until_us, time.time_ns() // 1000))
         upkeep.merge()
         if upkeep.is_base_due(head.timeline, head.header.until_us):
-            head = self._next_head(None)
-            index = take_base(self._archive, self._members, head, self._next_head)
-            if self._base is None or self._base[0] != head.timeline:
-                self._base = head.timeline, index.from_us
-            log.info("backup_base_stored", timeline=head.timeline, bytes=index.stored_bytes)
+            timeline, index = take_base(self._archive, self._members, self._poll_head)
+            if self._base is None or self._base[0] != timeline:
+                self._base = timeline, index.from_us
+            log.info("backup_base_stored", timeline=timeline, bytes=index.stored_bytes)
 
     # -- the report
 
     def _keep_reporting(self) -> None:
-        while True:
-            self._report()
-            self._sleep(_REPORT_INTERVAL_S)
+        try:
+            while True:
+                since = self._storing_since
+                waited_s = 0 if since is None else time.monotonic() - since
+                stall = DestinationError(f"{self._archive.destination} has not responded for {waited_s:.0f} s")
+                self._note("stall", stall if waited_s > _STALL_S else None)
+                self._report()
+                self._sleep(_REPORT_INTERVAL_S)
+        finally:
+            with self._reporting:
+                self._report_connections.close()
 
     def _report(self) -> None:
         """Raises `ArchiveError` if another archiver reports on the same archive."""
         with self._reporting:
-            label, head, base = self._label, self._head, self._base
+            label, head, base, history = self._label, self._head, self._base, self._histories[-1]
             if label is None or self._stop.is_set():
                 return
             indexes = {}
-            if head is not None and head.header.history == self._history:
+            if head is not None and head.header.history == history:
                 indexes = {shard: cursor.index for shard, cursor in head.header.cursors.items()}
                 if base is not None and base[0] == head.timeline and base[1] <= head.header.until_us:
                     self._restorable_us = head.header.until_us
@@ -317,11 +347,15 @@ class Archiver:
                 indexes=indexes,
                 problem=next(filter(None, self._problems.values()), ""),
             )
-            refusals = send_report(self._members, self._report_connections, self._history, report)
-        for error in refusals:
-            if error.code == "BUSY":
-                raise ArchiveError(f"another archiver is writing to {self._archive.destination} ({error})")
-        self._note("report", next((error for error in refusals if error.code in _PERMANENT_CODES), None))
+            errors = send_report(self._members, self._report_connections, history, report)
+            refusals = [error for error in errors if error is not None and error.code not in UNAVAILABLE_CODES]
+            rival = next((error for error in refusals if error.code == "BUSY"), None)
+            # A node that has just restarted may have accepted a second archiver, which the others refuse.
+            if rival is not None and not (self._has_reported and None in errors):
+                raise ArchiveError(f"another archiver is writing to {self._archive.destination} ({rival})")
+            self._has_reported |= None in errors
+            unreachable = ClientError(self._members.error) if self._members.error else None
+            self._note("report", next(iter(refusals), unreachable))
 
 
 def _describe(error: Exception | None) -> str:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple
 
+from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.nodes import Members
 from respkv.admin.backup.objects import Archive, BaseIndex, LogHeader, ShardCopy, deflate, index_name, piece_name
 from respkv.admin.client import ClientError
@@ -13,7 +15,7 @@ from respkv.admin.transfer.snapshots import RemoteSnapshot
 from respkv.shard.protocol.backup import SnapshotInfo
 
 PIECE_BYTES: Final = 8 << 20
-_LOGS_AWAITED_MAX: Final = 600  # the snapshots keep deleted data files on the nodes' disks
+_LOG_WAIT_S: Final = 600.0  # the snapshots keep deleted data files on the nodes' disks
 
 
 class Head(NamedTuple):
@@ -28,52 +30,58 @@ class Postponed(Exception):
     """No base copy can be taken now. The message says why."""
 
 
-def take_base(archive: Archive, members: Members, before: Head, next_head: Callable[[Head], Head]) -> BaseIndex:
-    """Stores a base copy in the timeline of `before`, the current head, and returns its index.
+def take_base(archive: Archive, members: Members, poll_head: Callable[[], Head]) -> tuple[int, BaseIndex]:
+    """Stores a base copy in the current timeline, and returns that timeline and the index.
 
-    `next_head` waits for a head that is newer than its argument. Raises `Postponed`, `DestinationError` and
-    ClientError.
+    `poll_head` waits a moment and returns the current head. Raises `Postponed`, `DestinationError` and ClientError.
     """
+    before = poll_head()
     if not all(cursor.owns_slots for cursor in before.header.cursors.values()):
         raise Postponed("a shard is being added or removed")  # a cut would lack its staged keys
-    with ExitStack() as connections:
+    first_log, shards = before.number + 1, {}
+    with ExitStack() as cleanup, ExitStack() as connections:
         snapshots = members.open_snapshots(connections)
-        from_us = _first_restorable_us({each.shard: info for each, info in snapshots}, before, next_head)
-        first_log, shards = before.number + 1, {}
+        from_us = _first_restorable_us({each.shard: info for each, info in snapshots}, before, poll_head)
+        names: list[str] = []
+        cleanup.callback(_delete, archive, names)
         for snapshot, _ in snapshots:
-            sizes = [
-                archive.write(piece_name(before.timeline, first_log, snapshot.shard, number), None, deflate(piece))
-                for number, piece in enumerate(_pieces_of(snapshot))
-            ]
+            sizes = []
+            for number, piece in enumerate(_pieces_of(snapshot)):
+                name = piece_name(before.timeline, first_log, snapshot.shard, number)
+                sizes.append(archive.write(name, None, deflate(piece)))
+                names.append(name)
             shards[snapshot.shard] = ShardCopy(snapshot.files, sizes)
             snapshot.node.close()
+        cleanup.pop_all()
     index = BaseIndex(from_us=from_us, shards=shards)
     archive.write(index_name(before.timeline, first_log), index)
-    return index
+    return before.timeline, index
 
 
-def _first_restorable_us(snapshots: dict[int, SnapshotInfo], before: Head, next_head: Callable[[Head], Head]) -> int:
+def _delete(archive: Archive, names: list[str]) -> None:
+    """Deletes the pieces of a failed copy, which may have taken the room that the log objects need."""
+    with suppress(DestinationError):  # the next upkeep pass does it
+        for name in names:
+            archive.destination.delete(name)
+
+
+def _first_restorable_us(snapshots: dict[int, SnapshotInfo], before: Head, poll_head: Callable[[], Head]) -> int:
     """Waits until the log is archived beyond `snapshots`, and returns a time after the archive times of their entries.
 
     That also proves that the snapshots belong to the timeline, which ends at the first read of a log that differs.
     """
-    head = before
-    if not snapshots.keys() >= before.header.cursors.keys():
-        raise Postponed("a shard has been removed")
-    while head.timeline == before.timeline and head.number < before.number + _LOGS_AWAITED_MAX:
+    deadline, shards = time.monotonic() + _LOG_WAIT_S, snapshots.keys()
+    if any(info.history != before.header.history for info in snapshots.values()):
+        raise Postponed("the cluster has another history id")
+    while time.monotonic() < deadline and (head := poll_head()).timeline == before.timeline:
         cursors = head.header.cursors
-        if (
-            all(
-                info.history == head.header.history
-                and shard in cursors
-                and cursors[shard].index >= info.index
-                and cursors[shard].time_us > 1000 * info.now_ms
-                for shard, info in snapshots.items()
-            )
-            and head is not before
+        if not shards == before.header.cursors.keys() <= cursors.keys():
+            raise Postponed("a shard has been added or removed")
+        if head.number > before.number and all(
+            cursors[shard].index >= info.index and cursors[shard].time_us > 1000 * info.now_ms
+            for shard, info in snapshots.items()
         ):
-            return max(cursors[shard].time_us for shard in snapshots) + 1
-        head = next_head(head)
+            return max(cursors[shard].time_us for shard in shards) + 1
     raise Postponed("the archived log has not reached the snapshots")
 
 

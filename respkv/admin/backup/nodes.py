@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
+from dataclasses import replace
+from threading import Lock
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from respkv.admin.backup.sequencer import Gap
-from respkv.admin.client import Address, Client, ClientError
-from respkv.admin.overview import NodeStatus, Watcher
+from respkv.admin.client import Address, Client, ClientError, parse_info
+from respkv.admin.overview import NodeStatus, gather
 from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
 
 _TIMEOUT_S: Final = 5.0
 _REFRESH_S: Final = 5.0
+UNAVAILABLE_CODES: Final = frozenset(("", "TRYAGAIN", "LOADING"))
+"""The error codes of a node that is down or starting, or lacks the replica."""
 _FULL_PAGE_BYTES: Final = 256 << 10  # a page of this size is worth using even if the leader might have more
 
 T = TypeVar("T")
@@ -26,39 +30,67 @@ class OtherHistory(Gap):
 
 
 class Members:
-    """The nodes of the cluster to which the node at `first` belongs. Only one thread may call `refresh`."""
+    """The nodes of the cluster to which the node at `first` belongs. Any thread may call any method.
+
+    Attributes:
+        responding: the status of each node that responded to the last `refresh`, by its own address. `first` may be a
+            load balancer.
+        error: why none responded; otherwise empty.
+    """
 
     def __init__(self, first: Address) -> None:
+        self.responding: dict[Address, NodeStatus] = {}
+        self.error = ""
         self._first = first
-        self._watcher = Watcher(first)
+        self._known: list[Address] = []
+        self._refreshing = Lock()
         self._refreshed_at = float("-inf")
-        self._nodes: list[NodeStatus] = []
 
-    def refresh(self) -> None:
-        """Queries the nodes, unless that was done in the last seconds."""
-        if time.monotonic() - self._refreshed_at >= _REFRESH_S:
-            self._nodes = sorted(self._watcher.gather(), key=lambda node: bool(node.error))
+    def check_login(self) -> None:
+        """Raises ClientError unless `first` is a node that lets the user list the members."""
+        with Client(self._first, _TIMEOUT_S) as node:
+            if "node" not in parse_info(node.text("INFO", "everything")):
+                raise ClientError(f"{self._first} is not a respkv node; check --url", "DENIED")
+            node.call("CLUSTER", "NODES")
+
+    def refresh(self, history: str) -> None:
+        """Queries the nodes, unless that was done in the last seconds.
+
+        Nodes with another history id count only if no other responds, because a new cluster may reuse an address.
+        """
+        with self._refreshing:
+            if time.monotonic() - self._refreshed_at < _REFRESH_S:
+                return
+            found: list[NodeStatus] = []
+            for seed in dict.fromkeys([*self.responding, *self._known, self._first]):
+                nodes = gather(seed)
+                if is_same := any(node.info.get("history_id") == history for node in nodes):
+                    self._known = [self._address_of(node) for node in nodes]
+                if is_same or all(node.error for node in found):
+                    found = nodes
+                if is_same:
+                    break
+            self.responding = {self._address_of(node): node for node in found if not node.error}
+            self.error = "" if self.responding else found[0].error
             self._refreshed_at = time.monotonic()
+
+    def _address_of(self, node: NodeStatus) -> Address:
+        listed = Address.parse(node.address)
+        return replace(self._first, host=listed.host, port=listed.port)
 
     def mark_outdated(self) -> None:
         self._refreshed_at = float("-inf")
 
-    @property
-    def addresses(self) -> list[Address]:
-        """The addresses of all nodes, starting with those that responded."""
-        return [node.endpoint for node in self._nodes if node.endpoint is not None] or [self._first]
-
-    def responding_in(self, history: str) -> list[Address]:
-        return [node.endpoint for node in self._nodes if node.endpoint and node.info.get("history_id") == history]
+    def leads(self, address: Address, shard: int) -> bool:
+        node = self.responding.get(address)
+        return node is not None and node.shards.get(shard, {}).get("role") == "leader"
 
     def has_removed(self, shard: int) -> bool:
-        """Whether `shard`, which has existed, has been removed from the cluster."""
-        views = [node.membership for node in self._nodes if node.membership is not None]
-        return bool(views) and all(each.id != shard for view in views for each in view.shards)
+        return any(node.membership and shard in node.membership.removed_shards for node in self.responding.values())
 
     def open_snapshots(self, connections: ExitStack) -> list[tuple[RemoteSnapshot, SnapshotInfo]]:
         """Takes consistent snapshots of the shards that own slots, and describes each. Raises ClientError."""
-        leaders = Leaders(*dict.fromkeys([*self.addresses, self._first]))
+        leaders = Leaders(*self.responding or [self._first])
         snapshots = _open_cut(leaders, connections)
         if snapshots is None:
             shards = leaders.find()
@@ -127,18 +159,19 @@ class LogReader:
         """Returns a page that is complete, or has entries after `index`. Raises `Gap`, or ClientError if none does."""
         best: LogPage | None = None
         gap: Gap | None = None
-        failure = ClientError(f"shard {shard} has no reachable leader", "CLUSTERDOWN")
-        for address in dict.fromkeys([*self._last_used.get(shard, ()), *self._members.addresses]):
+        failure = ClientError(self._members.error or f"shard {shard} has no reachable leader", "CLUSTERDOWN")
+        for address in dict.fromkeys([*self._last_used.get(shard, ()), *self._members.responding]):
             try:
                 page = _decode(self._connections.call(address, "BACKUP", "LOG", str(shard), str(index)), LogPage)
             except ClientError as error:
-                if error.code not in ("", "TRYAGAIN", "LOADING"):
+                if error.code not in UNAVAILABLE_CODES:
                     failure = error
                 continue
             if page.history != history:
                 gap = gap or OtherHistory("the cluster has another history id")
             elif index < page.base_index:
-                gap = Gap(f"shard {shard} has trimmed its log beyond entry {index}, the last that is archived")
+                if self._members.leads(address, shard):  # without a leader, a replica that is down may have more
+                    gap = Gap(f"shard {shard} has trimmed its log beyond entry {index}, the last that is archived")
             elif page.is_complete or sum(len(entry[0]) for entry in page.entries[1:]) >= _FULL_PAGE_BYTES:
                 self._last_used[shard] = [address]
                 return page
@@ -151,14 +184,17 @@ class LogReader:
         return best
 
 
-def send_report(members: Members, connections: Connections, history: str, report: ArchiverReport) -> list[ClientError]:
-    """Sends `report` to every node that responds and has the history id `history`. Returns the error replies."""
-    members.refresh()
-    refusals = []
-    for address in members.responding_in(history):
-        try:
-            connections.call(address, "BACKUP", "REPORT", msgspec.msgpack.encode(report))
-        except ClientError as error:
-            if error.code:
-                refusals.append(error)
-    return refusals
+def send_report(
+    members: Members, connections: Connections, history: str, report: ArchiverReport
+) -> list[ClientError | None]:
+    """Sends `report` to every node that responds and has the history id `history`. Returns each one's error, if any."""
+    members.refresh(history)
+    errors: list[ClientError | None] = []
+    for address, node in members.responding.items():
+        if node.info.get("history_id") == history:
+            try:
+                connections.call(address, "BACKUP", "REPORT", msgspec.msgpack.encode(report))
+                errors.append(None)
+            except ClientError as error:
+                errors.append(error)
+    return errors

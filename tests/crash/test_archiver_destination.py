@@ -1,0 +1,237 @@
+"""The archiver of a real node meets a destination that fails, loses objects, or belongs to someone else."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from respkv.admin.backup.archiver import Schedule
+from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.listing import Listing
+from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject
+from tests.crash.directories import flip
+from tests.support.archiving import (
+    QUICK,
+    FaultyDirectory,
+    archiving,
+    backup_field,
+    no_space,
+    now_us,
+    periods,
+    restored,
+    write,
+)
+from tests.support.cluster import START_S, STOP_S, NodeProcess, wait_until
+from tests.support.running import stable_cluster
+
+KEEP_BYTES = 1 << 20
+FREQUENT_UPKEEP = replace(QUICK, base_every_s=0.5)
+
+
+@pytest.fixture(scope="module")
+def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    with stable_cluster(tmp_path_factory.mktemp("node"), 1, 2, JOURNAL_KEEP_BYTES=str(KEEP_BYTES)) as cluster:
+        yield cluster["n1"]
+
+
+@pytest.fixture
+def node(shared_node: NodeProcess) -> NodeProcess:
+    shared_node.call("FLUSHALL")
+    shared_node.call("BACKUP", "FORGET")
+    return shared_node
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> FaultyDirectory:
+    return FaultyDirectory(tmp_path / "archive")
+
+
+def wait_for_problem(node: NodeProcess, text: str) -> None:
+    wait_until(lambda: text in (backup_field(node, "problem") or ""), f"INFO shows {text!r}")
+
+
+def test_a_full_destination_is_reported_and_leaves_no_gap(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node) as archiver:
+        archiver.assert_holds(data := write(node))
+        with directory.failing(no_space):
+            wait_for_problem(node, "No space left")
+            data |= write(node)
+        archiver.assert_holds(data)
+        wait_until(lambda: backup_field(node, "problem") == "", "the problem has ended")
+
+
+def test_an_unmounted_destination_is_reported_and_leaves_no_gap(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node) as archiver:
+        archiver.wait()
+        away = directory.root.rename(directory.root.with_name("away"))
+        wait_for_problem(node, "does not exist")
+        data = write(node)
+        away.rename(directory.root)
+        archiver.assert_holds(data)
+
+
+def test_a_slow_destination_leaves_no_gap(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with directory.failing(lambda _: time.sleep(2 * QUICK.interval_s)), archiving(directory, node) as archiver:
+        archiver.wait()
+        archiver.assert_holds(write(node, 100))
+
+
+def test_a_hung_destination_is_reported_and_does_not_prevent_a_stop(
+    node: NodeProcess, directory: FaultyDirectory
+) -> None:
+    released = threading.Event()
+    with directory.failing(lambda _: released.wait(START_S)):
+        released.set()
+        with archiving(directory, node) as archiver:
+            archiver.wait()
+            released.clear()
+            wait_for_problem(node, "has not responded")
+            data = write(node)
+        count = len(directory.sizes())
+        released.set()
+    wait_until(lambda: len(directory.sizes()) > count, "the hung request has ended")
+    node.call("BACKUP", "FORGET")
+    with archiving(directory, node) as archiver:
+        archiver.assert_holds(data)
+
+
+def test_an_outage_beyond_the_retained_log_is_a_gap(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node) as archiver:
+        archiver.assert_holds(before := write(node))
+        with directory.failing(no_space):
+            wait_for_problem(node, "No space left")
+            last = int(node.shards()[0]["last"])
+
+            def is_trimmed() -> bool:
+                node.call("MSET", *(word for key in "abcd" for word in (key, bytes(KEEP_BYTES // 4))))
+                fields = node.shards()[0]
+                return int(fields["last"]) - int(fields["log_entries"]) > last
+
+            wait_until(is_trimmed, "the node has given up on the archiver")
+            node.call("DEL", *"abcd")
+        first, second = archiver.assert_holds(before | write(node), gaps=1)
+    assert first.until_us < second.from_us
+    assert restored(directory, first) == before
+
+
+def test_a_failed_base_copy_gives_its_room_back(node: NodeProcess, directory: FaultyDirectory) -> None:
+    data = write(node)
+    with directory.failing(lambda name: "/1-" in name and no_space(name)), archiving(directory, node):
+        wait_for_problem(node, "No space left")
+    assert not Listing.of(Archive(directory)).bases
+    with archiving(directory, node) as archiver:
+        archiver.assert_holds(data)
+
+
+def test_a_shorter_retention_makes_room_in_a_full_destination(node: NodeProcess, directory: FaultyDirectory) -> None:
+    def count_bases() -> int:
+        return sum(len(period.bases) for period in periods(directory))
+
+    with archiving(directory, node, FREQUENT_UPKEEP):
+        wait_until(lambda: count_bases() >= 3, "there are three base copies")
+    count = count_bases()
+    with directory.failing(no_space), archiving(directory, node, replace(QUICK, retention_s=0.1)):
+        wait_until(lambda: 0 < count_bases() < count, "old base copies are deleted")
+
+
+@pytest.mark.parametrize("damage", ["deleted", "corrupt"])
+def test_a_new_base_copy_follows_a_bad_log_object(node: NodeProcess, directory: FaultyDirectory, damage: str) -> None:
+    # The archiver reads an object again when it merges it, which a short interval brings about soon.
+    with archiving(directory, node, Schedule(interval_s=0.01)) as archiver:
+        archiver.wait()
+        data = write(node)
+        victim = archiver.wait()[0].logs[-1][0]
+        wait_until(lambda: Listing.of(Archive(directory)).logs[-1].last > victim.last + 64, "the group is complete")
+    path = directory.root / victim.name
+    path.unlink() if damage == "deleted" else flip(path, victim.size - 1)
+    with archiving(directory, node) as archiver:
+        wait_until(lambda: archiver.wait()[-1].bases[-1].folder.first_log > victim.last, "a new base copy is stored")
+        assert restored(directory, archiver.wait()[-1]) == data
+
+
+def test_an_emptied_destination_is_filled_again(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node, replace(QUICK, base_every_s=2)) as archiver:
+        archiver.assert_holds(data := write(node))
+        shutil.move(directory.root / "000001", directory.root.with_name("removed"))
+        directory.delete(LABEL)
+        archiver.assert_holds(data)
+        wait_until(lambda: not Catalog.read(Archive(directory)).bad, "the archive is intact")
+
+
+def test_the_numbers_of_lost_log_objects_are_not_reused_before_a_base_copy(
+    node: NodeProcess, directory: FaultyDirectory
+) -> None:
+    with archiving(directory, node, FREQUENT_UPKEEP):
+        (period,) = wait_until(lambda: [each for each in periods(directory) if len(each.bases) > 1])
+    for log in Listing.of(Archive(directory)).logs:
+        if log.last >= period.bases[1].folder.first_log - 1:
+            directory.delete(log.name)
+    data = write(node)
+    with archiving(directory, node) as archiver:
+        assert archiver.assert_holds(data, gaps=1)[-1].timeline == 2
+
+
+def test_all_of_the_retention_stays_restorable(node: NodeProcess, directory: FaultyDirectory) -> None:
+    schedule, written = Schedule(retention_s=2, base_every_s=0.5, interval_s=0.02), []
+    with archiving(directory, node, schedule) as archiver:
+        first_us = archiver.wait()[0].from_us
+        while True:
+            sent_us = now_us()
+            node.call("INCR", "count")
+            written.append((sent_us, now_us()))
+            (period,) = archiver.wait()
+            assert period.from_us <= max(first_us, now_us() - 1e6 * schedule.retention_s)
+            try:
+                count = int(restored(directory, period, period.from_us).get(b"count", 0))
+            except BadObject:  # it has expired meanwhile
+                assert archiver.wait()[0].from_us > period.from_us
+                continue
+            assert sum(acknowledged < period.from_us - 1e6 for _, acknowledged in written) <= count
+            assert count <= sum(sent < period.from_us + 1e6 for sent, _ in written)
+            if period.from_us > first_us + 2e6:
+                break
+    assert Listing.of(Archive(directory)).logs[0].first > 1
+
+
+def test_a_second_archiver_is_refused_and_the_first_continues(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node) as first:
+        first.wait()
+        with archiving(directory, node) as second, pytest.raises(ArchiveError, match=r"another archiver.*BUSY"):
+            second.outcome.result(STOP_S)
+        first.assert_holds(write(node))
+
+
+def test_one_of_two_archivers_exits_if_no_node_arbitrates(node: NodeProcess, directory: FaultyDirectory) -> None:
+    node.call("ACL", "SETUSER", "default", "-backup|report")
+    try:
+        with archiving(directory, node) as first:
+            first.wait()
+            with archiving(directory, node) as second:
+                data = write(node)
+                wait_until(lambda: first.outcome.done() or second.outcome.done(), "one archiver has exited")
+                loser, winner = (first, second) if first.outcome.done() else (second, first)
+                assert "another archiver is writing" in str(loser.outcome.exception())
+                winner.assert_holds(data | write(node))
+    finally:
+        node.call("ACL", "SETUSER", "default", "+@all")
+
+
+def test_the_destination_of_another_cluster_is_refused_and_unchanged(
+    node: NodeProcess, directory: FaultyDirectory, tmp_path: Path
+) -> None:
+    with archiving(directory, node) as archiver:
+        archiver.wait()
+    with stable_cluster(tmp_path / "other", 1, 1) as other:
+        for _ in ("with its label", "without"):
+            sizes = directory.sizes()
+            with archiving(directory, other["n1"]) as archiver, pytest.raises(ArchiveError, match="another cluster"):
+                archiver.outcome.result(STOP_S)
+            assert directory.sizes() == sizes
+            assert backup_field(other["n1"], "problem") is None
+            directory.delete(LABEL)
