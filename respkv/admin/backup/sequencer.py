@@ -164,8 +164,10 @@ class Sequencer:
         for entry in page.entries[1:]:
             shard.tail.append(entry)
             if entry[0][0] != PIECE:
-                shard.held.append(self._inspect(number, shard.tail, page.ahead_ms))
+                shard.held.append(held := self._inspect(number, shard.tail, page.ahead_ms))
                 shard.tail = [entry]
+                if held.topology is not None:
+                    self._add_shards(held.topology)
         if page.is_complete:
             if page.now_ms < shard.now_ms - STEP_BACK_MS_MAX:
                 raise Gap(f"the clock of shard {number} has gone back by {(shard.now_ms - page.now_ms) // 1000} s")
@@ -275,20 +277,26 @@ class Sequencer:
         if columns.fields[0] == CLEAR_FIELD and not held.applies_intent:
             self._flushes.append(Flush(time_us, _flushed_databases(columns)))
 
+    def _add_shards(self, topology: Topology) -> None:
+        """Starts to read the new shards of a cluster map, from the beginning of their logs.
+
+        The map may be that of a shard's first handover, whose decision must then wait for that shard. One that has
+        lost all its slots before the timeline began is left out, because its intents have no decisions in the timeline.
+        """
+        for each in topology.shards:
+            if each.id not in self._shards and not each.is_removed and (each.tokens or not each.slot_epoch):
+                self._shards[each.id] = _Shard(Cursor(index=1, term=0, time_us=0, owns_slots=False))
+
     def _follow(self, topology: Topology, time_us: int) -> None:
-        """Follows the shards of a cluster map that was written at `time_us`. A new one starts with an empty log."""
+        """Notes which shards own slots in a cluster map that was written at `time_us`, and which are removed."""
         for each in topology.shards:
             if each.is_removed:
                 self._shards.pop(each.id, None)
-                continue
-            if each.id not in self._shards:
-                if each.tokens:
-                    raise Gap(f"shard {each.id} was being added when the timeline began")
-                self._shards[each.id] = _Shard(Cursor(index=1, term=0, time_us=0, owns_slots=False))
-            cursor = self._shards[each.id].cursor
-            if each.tokens and not cursor.owns_slots:
-                cursor.time_us = max(cursor.time_us, time_us)
-            cursor.owns_slots = bool(each.tokens)
+            elif each.id in self._shards:
+                cursor = self._shards[each.id].cursor
+                if each.tokens and not cursor.owns_slots:
+                    cursor.time_us = max(cursor.time_us, time_us)
+                cursor.owns_slots = bool(each.tokens)
 
 
 def _continues(shard: _Shard, page: LogPage) -> bool:
