@@ -61,6 +61,7 @@ from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import Damaged
 from tests.sim import (  # noqa: F401 - they register bugs
+    backup_mutations,
     cluster_mutations,
     cross_shard_mutations,
     degraded_mutations,

@@ -1,0 +1,130 @@
+"""Planted bugs in the choice of the entries that a restore applies (`respkv.admin.backup.sequencer`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from respkv.admin.backup import bases
+from respkv.admin.backup.replay import Replay
+from respkv.admin.backup.sequencer import Sequencer
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
+from respkv.shard.protocol.cross_shard import decode_intent
+from respkv.storage.batch import Batch
+from tests.sim.membership_mutations import Replace
+from tests.sim.planting import mutation
+
+
+def _stamp_after(replace: Replace, *, entry: bool) -> None:
+    """Keeps only one half of rule 1: an entry follows the previous `entry`, or else the shard's last complete page."""
+    stamp, stamps = Sequencer._stamp, dict[int, int]()
+
+    def _stamp(self: Sequencer, cursor: Any, held: Any) -> int:
+        number = next(number for number, shard in self._shards.items() if shard.cursor is cursor)
+        if entry:
+            cursor.time_us = stamps.get(number, 0)
+        elif cursor.time_us == stamps.get(number):
+            cursor.time_us = 0
+        stamps[number] = stamp(self, cursor, held)
+        return stamps[number]
+
+    replace(Sequencer, "_stamp", _stamp)
+
+
+@mutation("an entry can get an earlier archive time than the previous one of its shard")
+def archived_before_previous_entry(replace: Replace) -> None:
+    _stamp_after(replace, entry=False)
+
+
+@mutation("an entry can get an archive time that is restorable already")
+def archived_before_complete_page(replace: Replace) -> None:
+    _stamp_after(replace, entry=True)
+
+
+@mutation("a decision is archived before its intents have been read")
+def decision_not_held(replace: Replace) -> None:
+    lacking = Sequencer._lacking
+
+    def _lacking(self: Sequencer, number: int, held: Any) -> list[int]:
+        for _, participant, round_id in self._new_decisions(held):
+            participant.undecided.setdefault(round_id, 0)
+        return lacking(self, number, held)
+
+    replace(Sequencer, "_lacking", _lacking)
+
+
+@mutation("a decision can get an earlier archive time than its intents")
+def decision_not_raised(replace: Replace) -> None:
+    replace(Sequencer, "_after_intents", lambda _self, _held: 0)
+
+
+@mutation("an entry that applies an intent is archived before the decision has been read")
+def settle_not_held(replace: Replace) -> None:
+    lacking = Sequencer._lacking
+    replace(
+        Sequencer, "_lacking", lambda self, number, held: [] if held.applies_intent else lacking(self, number, held)
+    )
+
+
+@mutation("an entry that applies an intent can get an earlier archive time than the decision")
+def settle_not_raised(replace: Replace) -> None:
+    replace(Sequencer, "_after_decision", lambda _self, _cursor: 0)
+
+
+@mutation("a time is restorable once shard 0 has passed it")
+def restorable_by_one_shard(replace: Replace) -> None:
+    replace(Sequencer, "until_us", property(lambda self: self._shards[0].cursor.time_us))
+
+
+@mutation("a time is restorable although a shard that was added has not passed it")
+def added_shard_not_awaited(replace: Replace) -> None:
+    follow = Sequencer._follow
+
+    def _follow(self: Sequencer, *args: Any) -> None:
+        slotless = [shard.cursor for shard in self._shards.values() if not shard.cursor.owns_slots]
+        follow(self, *args)
+        for cursor in slotless:
+            cursor.owns_slots = False
+
+    replace(Sequencer, "_follow", _follow)
+
+
+@mutation("a restore applies every remaining intent")
+def intent_always_restored(replace: Replace) -> None:
+    settle = Replay._settle
+
+    def _settle(_self: Replay, engine: Any, _decision: bytes | None) -> None:
+        if (record := engine.get(INTENT_KEY, RECORDS_BUCKET)) is not None:
+            settle(engine, b"%d" % decode_intent(record.value).round)
+
+    replace(Replay, "_settle", _settle)
+
+
+@mutation("a restore applies no remaining intent")
+def intent_never_restored(replace: Replace) -> None:
+    replace(Replay, "_settle", lambda _self, _engine, _decision: None)
+
+
+@mutation("a restore includes the keys of hidden slots")
+def hidden_slots_restored(replace: Replace) -> None:
+    replayed = Replay.shards
+
+    def shards(self: Replay) -> Iterator[Any]:
+        for shard, engine in replayed(self):
+            batch = Batch(engine)
+            batch.remove(SLOT_RECORD_KEY)
+            engine.append(engine.applied + 1, engine.applied_term, engine.clock_ms, batch.columns())
+            yield shard, engine
+
+    replace(Replay, "shards", shards)
+
+
+@mutation("a base copy is used from the time of its snapshots on, whatever archive times their entries have")
+def base_used_too_early(replace: Replace) -> None:
+    wait = bases._first_restorable_us
+
+    def first_restorable_us(snapshots: Any, *args: Any) -> int:
+        wait(snapshots, *args)
+        return 1000 * snapshots[0].now_ms
+
+    replace(bases, "_first_restorable_us", first_restorable_us)
