@@ -93,7 +93,7 @@ def _pieces_of(snapshot: RemoteSnapshot) -> Iterator[bytearray]:
             read_bytes += len(part)
             if len(piece) >= PIECE_BYTES:
                 yield piece
-                piece = bytearray()
+                piece.clear()  # the caller still refers to it, so a new one would double the memory
     if read_bytes != snapshot.size_bytes:
         raise ClientError(f"the snapshot of shard {snapshot.shard} has {read_bytes} of {snapshot.size_bytes} bytes")
     if piece:
