@@ -34,7 +34,7 @@ from tests.support.cluster import environment
 
 SLOWDOWN_MAX = 0.10
 REPLAY_RATIO_MIN = 5.0
-MEMORY_GROWTH_MAX = 0.10
+GROWTH_MIB_MAX = 16  # two base pieces: heap fragmentation varies the peak by more than one
 SIZE_FACTOR = 10
 LARGE_VALUE_BYTES = 1000
 FOLLOWED_RATE = 5000.0  # SETs per second while the memory is measured
@@ -283,10 +283,10 @@ class BackupBench:
                     peaks.append(memory_bytes(archiver.process.pid, "VmHWM"))
                 stored_mib = archiver.period().bases[0].contents.stored_bytes / MIB
             rows.append([f"{size_mib:,.0f}", f"{stored_mib:,.0f}", f"{base_s:.1f}", f"{peaks[-1] / MIB:.0f}", ""])
-        rows[-1][-1] = format_verdict(peaks[1] <= (1 + MEMORY_GROWTH_MAX) * peaks[0])
+        rows[-1][-1] = format_verdict(peaks[1] - peaks[0] <= GROWTH_MIB_MAX * MIB)
         columns = ["Values, MiB", "Base copy, MiB", "Restorable after, s", "Peak RSS, MiB"]
         title = f"The archiver's memory through a base copy and {FOLLOWED_RATE:,.0f} `SET`s per second after it"
-        return markdown(title, [*columns, f"At most {MEMORY_GROWTH_MAX:.0%} more"], rows)
+        return markdown(title, [*columns, f"At most {GROWTH_MIB_MAX} MiB more"], rows)
 
 
 def _url(target: Target) -> str:
