@@ -78,13 +78,17 @@ class _Connection:
 
 
 class _Nodes:
-    """Stands in for `Members` and `Connections`. `addresses` has the names of the nodes whose logs are read."""
+    """Stands in for `Members` and `Connections`. `responding` has the names of the nodes whose logs are read."""
 
     def __init__(self, sim: Sim) -> None:
         self._sim = sim
-        self.addresses = ""
+        self.responding = self.error = ""
 
     def mark_outdated(self) -> None: ...
+
+    def leads(self, name: str, shard: int) -> bool:
+        replica = self._sim[name].replicas.get(shard)
+        return replica is not None and replica.group.leader
 
     def call(self, name: str, *args: Any) -> Any:
         with ExitStack() as connections:
@@ -117,12 +121,11 @@ class SimArchiver:
         self.archive.write(LABEL, Label("archive", header.history))
         self.head = Head(1, 0, header)
         self.sequencer = Sequencer(header)
-        self.store()
         self.take_base()
 
     def read(self, shard: int, nodes: str = "") -> None:
         """Reads a page from one of `nodes`, by default all, unless the shard is held or they have none."""
-        sequencer, self._nodes.addresses = self.sequencer, nodes or self._sim.running
+        sequencer, self._nodes.responding = self.sequencer, nodes or self._sim.running
         if shard in sequencer.shards and not sequencer.is_held(shard):
             with suppress(ClientError):
                 reader = LogReader(self._nodes, self._nodes)
@@ -158,7 +161,7 @@ class SimArchiver:
 
     def take_base(self) -> None:
         """Raises `Postponed` and ClientError."""
-        take_base(self.archive, self._nodes, self.head, lambda _known: self._sim.run(0.1) or self.poll())
+        take_base(self.archive, self._nodes, lambda: self._sim.run(0.1) or self.poll())
 
 
 def period_of(archive: Archive) -> Period:

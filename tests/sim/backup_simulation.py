@@ -192,7 +192,7 @@ class _Restores:
 
     def _check_merged(self) -> None:
         upkeep = Upkeep(self._archive, retention_us=1 << 60, base_every_us=1 << 60)
-        upkeep.survey()
+        upkeep.survey(1, period_of(self._archive).logs[-1][0].last)
         upkeep.merge()
         period = period_of(self._archive)
         for time_us in self._sample(sorted(self._states)):
