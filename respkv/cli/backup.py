@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from concurrent.futures import Future
 from threading import Event, Thread
 from typing import Final
 
@@ -22,8 +21,6 @@ from respkv.cli.status import address_of
 from respkv.config import ConfigError
 from respkv.printable import counted
 
-_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-_STOP_TIMEOUT_S: Final = 1.0
 _FORGET_TIMEOUT_S: Final = 30.0
 
 
@@ -55,34 +52,24 @@ def _seconds(flag: str, text: str, least: str, most: str) -> float:
 
 
 def run_archiver(destination: str, url: str, schedule: Schedule, log_format: str) -> int:
-    """Runs the archiver in another thread, because a signal cannot interrupt a request to the destination."""
-    address, stop, outcome = address_of(url), Event(), Future[None]()
-
-    def archive() -> None:
-        try:
-            Archiver(destination_of(destination, creates=True), address, schedule, stop).run()
-            outcome.set_result(None)
-        except BaseException as error:  # noqa: BLE001 - the main thread raises it
-            outcome.set_exception(error)
-
-    def exit_soon(number: int, _frame: object) -> None:
-        for each in _STOP_SIGNALS:
-            signal.signal(each, signal.SIG_IGN)
-        stop.set()
-        thread.join(_STOP_TIMEOUT_S)
-        log.get_logger().info("backup_stopped", signal=signal.Signals(number).name)
-        os._exit(0)  # other threads may be blocked in the destination's library, which must not be finalized
-
-    log.setup("info", log_format)
-    (thread := Thread(target=archive, daemon=True)).start()
-    for number in _STOP_SIGNALS:
-        signal.signal(number, exit_soon)
+    """Once the archiver has started, this ends the process instead of returning."""
+    address, stop = address_of(url), Event()
     try:
-        outcome.result()
+        archiver = Archiver(destination_of(destination, creates=True), address, schedule, stop)
+    except DestinationError as error:
+        print_error(error)
+        return 1
+    log.setup("info", log_format)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: Thread(target=stop.set).start())  # this thread may hold the event's lock
+    status = 0
+    try:
+        archiver.run()
+        log.get_logger().info("backup_stopped")
     except (ArchiveError, ClientError, DestinationError) as error:
         print_error(with_login_hint(str(error)))
-        return 1
-    return 0
+        status = 1
+    os._exit(status)  # threads may be blocked in the destination's library, which must not be finalized
 
 
 def run_forget(url: str) -> int:

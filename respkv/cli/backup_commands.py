@@ -32,7 +32,7 @@ For example:
     respkv backup list /mnt/backup
 
 It reads only the headers of the objects. The exit status is 1 if it finds a
-missing or corrupt object.
+missing or corrupt object, or if nothing can be restored yet.
 """
 
 VERIFY = """Checks every object of an archive, and restores its newest point as a trial.

@@ -34,7 +34,7 @@ def run(destination: str, *, as_json: bool) -> int:
         if periods:
             say(f"newest point: {format_with_age(periods[-1].until_us, now_us)}")
         report_bad_objects(catalog)
-    return int(bool(catalog.bad))
+    return int(bool(catalog.bad) or not periods)
 
 
 def report_bad_objects(catalog: Catalog) -> None:
@@ -91,8 +91,10 @@ def _describe_flushes(catalog: Catalog, periods: list[Period]) -> Iterator[str]:
         yield f"  {len(flushes) - _FLUSHES_SHOWN} earlier, which --json shows"
     has_timelines = len({period.timeline for period in periods}) > 1
     for timeline, flush in flushes[-_FLUSHES_SHOWN:]:
-        numbers = flush.databases
-        parts = ["all databases" if numbers is None else f"database {' and '.join(map(str, numbers))}"]
+        if flush.databases is None:  # the log does not tell them apart
+            parts = ["FLUSHALL (or a FLUSHDB that emptied a shard)"]
+        else:
+            parts = [f"FLUSHDB of database {' and '.join(map(str, flush.databases))}"]
         parts += [f"timeline {timeline}"] * has_timelines
         parts += ["not restorable"] * (not _is_restorable(periods, timeline, flush))
         yield f"  {format_time(flush.time_us)}  {', '.join(parts)}"

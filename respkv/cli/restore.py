@@ -16,7 +16,7 @@ from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.restoring import Contents, NotRestorable, Point, Restore, Selection, check_target
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
-from respkv.admin.backup.verifying import check_objects
+from respkv.admin.backup.verifying import check_objects, trial_restore
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.backup import SyncedWriter
 from respkv.admin.transfer.evictions import failing_on_eviction
@@ -178,9 +178,8 @@ def run_verify(destination: str) -> int:
         say(f"{counted(len(sizes), 'object')} checked ({human_bytes(sum(sizes.values()))}), {len(catalog.bad)} bad")
         report_bad_objects(catalog)
         say(*describe_periods(catalog.periods()))
-        point = restoring.newest_point(catalog, None, warn)
-        with Path(os.devnull).open("wb") as nowhere:
-            contents = _write(Restore(archive, catalog, point, Selection(), warn), nowhere)
+        with progress("restoring as a trial") as on_progress:
+            point, contents = trial_restore(archive, catalog, on_progress, warn)
     except _FAILURES as error:
         return _failed(error)
     say(f"trial restore of {format_with_age(point.time_us, _now_us())}: {counted(contents.key_count, 'key')}")

@@ -1,16 +1,19 @@
-"""Reads every object of an archive, while an archiver may be merging and deleting objects."""
+"""Checks every object of an archive and restores it as a trial, while an archiver may merge and delete objects."""
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, BadObject, BaseIndex
+from respkv.admin.backup.restoring import Contents, NotRestorable, Point, Restore, Selection, Warn, newest_point
 from respkv.admin.transfer.copying import OnProgress
 
 _READS_IN_FLIGHT: Final = 4  # each holds one object in memory
@@ -44,6 +47,23 @@ def check_objects(archive: Archive, on_progress: OnProgress) -> tuple[Catalog, d
         if not absent or not passes_left:
             catalog.bad |= {name: bad for name, bad in checked.items() if bad is not None and name in sizes}
             return catalog, sizes
+
+
+def trial_restore(archive: Archive, catalog: Catalog, on_progress: OnProgress, warn: Warn) -> tuple[Point, Contents]:
+    """Restores the newest point, and keeps nothing. Raises `ArchiveError` and `DestinationError`."""
+    tries_left = _PASSES_MAX
+    while True:
+        point, known = newest_point(catalog, None, warn), dict(catalog.bad)
+        try:
+            with Path(os.devnull).open("wb") as nowhere:
+                return point, Restore(archive, catalog, point, Selection(), warn).write(nowhere, on_progress)
+        except NotRestorable:
+            current, tries_left = Catalog.read(archive), tries_left - 1
+            base = point.period.base_for(point.time_us).folder
+            if base in current.listing.bases or not tries_left or current.bad.keys() - known.keys():
+                raise
+            catalog = current  # the base copy has left the retention period
+            catalog.bad |= known
 
 
 def _needed(archive: Archive, listing: Listing) -> dict[str, int]:
