@@ -70,17 +70,16 @@ def test_a_timeline_can_begin_right_before_a_handover(sim, change):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", ["drop_proposed", "drop_end_proposed"])
-def test_a_timeline_can_begin_after_the_last_handover_of_a_removed_shard(sim, step):
-    sim.client("a").mset({f"k{number}": "x" for number in range(100)})
-    sim.operate("REMOVE-SHARD 1", wait=False)
-    sim.run_until(lambda: not sim.world.cluster_map.topology.shards[1].tokens)
-    sim.run_until(step)
-    archiver = SimArchiver(sim)
-    sim.wait_for_change()
-    archiver.catch_up()
-    period = period_of(archiver.archive)
-    assert len(restore(archiver.archive, period, period.until_us)) == 100
+def test_a_shard_that_lost_its_slots_before_the_timeline_is_not_read():
+    with Sim(nodes=2, shards=2, replicas=1) as sim:
+        sim.operate("REMOVE-SHARD 1", wait=False)
+        sim.run_until(lambda: not sim.world.cluster_map.topology.shards[1].tokens)
+        sim.kill("b")  # which stalls the removal
+        archiver = SimArchiver(sim)
+        assert sim.call("a", "FLUSHALL") == b"OK"  # which writes the cluster map again
+        archiver.catch_up()
+        assert not sim.world.cluster_map.topology.shards[1].is_removed
+        assert archiver.sequencer.shards == [0]
 
 
 @pytest.mark.slow
