@@ -40,6 +40,7 @@ spec:
             - --url=redis://respkv:6379  # any ready node; the archiver then connects to each node by its name
             - --retention=7d
             - --base-every=1d
+            - --log-format=json
           env:
             - name: RESPKVCLI_AUTH
               valueFrom:

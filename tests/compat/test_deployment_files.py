@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import redis
 
+from respkv.cli.commands import app
 from tests.scenarios.server.archiver import report
 from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
 from tests.support.deployment import ALERTS, BACKUP_MANIFEST, MANIFEST, TOOLS, load_yaml, manifest
@@ -163,6 +164,7 @@ def test_one_archiver_runs_with_the_image_password_and_restrictions_of_the_nodes
     assert archiver["env"] == [password | {"name": "RESPKVCLI_AUTH"}]
     [port] = manifest()["Service", "respkv"]["spec"]["ports"]
     assert f"--url=redis://respkv:{port['port']}" in archiver["args"]
+    app.parse_args(archiver["args"], exit_on_error=False)
 
 
 # `respkv status` fails twice at the start, as if a pod were being refilled, and twice after each deletion.

@@ -6,6 +6,7 @@ import re
 import shlex
 import socketserver
 import threading
+import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -36,6 +37,12 @@ def test_the_image_accepts_remote_clients_and_warns_if_there_is_no_password() ->
     assert config.bind_addresses == ("0.0.0.0", "-::")
     assert "anyone who can reach" in str(warning(config))
     assert warning(image_config(RESPKV_REQUIREPASS="secret")) is None
+
+
+def test_the_image_has_the_extras_for_rocksdb_and_s3() -> None:
+    [extras] = re.findall(r"pip install .* '\.\[(.*)\]'", DOCKERFILE)
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert {"rocksdb", "s3"} <= set(extras.split(",")) <= declared.keys()  # pip only warns about an unknown extra
 
 
 def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
