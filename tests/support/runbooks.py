@@ -53,10 +53,10 @@ stop() {
     while kill -0 $pid 2> /dev/null; do sleep 1; done
 }
 start_backup() {
-    arguments=$(sed -n 's/^ExecStart=[^ ]* //p' /etc/systemd/system/respkv-backup.service) || exit 5
+    arguments=$(sed -n 's/^ExecStart=.* backup run //p' /etc/systemd/system/respkv-backup.service) || exit 5
     unset ${!RESPKVCLI_@}
     while IFS= read -r setting; do export "$setting"; done < /etc/respkv/backup.env
-    respkv ${arguments@P} < /dev/null >> respkv.log 2>&1 &
+    respkv backup run ${arguments@P} < /dev/null >> respkv.log 2>&1 &
 }
 case "$*" in
     "enable --now respkv-backup") start_backup ;;
