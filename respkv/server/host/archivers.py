@@ -6,7 +6,7 @@ The reports say how old the backup is, and which Raft entries the replicas shoul
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -126,8 +126,8 @@ class Archivers:
             self._is_dirty = True
 
     def status(self) -> BackupStatus | None:
-        """Returns the state of the backup, or None if the node has no report."""
-        received, now_ms = self._received.values(), self._unix_ms()
+        """Returns the state of the backup, or None if the node has no report. The metrics thread calls it too."""
+        received, now_ms = list(self._received.values()), self._unix_ms()
         if not received:
             return None
         restorable_ms = max(each.report.restorable_ms for each in received)
@@ -136,11 +136,8 @@ class Archivers:
             restorable_age_seconds=max(0, now_ms - (restorable_ms or min(each.first_ms for each in received))) // 1000,
             restorable_time=restorable_ms // 1000,
             report_age_seconds=max(0, now_ms - latest_ms) // 1000,
-            problem=max(report.problem for report in self._recent(latest_ms)),
+            problem=max(report.problem for report in _recent(received, latest_ms)),
         )
-
-    def _recent(self, at_ms: int) -> list[ArchiverReport]:
-        return [each.report for each in self._received.values() if at_ms - each.latest_ms < RECENT_S * 1000]
 
     def needed_after(self, shard: int, base_index: int) -> int | None:
         """Returns the index after which an archiver needs the entries of a log with this base, or None if none does.
@@ -153,7 +150,12 @@ class Archivers:
 
     def stored_by_running(self, shard: int) -> int | None:
         """Returns the index up to which all running archivers have stored a shard's log, or None if none is running."""
-        return min((report.indexes.get(shard, 0) for report in self._recent(self._unix_ms())), default=None)
+        running = _recent(self._received.values(), self._unix_ms())
+        return min((report.indexes.get(shard, 0) for report in running), default=None)
+
+
+def _recent(received: Iterable[_Received], at_ms: int) -> list[ArchiverReport]:
+    return [each.report for each in received if at_ms - each.latest_ms < RECENT_S * 1000]
 
 
 def _decode(data: bytes) -> ArchiverReport:
