@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from respkv.admin.backup.bases import Head, take_base
+from respkv.admin.backup.bases import Head, Postponed, take_base
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.nodes import LogReader
 from respkv.admin.backup.objects import LABEL, Archive, Label, log_name
@@ -121,7 +121,7 @@ class SimArchiver:
         self.archive.write(LABEL, Label("archive", header.history))
         self.head = Head(1, 0, header)
         self.sequencer = Sequencer(header)
-        self.take_base()
+        sim.run_until(self.take_base, "the first base copy is stored")
 
     def read(self, shard: int, nodes: str = "") -> None:
         """Reads a page from one of `nodes`, by default all, unless the shard is held or they have none."""
@@ -159,9 +159,13 @@ class SimArchiver:
         sim.run(margin_s)
         sim.run_until(lambda: sim.run(0.1) or self.poll().header.until_us > until_us, "the archiver catches up")
 
-    def take_base(self) -> None:
-        """Raises `Postponed` and ClientError."""
-        take_base(self.archive, self._nodes, lambda: self._sim.run(0.1) or self.poll())
+    def take_base(self) -> bool:
+        """Stores a base copy, and returns whether that was possible."""
+        try:
+            take_base(self.archive, self._nodes, lambda: self._sim.run(0.1) or self.poll())
+        except (Postponed, ClientError):
+            return False
+        return True
 
 
 def period_of(archive: Archive) -> Period:

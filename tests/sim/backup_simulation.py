@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import random
-from contextlib import suppress
 from dataclasses import replace
 from itertools import takewhile
 
-from respkv.admin.backup.bases import Postponed
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.upkeep import Upkeep
-from respkv.admin.client import ClientError
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import running
 from tests.sim.archiver import SimArchiver, State, entry_times, period_of, restore, set_clocks, unbounded
@@ -109,8 +106,7 @@ class _Run:
 
     def _take_base(self) -> None:
         self._heal()
-        with suppress(Postponed, ClientError):
-            self.archiver.take_base()
+        self.archiver.take_base()
 
     def _flush(self) -> None:
         self._rng.choice(self._writers).may_flush = True

@@ -93,7 +93,7 @@ def test_a_shard_that_was_removed_before_a_base_copy_adds_nothing_to_a_restore(s
     sim.call("a", f"APPEND {key} x")
     sim.operate("REMOVE-SHARD 1")
     archiver.catch_up()
-    archiver.take_base()
+    assert archiver.take_base()
     archiver.catch_up()
     archive, last = archiver.archive, archiver.head.number
     blocks = [block for each in range(first, last + 1) for block in archive.read_log(log_name(1, each, each))[1]]

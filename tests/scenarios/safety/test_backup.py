@@ -132,7 +132,7 @@ def test_a_key_exists_once_while_its_slot_moves():
 def test_a_base_copy_is_used_only_after_the_times_of_its_entries():
     with archived(b=0.9) as (sim, archiver):
         sim.call("a", "SET {g} x")
-        archiver.take_base()
+        assert archiver.take_base()
         archiver.catch_up(2)
         period = period_of(archiver.archive)
         first, second = (replace(period, bases=[base]) for base in period.bases)
