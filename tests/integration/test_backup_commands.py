@@ -511,6 +511,8 @@ def test_undo_a_flushall_while_the_archiver_runs(cli, url, target, tmp_path):
         target.function_load(LIBRARY.format("source"))
         target.mset({"old": 1, "both": 1})
         target.set("brief", 1, pxat=(expire_ms := int(target.time()[0] + 3) * 1000))
+        target.hset("fading", "field", 1)
+        target.execute_command("HPEXPIREAT", "fading", expire_ms, "FIELDS", 1, "field")
         target.flushall()
         target.flushall()
         target.set("both", 2)
@@ -518,7 +520,7 @@ def test_undo_a_flushall_while_the_archiver_runs(cli, url, target, tmp_path):
         assert "--keep-existing" in cli("restore", path, "--before-flush", "--url", url, status=1)
         wait_until(lambda: time.time() * 1000 > expire_ms, "the key has expired")
         output = cli("restore", path, "--before-flush", "--url", url, "--keep-existing")
-        for part in ("newest 2 flushes", "1 earlier flush;", "1 key copied, 1 existing key kept", "1 key left out"):
+        for part in ("newest 2 flushes", "1 earlier flush;", "1 key copied, 1 existing key kept", "2 keys left out"):
             assert part in output
         assert target.mget("old", "both", "brief") == [b"1", b"2", None]
         cli("backup", "verify", path)
@@ -553,7 +555,7 @@ def test_a_refused_archiver_exits_with_1(copy, tmp_path):
             assert problem in errors
 
 
-def test_forget_asks_every_node_and_names_those_that_it_cannot_reach(cli, tmp_path):
+def test_forget_asks_every_node_and_a_restore_refuses_the_cluster_view(cli, tmp_path):
     with stable_cluster(tmp_path / "cluster", shards=1) as cluster:
         url = f"{HOST}:{cluster.nodes[0].port}"
 
@@ -562,8 +564,11 @@ def test_forget_asks_every_node_and_names_those_that_it_cannot_reach(cli, tmp_pa
 
         with archiver(tmp_path / "archive", url):
             wait_until(lambda: knowing() == 3, "every node has a report")
+            wait_until_archived(tmp_path / "archive")
         assert cli("backup", "forget", "--url", url).count("1 archiver forgotten") == 3
         assert knowing() == 0
+        cluster_view = f"{HOST}:{cluster.nodes[0].port + 1000}"
+        assert "port for cluster clients" in cli("restore", tmp_path / "archive", "--url", cluster_view, status=1)
         cluster.nodes[2].kill()
         output = cli("backup", "forget", "--url", url, status=1)
         assert "n3 has not forgotten" in output

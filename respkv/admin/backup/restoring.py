@@ -18,14 +18,18 @@ from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject,
 from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.times import format_time
 from respkv.admin.client import Address, ClientError
+from respkv.admin.overview import gather
 from respkv.admin.transfer.backup import write_keys
 from respkv.admin.transfer.copying import OnProgress, libraries_at, libraries_in
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.files import Output, Writer
 from respkv.admin.transfer.pipeline import ReadingPipeline
+from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.users import AUX_FIELD
 from respkv.commands.core.glob import key_matcher
+from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
+from respkv.keyspace.rdb.values import EXPIRING_HASH
 from respkv.keyspace.system import DATABASES_MAX, USERS
 from respkv.printable import printable
 from respkv.shard.state.machine import Machine
@@ -239,12 +243,22 @@ class Restore:
     def _keys(self, db: Db, point_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:
         only, matches = self._selection.database, key_matcher(self._selection.pattern or b"*")
         for key in live_keys(db, point_ms, lambda database, name: only in (None, database) and bool(matches(name))):
-            database, _, expire_ms, _ = key
-            if 0 < expire_ms <= self._now_ms:
-                self._contents.expired_count += 1
-            else:
+            database, name, expire_ms, payload = key
+            if payload[0] == EXPIRING_HASH and (last_ms := _last_field_expiry_ms(db.database(database), name)):
+                expire_ms = min(expire_ms or last_ms, last_ms)
+            if not 0 < expire_ms <= max(point_ms, self._now_ms):
                 self._contents.databases.add(database)
                 yield key
+            elif expire_ms > point_ms:
+                self._contents.expired_count += 1
+
+
+def _last_field_expiry_ms(db: Db, name: bytes) -> int:
+    """Returns the time at which a hash loses its last field, or 0 if a field has no expiry."""
+    value = db.collection(HashValue, name)
+    assert value is not None
+    times = [at_ms for _, at_ms in value.expiries()]
+    return max(times) if len(times) == len(value) else 0
 
 
 @contextmanager
@@ -280,7 +294,9 @@ def _users_of(db: Db) -> bytes:
 def check_target(target: Address, selection: Selection, contents: Contents, *, allows_existing: bool) -> None:
     """Raises ClientError if `target` cannot take `contents`, or has selected keys and `allows_existing` is not set."""
     with ReadingPipeline(target) as server:
-        server.checked([("DBSIZE",)])
+        server.checked([("DBSIZE",)])  # needs a login, and a leader for each shard
+        if is_cluster(target) and len(gather(target)) > 1:
+            raise ClientError(f"{target} is a port for cluster clients; give --url the standalone port")
         for database in range(DATABASES_MAX) if selection.database is None else (selection.database,):
             if database and not server.select(database):
                 if database == selection.database or database in contents.databases:
