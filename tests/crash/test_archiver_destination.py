@@ -91,7 +91,7 @@ def test_a_hung_destination_is_reported_and_does_not_prevent_a_stop(
         with archiving(directory, node) as archiver:
             archiver.wait()
             released.clear()
-            wait_for_problem(node, "has not responded")
+            wait_for_problem(node, "is not responding")
             data = write(node)
         count = len(directory.sizes())
         released.set()

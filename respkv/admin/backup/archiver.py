@@ -73,7 +73,7 @@ class Archiver:
         self._head: Head | None = None
         self._base: tuple[int, int] | None = None  # the timeline of a base copy that the log follows, and its time
         self._restorable_us = 0
-        self._problems = dict.fromkeys(("store", "stall", "read", "base", "report"), "")
+        self._problems = dict.fromkeys(("store", "read", "base", "report"), "")
         self._storing_since: float | None = None
         self._has_reported = False
         self._reporting = Lock()
@@ -270,7 +270,7 @@ class Archiver:
     def _poll_head(self) -> Head:
         """Raises `Postponed` while the destination fails, so that no snapshot stays open on the nodes meanwhile."""
         self._sleep(_POLL_S)
-        if self._problems["store"] or self._problems["stall"] or self._head is None:
+        if self._problems["store"] or self._head is None:
             raise Postponed("the log cannot be stored")
         return self._head
 
@@ -320,9 +320,8 @@ class Archiver:
         try:
             while True:
                 since = self._storing_since
-                waited_s = 0 if since is None else time.monotonic() - since
-                stall = DestinationError(f"{self._archive.destination} has not responded for {waited_s:.0f} s")
-                self._note("stall", stall if waited_s > _STALL_S else None)
+                if since is not None and time.monotonic() - since > _STALL_S:
+                    self._note("store", DestinationError(f"{self._archive.destination} is not responding"))
                 self._report()
                 self._sleep(_REPORT_INTERVAL_S)
         finally:
