@@ -18,7 +18,7 @@ from respkv.admin.backup.opening import open_destination
 from respkv.admin.transfer import files
 from respkv.keyspace import rdb
 from tests.crash.bank import Bank, Data, Teller
-from tests.support.archiving import ArchiverProcess, now_us, periods, restored, wait_restorable
+from tests.support.archiving import ArchiverProcess, backup_field, now_us, periods, restored, wait_restorable
 from tests.support.cluster import ROOT, START_S, TestCluster, environment, running_cluster, wait_until
 from tests.support.seaweedfs import SeaweedFS
 
@@ -71,9 +71,11 @@ class ArchivedBank(ExitStack):
         wait_until(lambda: self.bank.raise_faults() or len(self.bank.successes) >= goal, "transfers succeed")
 
     def kill_node(self, down_s: float) -> None:
-        self.cluster.leader(self.random.choice(self.cluster.shard_ids)).kill()
+        victim = self.cluster[self.random.choice(list(wait_until(self.cluster.leaders).values()))]
+        victim.kill()
         time.sleep(self.random.uniform(0, down_s))
-        self.cluster.start()
+        victim.start()
+        wait_until(victim.answers, f"{victim.name} answers")
         self.wait_for_transfers()
 
     def kill_archiver(self, down_s: float) -> None:
@@ -85,8 +87,12 @@ class ArchivedBank(ExitStack):
         self.archiver.start(self.random.choice(self.cluster.running))
         self.wait_for_transfers()
 
-    def change(self, *words: str) -> None:
-        self.cluster.change(*words)
+    def change(self, *words: str, down_s: float) -> None:
+        """Runs CLUSTER CHANGE `words` to its end, and kills the archiver and a node in the meantime."""
+        wait_until(lambda: self.cluster.nodes[0].call("CLUSTER", "CHANGE", *words), "the change has begun")
+        time.sleep(self.random.uniform(0, down_s / 2))
+        for kill in self.random.sample((self.kill_archiver, self.kill_node), 2):
+            kill(down_s)
         self.cluster.refresh_shards()
         self.wait_for_transfers()
 
@@ -142,9 +148,7 @@ def test_restores_add_up_after_kills_and_a_new_shard(tmp_path: Path) -> None:
         ArchivedBank(cluster, str(tmp_path / "archive"), "--interval", "200ms") as trial,
     ):
         trial.open(tellers=6)
-        trial.kill_node(down_s=0)
-        trial.kill_archiver(down_s=0)
-        trial.change("shard", "add")
+        trial.change("ADD-SHARD", "3", down_s=0.5)
         trial.verify(uses_command=False)
 
 
@@ -158,12 +162,16 @@ def test_restores_from_s3_add_up_after_many_kills_and_shard_changes(
             monkeypatch.setenv(name, value)
         with ArchivedBank(cluster, server.url("archive"), "--base-every", "20s", variables=server.variables) as trial:
             trial.open(tellers=32)
-            for change in (["shard", "add"], ["shard", "remove", "1"], None):
-                for _ in range(3):
+            for change in (("ADD-SHARD", "3"), ("REMOVE-SHARD", "1"), ("REMOVE-SHARD", "3")):
+                for _ in range(2):
                     trial.kill_node(down_s=2)
                     trial.kill_archiver(down_s=2)
-                if change:
-                    trial.change(*change)
+                trial.change(*change, down_s=2)
+            wait_restorable(trial.destination)  # the archiver can report only once it has read the archive's id
+            server.pause()
+            wait_until(lambda: trial.url in backup_field(cluster["n1"], "problem"), "INFO shows the hung server")
+            trial.wait_for_transfers()
+            server.resume()
             trial.verify(uses_command=True)
             listed = json.loads(trial.respkv("backup", "list", trial.url, "--json"))
             assert (len(listed["periods"]), listed["gaps"], listed["bad_objects"]) == (1, [], [])

@@ -129,6 +129,18 @@ def test_a_single_node_gets_a_peer_and_a_shard_and_loses_the_shard(tmp_path: Pat
         archiver.assert_holds(data | write(n2))
 
 
+def test_a_shard_that_is_removed_without_an_archiver_leaves_a_gap(tmp_path: Path, directory: FaultyDirectory) -> None:
+    with stable_cluster(tmp_path / "data", 1, 2) as cluster:
+        with archiving(directory, node := cluster["n1"]) as archiver:
+            archiver.assert_holds(before := write(node))
+        node.call("BACKUP", "FORGET")
+        data = before | write(node)
+        cluster.change("shard", "remove", "1")
+        with archiving(directory, node) as archiver:
+            first, _ = archiver.assert_holds(data, gaps=1)
+    assert restored(directory, first) == before
+
+
 @pytest.mark.campaign
 def test_a_trimmed_replica_is_no_gap_while_the_others_are_down(tmp_path: Path, directory: FaultyDirectory) -> None:
     with running_cluster(tmp_path / "data", shards=1) as cluster, archiving(directory, cluster["n1"]) as archiver:
