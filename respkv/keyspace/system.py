@@ -57,6 +57,9 @@ _TIMERS: Final = RESERVED + b"\x12"
 _LIBRARIES: Final = RESERVED + b"\x13"
 INTENT_KEY: Final = RESERVED + b"\x14"
 SLOT_RECORD_KEY: Final = RESERVED + b"\x15"
+FLUSHDB_MARK: Final = b"flushdb"
+"""A FLUSHDB of a shard's last keys clears the whole shard. A second clear with this client key then names the database,
+so that a backup can tell it from a FLUSHALL."""
 COLLECTION_ID_BYTES: Final = 8
 _FIRST: Final = bytes(4)
 _VERSION_BYTES: Final = 8

@@ -18,6 +18,7 @@ from respkv.keyspace.slots import SlotRecord, encode_slot_record
 from respkv.keyspace.strings import RawStrings
 from respkv.keyspace.system import (
     DATABASES_MAX,
+    FLUSHDB_MARK,
     RECORDS_BUCKET,
     SLOT_RECORD_KEY,
     TIMERS_BUCKET,
@@ -259,7 +260,10 @@ class WriteTxn(ReadView):
         """Removes all keys of one database."""
         batch = self._begin_write().batch
         if batch.key_count() == batch.key_count(buckets_of(number)) and not self.read_slot_record().importing:
-            self.flush_all()
+            is_only_flush = not batch.cleared
+            self.flush_all()  # which also frees the pages and timers at once
+            if is_only_flush:
+                batch.clear(prefix_of(number) + FLUSHDB_MARK)
         else:
             self._clear_databases(frozenset((number,)))
 

@@ -310,6 +310,7 @@ def _continues(shard: _Shard, page: LogPage) -> bool:
 
 
 def _flushed_databases(columns: Columns) -> tuple[int, ...] | None:
-    cleared = [key for key, marker in zip(columns.keys, columns.fields, strict=True) if marker == CLEAR_FIELD]
-    databases = sorted({client_key(key)[0] for key in cleared})
-    return None if b"" in cleared or len(databases) == DATABASES_MAX else tuple(databases)
+    cleared = columns.keys[: columns.fields.count(CLEAR_FIELD)]
+    databases = sorted({client_key(key)[0] for key in cleared if key})
+    is_flushall = b"" in cleared and not any(key.endswith(system.FLUSHDB_MARK) for key in cleared)
+    return None if is_flushall or len(databases) == DATABASES_MAX else tuple(databases)

@@ -150,3 +150,14 @@ def test_the_state_before_a_flush_has_every_earlier_write():
         (flush,) = period.flushes
         assert len(restore(archiver.archive, period, flush.time_us)) == 3
         assert not restore(archiver.archive, period, flush.time_us + 1)
+
+
+def test_a_flushdb_is_listed_with_its_database_even_if_it_empties_a_shard():
+    with archived() as (sim, archiver):
+        for database in (0, 1, 2):
+            client = sim.client("a", db=database)
+            client.mset({"{a}": "x", "{g}": "x"})
+            client.flushdb()
+        client.pipeline().flushall().flushdb().execute()
+        archiver.catch_up(2)
+        assert [flush.databases for flush in period_of(archiver.archive).flushes] == [(0,), (1,), (2,), None]
