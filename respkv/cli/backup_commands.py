@@ -71,7 +71,7 @@ The default is the newest restorable point. --at restores the state just before
 a time, which can have these forms:
 
     '10m ago', '1h30m ago', '10 minutes ago'
-    14:05                         the most recent such local time
+    14:05, '14:05 UTC'            the most recent such time of day
     '2030-01-31 14:05:00'         local time
     2030-01-31T14:05:00+01:00, '2030-01-31 13:05:00.250000 UTC'
     1896095100.25, 1896095100250  Unix time in seconds or milliseconds

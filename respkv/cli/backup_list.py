@@ -10,7 +10,7 @@ from typing import Any, Final
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.objects import Archive, ArchiveError, Flush
-from respkv.admin.backup.restoring import flushes_of
+from respkv.admin.backup.points import flushes_of
 from respkv.admin.backup.times import format_duration, format_time, format_with_age
 from respkv.cli.backup import destination_of
 from respkv.cli.output import print_error, say
@@ -91,8 +91,8 @@ def _describe_flushes(catalog: Catalog, periods: list[Period]) -> Iterator[str]:
         yield f"  {len(flushes) - _FLUSHES_SHOWN} earlier, which --json shows"
     has_timelines = len({period.timeline for period in periods}) > 1
     for timeline, flush in flushes[-_FLUSHES_SHOWN:]:
-        if flush.databases is None:  # the log does not tell them apart
-            parts = ["FLUSHALL (or a FLUSHDB that emptied a shard)"]
+        if flush.databases is None:
+            parts = ["FLUSHALL"]
         else:
             parts = [f"FLUSHDB of database {' and '.join(map(str, flush.databases))}"]
         parts += [f"timeline {timeline}"] * has_timelines

@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from respkv.admin.backup import restoring
+from respkv.admin.backup import points, restoring
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.objects import Archive, ArchiveError
-from respkv.admin.backup.restoring import Contents, NotRestorable, Point, Restore, Selection, check_target
+from respkv.admin.backup.points import NotRestorable, Point
+from respkv.admin.backup.restoring import Contents, Restore, Selection
+from respkv.admin.backup.target import check_target
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
 from respkv.admin.backup.verifying import check_objects, trial_restore
 from respkv.admin.client import ClientError
@@ -135,9 +137,9 @@ def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
         if request.before_flush:
             point = _before_flush(catalog, request)
         elif request.at_us is not None:
-            point = restoring.point_at(catalog, request.at_us, request.timeline)
+            point = points.point_at(catalog, request.at_us, request.timeline)
         else:
-            point = restoring.newest_point(catalog, request.timeline, warn)
+            point = points.newest_point(catalog, request.timeline, warn)
     except NotRestorable:
         report_bad_objects(catalog)
         raise
@@ -146,15 +148,15 @@ def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
 
 
 def _before_flush(catalog: Catalog, request: Request) -> Point:
-    series = restoring.before_flush(catalog, request.selection.database, request.timeline, _now_us(), warn)
-    when = format_time(series.point.time_us)
-    if series.flush_count == 1:
+    burst = points.before_flush(catalog, request.selection.database, request.timeline, _now_us(), warn)
+    when = format_time(burst.point.time_us)
+    if burst.flush_count == 1:
         say(f"the newest flush was at {when}")
     else:
-        say(f"the newest {series.flush_count} flushes were within a second of each other; the first was at {when}")
-    if count := series.earlier_count:
+        say(f"the newest {burst.flush_count} flushes were within a second of each other; the first was at {when}")
+    if count := burst.earlier_count:
         say(f"the archive has {count} earlier flush{'es' * (count > 1)}; see `respkv backup list`, and use --at")
-    return series.point
+    return burst.point
 
 
 def _write(restore: Restore, output: Output) -> Contents:

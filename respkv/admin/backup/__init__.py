@@ -7,11 +7,13 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 - Each entry has an *archive time*, in Unix microseconds. A restore to time T applies the entries before T.
 - A *base copy* is a cut, stored as *base pieces* and a *base index* that lists them.
 - A *timeline* is a series of log objects that misses no entry, with the base copies that were taken meanwhile.
-- A *restorable period* is a span of time for which a base copy and all later log objects are intact.
+- A *restorable period* is a span of time for which a base copy and all later log objects are intact. A *restorable
+  point* is a time in such a period.
+- The *archiver's report* tells the nodes what is stored. It is unrelated to the report of a node.
 
 | Part | Modules |
 | --- | --- |
 | The format | `objects`, `listing`, and `destination` with `directory`, `s3` and `opening` |
 | Writing | `archiver`, which runs `nodes`, `sequencer`, `bases` and `upkeep` |
-| Reading | `catalog`, `replay`, `restoring`, `verifying` |
+| Reading | `catalog`, `points`, `replay`, `restoring`, `target`, `verifying`, `times` |
 """

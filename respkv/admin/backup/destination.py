@@ -13,6 +13,10 @@ class Missing(DestinationError):
     """The object does not exist."""
 
 
+class Unreadable(DestinationError):
+    """The destination works, but cannot return this object, as when its disk blocks are damaged."""
+
+
 class Exists(DestinationError):
     """The object already exists."""
 
@@ -27,7 +31,7 @@ class Destination(Protocol):
         """Stores a new object atomically and durably. Raises `Exists` if the name is taken, and changes nothing."""
 
     def read(self, name: str, limit: int | None = None) -> bytes:
-        """Returns an object, or at most its first `limit` bytes. Raises `Missing`."""
+        """Returns an object, or at most its first `limit` bytes. Raises `Missing` and `Unreadable`."""
 
     def sizes(self, prefix: str = "") -> dict[str, int]:
         """Returns the size of each object whose name starts with `prefix`, which is empty or ends with `/`."""

@@ -5,6 +5,7 @@ Objects hold all data and the password hashes, so only the owner may read the fi
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import time
@@ -13,13 +14,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from respkv.admin.backup.destination import DestinationError, Exists, Missing
+from respkv.admin.backup.destination import DestinationError, Exists, Missing, Unreadable
 from respkv.fileio.disk import Disk
 from respkv.system import platform
 
 _TEMPORARY_PREFIX: Final = ".respkv-tmp-"
 _ABANDONED_AFTER_S: Final = 3600
 _PUBLISH_ATTEMPTS: Final = 100
+_DAMAGE: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
 
 
 class DirectoryDestination:
@@ -73,6 +75,10 @@ class DirectoryDestination:
                     return file.read(limit)
             except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
                 raise Missing(f"{self}: {name} does not exist") from None
+            except OSError as error:
+                if error.errno in _DAMAGE:
+                    raise Unreadable(f"{self}: cannot read {name}: {error.strerror}") from error
+                raise
 
     def sizes(self, prefix: str = "") -> dict[str, int]:
         with self._attempting(f"list {prefix or 'the directory'}"):

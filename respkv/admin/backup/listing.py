@@ -62,11 +62,11 @@ class Listing:
     """The objects of an archive, in the order of timelines and numbers.
 
     Attributes:
-        merged: the log objects that a larger one in `logs` has replaced, and that can be deleted.
+        superseded: the log objects that a larger one in `logs` has replaced, and that can be deleted.
     """
 
     logs: list[LogObject]
-    merged: list[LogObject]
+    superseded: list[LogObject]
     bases: list[BaseFolder]
 
     @classmethod
@@ -82,8 +82,8 @@ class Listing:
         listing = cls([], [], [BaseFolder(*key, sizes) for key, sizes in sorted(folders.items())])
         for log in sorted(found, key=lambda log: (log.timeline, log.first, -log.last)):
             before = listing.logs[-1] if listing.logs else None
-            is_merged = before is not None and before.timeline == log.timeline and before.last >= log.last
-            (listing.merged if is_merged else listing.logs).append(log)
+            is_superseded = before is not None and before.timeline == log.timeline and before.last >= log.last
+            (listing.superseded if is_superseded else listing.logs).append(log)
         return listing
 
     @property

@@ -19,7 +19,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from respkv.admin.backup.destination import Destination, Exists
+from respkv.admin.backup.destination import Destination, Exists, Unreadable
 from respkv.fileio.checksum import crc32
 from respkv.shard.protocol.entry import Written
 
@@ -194,9 +194,15 @@ class Archive:
     def write_log(self, name: str, header: LogHeader, blocks: list[Block]) -> int:
         return self.write(name, header, msgspec.msgpack.encode(blocks))
 
+    def _read(self, name: str, limit: int | None = None) -> bytes:
+        try:
+            return self.destination.read(name, limit)
+        except Unreadable as error:
+            raise BadObject(name, f"is unreadable ({error})") from None
+
     def read(self, name: str, kind: type[T]) -> tuple[T, bytes]:
         """Returns an object's header, which is of type `kind`, and its body."""
-        data = self.destination.read(name)
+        data = self._read(name)
         header, body_at, body_crc = _parse(name, data, len(data), kind)
         if crc32(body := data[body_at:]) != body_crc:
             raise BadObject(name, "is corrupt")
@@ -211,9 +217,9 @@ class Archive:
 
     def read_header(self, name: str, size: int, kind: type[T]) -> T:
         """Returns the header of an object of `size` bytes, without reading or verifying its body."""
-        data = self.destination.read(name, _FIRST_READ_BYTES)
+        data = self._read(name, _FIRST_READ_BYTES)
         if len(data) >= _HEADER_AT and (end := _HEADER_AT + _FIELDS.unpack_from(data)[2]) > len(data):
-            data = self.destination.read(name, min(end, size))
+            data = self._read(name, min(end, size))
         return _parse(name, data, size, kind)[0]
 
 

@@ -1,71 +1,34 @@
-"""Chooses the point of a restore, writes the state at that point as an RDB file, and checks the target."""
+"""Writes the state at a point as an RDB file."""
 
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
 
 from respkv.acl.user import DEFAULT, User
 from respkv.acl.users import Users, UsersError
-from respkv.admin.backup.catalog import Catalog, Period
-from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject, Flush
+from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.objects import Archive, ArchiveError, BadObject
+from respkv.admin.backup.points import NotRestorable, Point, Warn
 from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.times import format_time
-from respkv.admin.client import Address, ClientError
-from respkv.admin.overview import gather
 from respkv.admin.transfer.backup import write_keys
-from respkv.admin.transfer.copying import OnProgress, libraries_at, libraries_in
+from respkv.admin.transfer.copying import OnProgress, libraries_in
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.files import Output, Writer
-from respkv.admin.transfer.pipeline import ReadingPipeline
-from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.users import AUX_FIELD
 from respkv.commands.core.glob import key_matcher
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb.values import EXPIRING_HASH
-from respkv.keyspace.system import DATABASES_MAX, USERS
-from respkv.printable import printable
+from respkv.keyspace.system import USERS
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
 from respkv.storage.errors import EngineUnavailable, StorageError
-
-Warn = Callable[[str], None]
-
-_FLUSH_SERIES_US: Final = 10**6  # a cluster client sends one FLUSHALL to each node
-_STALE_US: Final = 60 * 10**6
-_SCAN_COUNT: Final = 10_000
-_LIBRARY_NAME: Final = re.compile(rb"""[^\n]*?\s["']?name=["']?(\w+)""", re.IGNORECASE)
-_EXISTING_REMEDY: Final = "--keep-existing adds only what the target lacks, and --replace overwrites what it has"
-
-
-class NotRestorable(ArchiveError):
-    """The requested point cannot be restored, but those in `periods` can."""
-
-    def __init__(self, reason: str, periods: list[Period]) -> None:
-        super().__init__(reason)
-        self.periods = periods
-
-
-class Point(NamedTuple):
-    """A time in one of the restorable periods."""
-
-    period: Period
-    time_us: int
-
-
-class FlushSeries(NamedTuple):
-    """The point before `flush_count` flushes in quick succession, which follow `earlier_count` others."""
-
-    point: Point
-    flush_count: int
-    earlier_count: int
 
 
 @dataclass(frozen=True)
@@ -93,73 +56,6 @@ class Contents:
     databases: set[int] = field(default_factory=set)
     libraries: list[bytes] = field(default_factory=list)
     users: bytes = b""
-
-
-# -- the point
-
-
-def _periods(catalog: Catalog, timeline: int | None) -> list[Period]:
-    periods = catalog.periods()
-    if not periods:
-        reason = "it has bad objects" if catalog.bad.keys() - {LABEL} else "its first base copy is not complete"
-        raise NotRestorable(f"the archive has no restorable period, because {reason}", [])
-    if chosen := [period for period in periods if timeline in (None, period.timeline)]:
-        return chosen
-    raise NotRestorable(f"timeline {timeline} has no restorable period", periods)
-
-
-def newest_point(catalog: Catalog, timeline: int | None, warn: Warn) -> Point:
-    """Returns the end of the period that was written last. Raises `NotRestorable`."""
-    period = _periods(catalog, timeline)[-1]
-    last_name, prefix = period.logs[-1][0].name, "0" if timeline is None else f"{timeline:06}/"
-    if later := sorted(name for name in catalog.bad if name > last_name and name.startswith(prefix)):
-        warn(f"later points cannot be restored, because {catalog.bad[later[0]]}")
-    return Point(period, period.until_us)
-
-
-def point_at(catalog: Catalog, time_us: int, timeline: int | None) -> Point:
-    """Raises `NotRestorable` unless exactly one timeline covers `time_us`."""
-    covering = [period for period in _periods(catalog, timeline) if time_us in period]
-    if not covering:
-        where = "" if timeline is None else f" of timeline {timeline}"
-        raise NotRestorable(f"{format_time(time_us)} is outside the restorable periods{where}", catalog.periods())
-    if len({period.timeline for period in covering}) > 1:
-        raise NotRestorable(f"several timelines cover {format_time(time_us)}; choose one with --timeline", covering)
-    return Point(covering[-1], time_us)
-
-
-def flushes_of(catalog: Catalog) -> list[tuple[int, Flush]]:
-    """Returns every known flush with its timeline, oldest first, including those outside the restorable periods."""
-    found = [(log.timeline, flush) for log, header in catalog.headers.items() for flush in header.flushes]
-    return sorted(found, key=lambda each: (each[0], each[1].time_us))
-
-
-def before_flush(catalog: Catalog, database: int | None, timeline: int | None, now_us: int, warn: Warn) -> FlushSeries:
-    """Finds the newest flush of `database`, and those just before it. Raises `NotRestorable`."""
-    periods = _periods(catalog, timeline)
-    flushes = [
-        (number, flush.time_us)
-        for number, flush in flushes_of(catalog)
-        if timeline in (None, number) and (database is None or flush.databases is None or database in flush.databases)
-    ]
-    if not flushes:
-        of_database = "" if database is None else f" of database {database}"
-        raise NotRestorable(f"no flush{of_database} is archived; choose a time with --at", catalog.periods())
-    (number, time_us), count = flushes.pop(), 1
-    while flushes and flushes[-1] >= (number, time_us - _FLUSH_SERIES_US):
-        time_us, count = flushes.pop()[1], count + 1
-    period = next((each for each in periods if each.timeline == number and time_us in each), None)
-    if period is None:
-        reason = f"the newest flush, at {format_time(time_us)}, is outside the restorable periods"
-        raise NotRestorable(f"{reason}; choose a time with --at", catalog.periods())
-    has_gap = period.logs[-1][0] != catalog.listing.logs[-1]
-    if timeline is None and (has_gap or period.until_us < now_us - _STALE_US):
-        problem = "has a gap" if has_gap else "ends"
-        warn(f"the log {problem} at {format_time(period.until_us)}, so it may lack a later flush")
-    return FlushSeries(Point(period, time_us), count, len(flushes))
-
-
-# -- the file
 
 
 class Restore:
@@ -286,46 +182,3 @@ def _users_of(db: Db) -> bytes:
             "archived; restore without --users"
         )
     return b"".join(line + b"\n" for line in users.lines())
-
-
-# -- the target
-
-
-def check_target(target: Address, selection: Selection, contents: Contents, *, allows_existing: bool) -> None:
-    """Raises ClientError if `target` cannot take `contents`, or has selected keys and `allows_existing` is not set."""
-    with ReadingPipeline(target) as server:
-        server.checked([("DBSIZE",)])  # needs a login, and a leader for each shard
-        if is_cluster(target) and len(gather(target)) > 1:
-            raise ClientError(f"{target} is a port for cluster clients; give --url the standalone port")
-        for database in range(DATABASES_MAX) if selection.database is None else (selection.database,):
-            if database and not server.select(database):
-                if database == selection.database or database in contents.databases:
-                    raise ClientError(
-                        f"the target has no database {database}; raise its `databases` option, or choose another "
-                        "with --database"
-                    )
-            elif not allows_existing and (name := _first_key(server, selection.pattern or b"*")) is not None:
-                raise ClientError(
-                    f"the target is not empty: database {database} has the key '{printable(name[:60])}'; "
-                    f"{_EXISTING_REMEDY}"
-                )
-    if contents.libraries and not allows_existing:
-        existing = {_name_of(code): code for code in libraries_at(target)}
-        for code in contents.libraries:
-            if existing.get(name := _name_of(code), code) != code:
-                raise ClientError(
-                    f"the target has another version of the function library '{printable(name)}'; {_EXISTING_REMEDY}"
-                )
-
-
-def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
-    cursor = b"0"
-    while True:
-        cursor, names = server.checked([("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)])[0]
-        if names or cursor == b"0":
-            return next(iter(names), None)
-
-
-def _name_of(library: bytes) -> bytes:
-    found = _LIBRARY_NAME.match(library)
-    return found[1] if found else library

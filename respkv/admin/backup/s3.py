@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import S3Store
 
-from respkv.admin.backup.destination import DestinationError, Exists, Missing
+from respkv.admin.backup.destination import DestinationError, Exists, Missing, Unreadable
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig
@@ -93,6 +93,8 @@ class S3Destination:
                     return b""
                 if _is_missing_object(error):
                     raise Missing(f"{self}: {name} does not exist") from None
+                if _code(error) == "InvalidObjectState":
+                    raise Unreadable(f"{self}: {name} has been moved to an archive storage class") from None
                 raise
 
     def sizes(self, prefix: str = "") -> dict[str, int]:

@@ -19,7 +19,9 @@ _UNIT_US: Final = {word: unit_us for unit_us, words in _UNITS for word in words.
 _TERM: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?) *([a-z]+) *")
 _UNIX: Final = re.compile(r"([0-9]+)(?:\.[0-9]+)?")
 _UNIX_UNIT_US: Final = {10: 10**6, 13: 1000}  # by the number of digits, from 2001 to 2286
-_TIME_OF_DAY: Final = re.compile(r"[0-9]{1,2}:[0-9]{2}(?::[0-9]{2}(?:\.[0-9]+)?)?")
+_TIME_OF_DAY: Final = re.compile(
+    r"[0-9]{1,2}:[0-9]{2}(?::[0-9]{2}(?:\.[0-9]+)?)?(?: ?(?:UTC|GMT|Z)| ?[+-][0-9:]+)?", re.I
+)
 _ZONE: Final = re.compile(r"(?<=[0-9]) ?(?:UTC|GMT|Z)$| (?=[+-][0-9:]+$)")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -45,11 +47,12 @@ def parse_time_us(text: str, now_us: int) -> int:
         if len(unix[1]) not in _UNIX_UNIT_US:
             raise ValueError(f"{text!r} is not a Unix time in seconds or milliseconds; {_EXAMPLES}")
         return round(Decimal(text) * _UNIX_UNIT_US[len(unix[1])])
+    iso = _ZONE.sub(lambda zone: zone[0].strip() and "Z", text.upper())
     try:
         if _TIME_OF_DAY.fullmatch(text):
-            moment = _most_recent(time.fromisoformat(text if text[2] == ":" else f"0{text}"), now_us)
+            moment = _most_recent(time.fromisoformat(iso if iso[2] == ":" else f"0{iso}"), now_us)
         else:
-            moment = datetime.fromisoformat(_ZONE.sub(lambda zone: zone[0].strip() and "Z", text.upper()))
+            moment = datetime.fromisoformat(iso)
         first_us, second_us = _readings_us(moment)
     except (ValueError, OverflowError):
         raise ValueError(f"{text!r} is not a time; {_EXAMPLES}") from None
@@ -60,7 +63,7 @@ def parse_time_us(text: str, now_us: int) -> int:
 
 
 def _most_recent(time_of_day: time, now_us: int) -> datetime:
-    today = datetime.combine((_EPOCH + now_us * _MICROSECOND).astimezone().date(), time_of_day)
+    today = datetime.combine((_EPOCH + now_us * _MICROSECOND).astimezone(time_of_day.tzinfo).date(), time_of_day)
     return today if min(_readings_us(today)) <= now_us else today - timedelta(days=1)
 
 

@@ -32,6 +32,7 @@ class Upkeep:
         self._bad: dict[str, BadObject] = {}
         self._listing = Listing([], [], [])
         self._bases: list[Base] = []
+        self._verified = ""  # the index of the last current base copy that was read back
 
     def survey(self, timeline: int, number: int) -> None:
         """Begins a pass: lists the archive up to the given log object, and finds its intact base copies.
@@ -42,7 +43,7 @@ class Upkeep:
         self._listing.logs = [each for each in self._listing.logs if (each.timeline, each.first) <= (timeline, number)]
         for folder in self._listing.bases:
             try:
-                if folder.is_finished:
+                if folder.is_finished and self._bad.keys().isdisjoint(folder.sizes):
                     self._bases.append(Base(folder, folder.read_index(self._archive)))
             except BadObject as bad:
                 self._note(bad)
@@ -62,6 +63,23 @@ class Upkeep:
             return None
         return next((base for base in reversed(self._bases) if is_followed_by(base.folder, series[-1])), None)
 
+    def verify_current_base(self, timeline: int) -> None:
+        """Reads the current base copy back, once for each. If it is corrupt, the previous one becomes current."""
+        while (base := self.current_base(timeline)) is not None and base.folder.index_name != self._verified:
+            if self._is_intact(base):
+                self._verified = base.folder.index_name
+
+    def _is_intact(self, base: Base) -> bool:
+        """Verifies the checksums of all pieces. A corrupt copy is not used again."""
+        try:
+            for name in base.folder.sizes:
+                self._archive.read(name, object)
+        except BadObject as bad:
+            self._note(bad)
+            self._bases.remove(base)
+            return False
+        return True
+
     def is_base_due(self, timeline: int, now_us: int) -> bool:
         base = self.current_base(timeline)
         if base is None:
@@ -70,22 +88,26 @@ class Upkeep:
         is_old = now_us - base.contents.from_us >= self._base_every_us
         return is_old or log_bytes > max(base.contents.stored_bytes, LOG_BYTES_MIN)
 
+    def _oldest_needed(self, now_us: int) -> tuple[int, int]:
+        """Returns the timeline and first log object of the newest intact base copy that covers the retention."""
+        series = self._series()
+        oldest = next((folder for folder in self._listing.bases if folder.is_finished), None)
+        for base in self._bases[::-1]:
+            is_followed = any(is_followed_by(base.folder, each) for each in series)
+            is_covering = is_followed and base.contents.from_us <= now_us - self._retention_us
+            if is_covering and (base.folder is oldest or self._is_intact(base)):  # the oldest replaces no other
+                return base.folder.timeline, base.folder.first_log
+        return 0, 0
+
     def delete_unneeded(self, now_us: int) -> None:
         """Deletes what interrupted work has left, and all before the newest base copy that covers the retention."""
-        listing, series = self._listing, self._series()
-        covering = [
-            (base.folder.timeline, base.folder.first_log)
-            for base in self._bases
-            if base.contents.from_us <= now_us - self._retention_us
-            and any(is_followed_by(base.folder, each) for each in series)
-        ]
-        kept_from = max(covering, default=(0, 0))
+        listing, kept_from = self._listing, self._oldest_needed(now_us)
         names = []
         for folder in listing.bases:
             if not folder.is_finished or (folder.timeline, folder.first_log) < kept_from:
                 # The index goes first, so that an interruption leaves an unfinished copy and not a corrupt one.
                 names += sorted(folder.sizes, key=lambda name: name != folder.index_name)
-        names += [each.name for each in listing.merged]
+        names += [each.name for each in listing.superseded]
         names += [each.name for each in listing.logs if (each.timeline, each.last) < kept_from]
         listing.logs = [each for each in listing.logs if (each.timeline, each.last) >= kept_from]
         for name in names:

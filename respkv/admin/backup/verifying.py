@@ -13,7 +13,8 @@ from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, BadObject, BaseIndex
-from respkv.admin.backup.restoring import Contents, NotRestorable, Point, Restore, Selection, Warn, newest_point
+from respkv.admin.backup.points import NotRestorable, Point, Warn, newest_point
+from respkv.admin.backup.restoring import Contents, Restore, Selection
 from respkv.admin.transfer.copying import OnProgress
 
 _READS_IN_FLIGHT: Final = 4  # each holds one object in memory

@@ -7,7 +7,7 @@ import zlib
 import pytest
 
 from respkv.admin.backup.catalog import Catalog
-from respkv.admin.backup.destination import DestinationError, Exists
+from respkv.admin.backup.destination import DestinationError, Exists, Unreadable
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.listing import Listing, LogObject
 from respkv.admin.backup.objects import (
@@ -44,6 +44,7 @@ class Interrupted(DirectoryDestination):
     """Fails once it has made `changes_left` changes."""
 
     changes_left = float("inf")
+    unreadable = ""
 
     def _count(self):
         self.changes_left -= 1
@@ -53,6 +54,11 @@ class Interrupted(DirectoryDestination):
     def create(self, name, data):
         self._count()
         super().create(name, data)
+
+    def read(self, name, limit=None):
+        if name == self.unreadable:
+            raise Unreadable("Input/output error")
+        return super().read(name, limit)
 
     def delete(self, name):
         self._count()
@@ -182,7 +188,7 @@ def test_merging_keeps_every_block_and_flush_wherever_it_is_interrupted(archive)
         assert blocks == [flush.time_us // SECOND for flush in period.flushes] == list(range(1, 131))
     listing = Listing.of(archive)
     assert [each[1:3] for each in listing.logs] == [(1, 63), (64, 127), (128, 128), (129, 129), (130, 130)]
-    assert not listing.merged
+    assert not listing.superseded
 
 
 def test_a_month_needs_under_a_thousand_objects():
@@ -250,3 +256,37 @@ def test_an_incomplete_base_copy_replaces_no_older_one(archive, tmp_path):
     assert periods(archive) == [(1, 20)]
     assert not (tmp_path / piece_name(1, 15, 0, 0)).exists()
     assert (tmp_path / "notes.txt").exists()
+
+
+def corrupt(path):
+    path.write_bytes(path.read_bytes()[:-1] + b"?")
+
+
+def test_a_corrupt_base_copy_replaces_no_older_one(archive, tmp_path):
+    write_logs(archive, range(1, 21))
+    for first_log in (1, 5, 10):
+        write_base(archive, first_log)
+    corrupt(tmp_path / piece_name(1, 10, 0, 0))
+    surveyed(archive, retention_s=1).delete_unneeded(20 * SECOND)
+    assert periods(archive) == [(5, 20)]
+
+
+def test_a_corrupt_current_base_copy_makes_another_due(archive, tmp_path):
+    write_logs(archive, range(1, 5))
+    write_base(archive, 1)
+    corrupt(tmp_path / piece_name(1, 1, 0, 0))
+    upkeep = surveyed(archive)
+    upkeep.verify_current_base(1)
+    upkeep.survey(1, 4)
+    assert upkeep.is_base_due(1, 4 * SECOND)
+
+
+@pytest.mark.parametrize("name", [log_name(1, 2, 2), index_name(1, 2)])
+def test_an_unreadable_object_limits_only_the_times_that_need_it(archive, name):
+    write_logs(archive, range(1, 10))
+    write_base(archive, 2)
+    write_base(archive, 6)
+    archive.destination.unreadable = name
+    assert periods(archive) == [(6, 9)]
+    assert list(Catalog.read(archive).bad) == [name]
+    assert not surveyed(archive).is_base_due(1, 9 * SECOND)

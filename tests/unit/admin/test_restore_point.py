@@ -9,7 +9,7 @@ import pytest
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import LABEL, Archive, BaseIndex, Flush, Label, LogHeader, index_name, log_name
-from respkv.admin.backup.restoring import NotRestorable, before_flush, newest_point, point_at
+from respkv.admin.backup.points import NotRestorable, before_flush, newest_point, point_at
 from respkv.cli import backup_list
 
 SECOND = 1_000_000
@@ -115,7 +115,7 @@ def test_an_older_flush_does_not_stand_in_for_one_that_cannot_be_preceded(archiv
 
 def test_a_warning_says_that_a_later_flush_may_be_unknown(archive):
     write_timeline(archive, 1, 10, 30, [(15, None)])
-    assert "the log ends at 1970-01-01 00:00:30.000000 UTC, so it may lack" in flush(archive, now_s=100)[3]
+    assert "the log ends at 1970-01-01 00:00:30.000000 UTC, so it may lack" in flush(archive, now_s=34)[3]
     write_timeline(archive, 2, 40, 50)
     assert "the log has a gap at 1970-01-01 00:00:30.000000 UTC" in flush(archive)[3]
 
@@ -131,7 +131,7 @@ def test_list_shows_gaps_histories_and_the_newest_of_many_flushes(archive, tmp_p
         "timeline 3 (history id recovered): 1970-01-01 00:00:40.000000 UTC to 1970-01-01 00:00:50.000000 UTC (10.0s)",
         "gaps:\n  1970-01-01 00:00:30.000000 UTC to 1970-01-01 00:00:40.000000 UTC",
         "2982 earlier",
-        "00:00:39.000000 UTC  FLUSHALL (or a FLUSHDB that emptied a shard), timeline 3, not restorable\n",
+        "00:00:39.000000 UTC  FLUSHALL, timeline 3, not restorable\n",
         "00:00:45.000001 UTC  FLUSHDB of database 2, timeline 3\n",
         "newest point: 1970-01-01 00:00:50.000000 UTC",
     ):

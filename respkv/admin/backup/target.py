@@ -1,0 +1,59 @@
+"""Checks that a running cluster can take a restore, before anything is written."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from respkv.admin.backup.restoring import Contents, Selection
+from respkv.admin.client import Address, ClientError
+from respkv.admin.overview import gather
+from respkv.admin.transfer.copying import libraries_at
+from respkv.admin.transfer.pipeline import ReadingPipeline
+from respkv.admin.transfer.source import is_cluster
+from respkv.keyspace.system import DATABASES_MAX
+from respkv.printable import printable
+
+_SCAN_COUNT: Final = 10_000
+_LIBRARY_NAME: Final = re.compile(rb"""[^\n]*?\s["']?name=["']?(\w+)""", re.IGNORECASE)
+_EXISTING_REMEDY: Final = "--keep-existing adds only what the target lacks, and --replace overwrites what it has"
+
+
+def check_target(target: Address, selection: Selection, contents: Contents, *, allows_existing: bool) -> None:
+    """Raises ClientError if `target` cannot take `contents`, or has selected keys and `allows_existing` is not set."""
+    with ReadingPipeline(target) as server:
+        server.checked([("DBSIZE",)])  # needs a login, and a leader for each shard
+        if is_cluster(target) and len(gather(target)) > 1:
+            raise ClientError(f"{target} is a port for cluster clients; give --url the standalone port")
+        for database in range(DATABASES_MAX) if selection.database is None else (selection.database,):
+            if database and not server.select(database):
+                if database == selection.database or database in contents.databases:
+                    raise ClientError(
+                        f"the target has no database {database}; raise its `databases` option, or choose another "
+                        "with --database"
+                    )
+            elif not allows_existing and (name := _first_key(server, selection.pattern or b"*")) is not None:
+                raise ClientError(
+                    f"the target is not empty: database {database} has the key '{printable(name[:60])}'; "
+                    f"{_EXISTING_REMEDY}"
+                )
+    if contents.libraries and not allows_existing:
+        existing = {_name_of(code): code for code in libraries_at(target)}
+        for code in contents.libraries:
+            if existing.get(name := _name_of(code), code) != code:
+                raise ClientError(
+                    f"the target has another version of the function library '{printable(name)}'; {_EXISTING_REMEDY}"
+                )
+
+
+def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
+    cursor = b"0"
+    while True:
+        cursor, names = server.checked([("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)])[0]
+        if names or cursor == b"0":
+            return next(iter(names), None)
+
+
+def _name_of(library: bytes) -> bytes:
+    found = _LIBRARY_NAME.match(library)
+    return found[1] if found else library
