@@ -12,9 +12,12 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.backup.archiver import Schedule
+from respkv.admin.backup.bases import Head, take_base
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.listing import Listing
+from respkv.admin.backup.nodes import Members
 from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject
+from respkv.admin.client import Address, ClientError
 from tests.crash.directories import flip
 from tests.support.archiving import (
     QUICK,
@@ -126,6 +129,36 @@ def test_a_failed_base_copy_gives_its_room_back(node: NodeProcess, directory: Fa
         wait_for_problem(node, "No space left")
     assert not Listing.of(Archive(directory)).bases
     with archiving(directory, node) as archiver:
+        archiver.assert_holds(data)
+
+
+def test_a_hung_upload_releases_the_snapshots(node: NodeProcess, directory: FaultyDirectory) -> None:
+    archive, stalled, open_counts = Archive(directory), threading.Event(), []
+
+    def head() -> Head:
+        last = Listing.of(archive).logs[-1]
+        return Head(last.timeline, last.last, archive.read_log(last.name)[0])
+
+    def hang(name: str) -> None:
+        if "/base/" in name and not open_counts:
+            assert stalled.wait(START_S)
+            wait_until(lambda: b"cmd=backup|read" not in node.call("CLIENT", "LIST"), "the snapshots are released")
+            open_counts.append(node.call("CLIENT", "LIST").count(b"cmd=backup|info"))
+
+    with archiving(directory, node) as archiver:
+        archiver.wait()
+        with directory.failing(hang), pytest.raises(ClientError):
+            take_base(archive, Members(Address(node.host, node.port)), head, stalled.set, piece_timeout_s=0.1)
+    assert open_counts == [0]
+
+
+def test_a_corrupt_base_copy_is_replaced_after_a_restart(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node) as archiver:
+        [period] = archiver.assert_holds(data := write(node))
+    piece = directory.root / period.bases[0].folder.piece_name(0, 0)
+    piece.write_bytes(piece.read_bytes()[:-4] + b"????")
+    with archiving(directory, node) as archiver:
+        wait_until(lambda: len(archiver.wait()[-1].bases) == 2, "another base copy is stored")
         archiver.assert_holds(data)
 
 

@@ -28,7 +28,7 @@ from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject,
 from respkv.admin.backup.sequencer import Gap, Sequencer, first_header
 from respkv.admin.backup.upkeep import Upkeep
 from respkv.admin.client import Address, ClientError
-from respkv.shard.protocol.backup import ArchiverReport, SnapshotInfo
+from respkv.shard.protocol.backup import EXPORT_RIGHTS, ArchiverReport, SnapshotInfo
 
 log = structlog.get_logger()
 
@@ -41,7 +41,6 @@ _POLL_S: Final = 0.1
 _STALL_S: Final = 5.0  # a request to the destination that takes longer is reported as a problem
 _EXIT_S: Final = 2.0
 _PERMANENT_CODES: Final = frozenset(("NOAUTH", "WRONGPASS", "NOPERM", "DENIED"))
-_RIGHTS: Final = "+backup +info +cluster|nodes %R~*"
 
 T = TypeVar("T")
 
@@ -163,12 +162,12 @@ class Archiver:
         self._histories = *snapshots[0].former_histories, header.history
         self._retrying("store", self._check_label)
         self._report()
-        head = self._retrying("store", self._read_head)
-        if isinstance(head, Head) and head.timeline != ended and head.header.history == header.history:
+        last_timeline, head = self._retrying("store", self._read_head)
+        if head is not None and head.timeline != ended and head.header.history == header.history:
             log.info("backup_resumed", destination=str(self._archive.destination), timeline=head.timeline)
             self._head = head  # upkeep can then make room in a full destination
             return head
-        timeline = 1 + (head.timeline if isinstance(head, Head) else head)
+        timeline = last_timeline + 1
         log.info("backup_timeline_begun", destination=str(self._archive.destination), timeline=timeline)
         return Head(timeline, 0, header)
 
@@ -189,7 +188,7 @@ class Archiver:
         try:
             label = self._archive.read(LABEL, Label)[0]
         except (Missing, BadObject) as error:
-            if isinstance(head := self._read_head(), Head):
+            if (head := self._read_head()[1]) is not None:
                 self._check_history(head.header.history)
             if isinstance(error, BadObject):
                 self._archive.destination.delete(LABEL)
@@ -205,16 +204,16 @@ class Archiver:
                 f"{self._histories[-1]}); check --url, or choose another destination"
             )
 
-    def _read_head(self) -> Head | int:
-        """Returns the newest log object or, if the last timeline cannot be continued, that timeline's number or 0."""
+    def _read_head(self) -> tuple[int, Head | None]:
+        """Returns the number of the last timeline or 0, and its newest log object if it can be continued."""
         listing = Listing.of(self._archive)
         with suppress(BadObject):
             last = listing.logs[-1] if listing.logs else None
             # If the first log object of a base copy is lost, its number must not be given to other entries.
             needed = max(((base.timeline, base.first_log) for base in listing.bases), default=(0, 0))
             if last is not None and (last.timeline, last.last) >= needed:
-                return Head(last.timeline, last.last, self._archive.read_log(last.name)[0])
-        return listing.last_timeline
+                return last.timeline, Head(last.timeline, last.last, self._archive.read_log(last.name)[0])
+        return listing.last_timeline, None
 
     def _follow(self, head: Head, reader: LogReader) -> None:
         """Stores log objects after `head`. Raises `Gap`, after storing what was read before it."""
@@ -289,9 +288,9 @@ class Archiver:
             try:
                 self._upkeep_pass(upkeep, head)
             except Postponed as reason:
-                has_base = upkeep.current_base(timeline) is not None
-                self._note("base", None if has_base else reason)
-                next_at = next_at if has_base else time.monotonic() + _RETRY_S
+                self._note("base", reason if upkeep.is_base_overdue(timeline, head.header.until_us) else None)
+                if upkeep.current_base(timeline) is None:
+                    next_at = time.monotonic() + _RETRY_S
             except (ClientError, DestinationError) as error:
                 self._note("base", error)
                 next_at = time.monotonic() + backoff_s
@@ -303,16 +302,24 @@ class Archiver:
     def _upkeep_pass(self, upkeep: Upkeep, head: Head) -> None:
         self._check_label()  # the directory may have been emptied, or another one mounted in its place
         upkeep.survey(head.timeline, head.number)
-        base = upkeep.current_base(head.timeline)
-        self._base = None if base is None else (head.timeline, base.contents.from_us)
+        self._use_current_base(upkeep, head)  # first, because verifying a large one takes long
+        upkeep.verify_current_base(head.timeline)
+        self._use_current_base(upkeep, head)
         # Both clocks must agree that an object is old.
         upkeep.delete_unneeded(min(head.header.until_us, time.time_ns() // 1000))
         upkeep.merge()
         if upkeep.is_base_due(head.timeline, head.header.until_us):
-            timeline, index = take_base(self._archive, self._members, self._poll_head)
+            stall = DestinationError(f"{self._archive.destination} is too slow to store a base copy")
+            timeline, index = take_base(
+                self._archive, self._members, self._poll_head, lambda: self._note("base", stall)
+            )
             if self._base is None or self._base[0] != timeline:
                 self._base = timeline, index.from_us
             log.info("backup_base_stored", timeline=timeline, bytes=index.stored_bytes)
+
+    def _use_current_base(self, upkeep: Upkeep, head: Head) -> None:
+        base = upkeep.current_base(head.timeline)
+        self._base = None if base is None else (head.timeline, base.contents.from_us)
 
     # -- the report
 
@@ -359,7 +366,7 @@ class Archiver:
 
 def _describe(error: Exception | None) -> str:
     if isinstance(error, ClientError) and error.code == "NOPERM":
-        return f"{error}; the user needs the ACL rules {_RIGHTS}"
+        return f"{error}; the user needs the ACL rules {EXPORT_RIGHTS}"
     if isinstance(error, ClientError) and "unknown subcommand" in str(error):
         return "a node runs a release without continuous backup; upgrade all nodes"
     return "" if error is None else str(error)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from threading import Timer
 from typing import Final, NamedTuple
 
 from respkv.admin.backup.destination import DestinationError
@@ -15,7 +16,9 @@ from respkv.admin.transfer.snapshots import RemoteSnapshot
 from respkv.shard.protocol.backup import SnapshotInfo
 
 PIECE_BYTES: Final = 8 << 20
-_LOG_WAIT_S: Final = 600.0  # the snapshots keep deleted data files on the nodes' disks
+# Both waits are limited, because the snapshots keep deleted data files on the nodes' disks.
+PIECE_TIMEOUT_S: Final = 300.0
+_LOG_WAIT_S: Final = 600.0
 
 
 class Head(NamedTuple):
@@ -30,10 +33,17 @@ class Postponed(Exception):
     """No base copy can be taken now. The message says why."""
 
 
-def take_base(archive: Archive, members: Members, poll_head: Callable[[], Head]) -> tuple[int, BaseIndex]:
+def take_base(
+    archive: Archive,
+    members: Members,
+    poll_head: Callable[[], Head],
+    on_stall: Callable[[], None] = lambda: None,
+    piece_timeout_s: float = PIECE_TIMEOUT_S,
+) -> tuple[int, BaseIndex]:
     """Stores a base copy in the current timeline, and returns that timeline and the index.
 
-    `poll_head` waits a moment and returns the current head. Raises `Postponed`, `DestinationError` and ClientError.
+    `poll_head` waits a moment and returns the current head. If storing a piece takes over `piece_timeout_s`, another
+    thread releases the snapshots and calls `on_stall`. Raises `Postponed`, `DestinationError` and ClientError.
     """
     before = poll_head()
     if not all(cursor.owns_slots for cursor in before.header.cursors.values()):
@@ -44,11 +54,18 @@ def take_base(archive: Archive, members: Members, poll_head: Callable[[], Head])
         from_us = _first_restorable_us({each.shard: info for each, info in snapshots}, before, poll_head)
         names: list[str] = []
         cleanup.callback(_delete, archive, names)
+
+        def give_up() -> None:
+            for snapshot, _ in snapshots:
+                snapshot.node.close()
+            on_stall()
+
         for snapshot, _ in snapshots:
             sizes = []
             for number, piece in enumerate(_pieces_of(snapshot)):
                 name = piece_name(before.timeline, first_log, snapshot.shard, number)
-                sizes.append(archive.write(name, None, deflate(piece)))
+                with _watchdog(piece_timeout_s, give_up):
+                    sizes.append(archive.write(name, None, deflate(piece)))
                 names.append(name)
             shards[snapshot.shard] = ShardCopy(snapshot.files, sizes)
             snapshot.node.close()
@@ -56,6 +73,18 @@ def take_base(archive: Archive, members: Members, poll_head: Callable[[], Head])
     index = BaseIndex(from_us=from_us, shards=shards)
     archive.write(index_name(before.timeline, first_log), index)
     return before.timeline, index
+
+
+@contextmanager
+def _watchdog(timeout_s: float, on_timeout: Callable[[], None]) -> Iterator[None]:
+    timer = Timer(timeout_s, on_timeout)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+        timer.join()
 
 
 def _delete(archive: Archive, names: list[str]) -> None:

@@ -88,6 +88,11 @@ class Upkeep:
         is_old = now_us - base.contents.from_us >= self._base_every_us
         return is_old or log_bytes > max(base.contents.stored_bytes, LOG_BYTES_MIN)
 
+    def is_base_overdue(self, timeline: int, now_us: int) -> bool:
+        """Whether there is no current base copy, or a whole turn of the schedule was missed."""
+        base = self.current_base(timeline)
+        return base is None or now_us - base.contents.from_us >= 2 * self._base_every_us
+
     def _oldest_needed(self, now_us: int) -> tuple[int, int]:
         """Returns the timeline and first log object of the newest intact base copy that covers the retention."""
         series = self._series()

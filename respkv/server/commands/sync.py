@@ -27,11 +27,11 @@ from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.host.exports import Exports
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
+from respkv.shard.protocol.backup import EXPORT_RIGHTS
 
 _EOF: Final = b"capa", b"eof"
 _RDB_ONLY: Final = b"rdb-only", b"1"
 _FUNCTIONS_ONLY: Final = b"rdb-filter-only", b"functions"
-_RIGHTS: Final = "+backup +info +cluster|nodes %R~*"
 _EXPORT_COMMANDS: Final = (b"backup cut", b"backup claim 0 0", b"backup read 0 0", b"info", b"cluster nodes")
 
 _replication = partial(command, kind="server", group="server")
@@ -89,7 +89,9 @@ def _check_rights(call: Call, access: Access) -> None:
         try:
             access.check(call.connection, resolve(args), args)
         except RespError:
-            raise RespError(f"NOPERM SYNC needs the permissions of an export: add the ACL rules {_RIGHTS}") from None
+            raise RespError(
+                f"NOPERM SYNC needs the permissions of an export: add the ACL rules {EXPORT_RIGHTS}"
+            ) from None
 
 
 def _send_functions(call: Call, router: SlotRouter) -> Later:

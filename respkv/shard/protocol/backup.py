@@ -5,7 +5,12 @@ Unknown fields are ignored, so later versions can add some.
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+EXPORT_RIGHTS: Final = "+backup +info +cluster|nodes %R~*"
+"""The ACL rules that an export and the archiver need."""
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -224,6 +224,7 @@ def test_a_base_copy_is_due_by_age_and_by_the_size_of_the_log(archive, tmp_path)
     assert not surveyed(archive, base_every_s=10).is_base_due(1, 10 * SECOND)
     assert surveyed(archive, base_every_s=10).is_base_due(1, 11 * SECOND)
     assert surveyed(archive, retention_s=10).is_base_due(1, 11 * SECOND)
+    assert [surveyed(archive, base_every_s=10).is_base_overdue(1, at * SECOND) for at in (20, 21)] == [False, True]
     with (tmp_path / log_name(1, 2, 2)).open("r+b") as file:
         file.truncate(LOG_BYTES_MIN)
     assert surveyed(archive).is_base_due(1, 2 * SECOND)
