@@ -229,6 +229,12 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
     return status
 
 
+def own_address(node: NodeStatus, first: Address) -> Address:
+    """Returns the address that reaches only `node`, with the credentials of `first`, which may lead to any node."""
+    listed = Address.parse(node.address)
+    return replace(first, host=listed.host, port=listed.port)
+
+
 def find_leaders(nodes: Iterable[NodeStatus]) -> dict[int, str | None]:
     """Maps each shard to the node that claims leadership in the highest term, or to None."""
     best: dict[int, tuple[int, str | None]] = {}

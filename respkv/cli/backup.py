@@ -14,7 +14,7 @@ from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.opening import open_destination
 from respkv.admin.backup.times import parse_duration_us
 from respkv.admin.client import Client, ClientError
-from respkv.admin.overview import gather
+from respkv.admin.overview import gather, own_address
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, say
 from respkv.cli.status import address_of
@@ -73,12 +73,12 @@ def run_archiver(destination: str, url: str, schedule: Schedule, log_format: str
 
 
 def run_forget(url: str) -> int:
-    status = 0
-    for node in gather(address_of(url)):
+    status, first = 0, address_of(url)
+    for node in gather(first):
         try:
-            if node.error or node.endpoint is None:
+            if node.error:
                 raise ClientError(node.error)
-            with Client(node.endpoint, _FORGET_TIMEOUT_S) as client:
+            with Client(own_address(node, first), _FORGET_TIMEOUT_S) as client:
                 say(f"{node.node}: {counted(client.call('BACKUP', 'FORGET'), 'archiver')} forgotten")
         except ClientError as error:
             print_error(f"{node.node} has not forgotten its archivers: {with_login_hint(str(error))}")

@@ -161,7 +161,10 @@ def _before_flush(catalog: Catalog, request: Request) -> Point:
 
 def _write(restore: Restore, output: Output) -> Contents:
     with progress("replaying the archive") as on_progress:
-        return restore.write(output, on_progress)
+        contents = restore.write(output, on_progress)
+    if not contents.key_count + contents.expired_count:
+        warn("no selected key existed at that point; check --database and --match, or choose another point with --at")
+    return contents
 
 
 def _failed(error: Exception) -> int:

@@ -152,6 +152,14 @@ def test_a_hung_upload_releases_the_snapshots(node: NodeProcess, directory: Faul
     assert open_counts == [0]
 
 
+def test_the_loss_of_the_newest_base_copy_is_named(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node) as archiver:
+        wait_until(lambda: archiver.wait()[-1].logs[-1][1].base, "a log object names the base copy")
+    name = periods(directory)[0].bases[0].folder.index_name
+    shutil.rmtree((directory.root / name).parent)
+    assert list(Catalog.read(Archive(directory)).bad) == [name]
+
+
 def test_a_corrupt_base_copy_is_replaced_after_a_restart(node: NodeProcess, directory: FaultyDirectory) -> None:
     with archiving(directory, node) as archiver:
         [period] = archiver.assert_holds(data := write(node))

@@ -224,7 +224,8 @@ def test_the_time_that_list_shows_for_a_flush_restores_the_state_before_it(sourc
         assert f"as of {shown}" in cli("restore", source.path, *choice, "--database", 3, "--to", file, "--replace")
         assert keys_in(file) == {"3/doomed"}
     (flush,) = json.loads(cli("backup", "list", source.path, "--json"))["flushes"]
-    cli("restore", source.path, "--at", f"{flush['time'] + 1e-6:.6f}", "--database", 3, "--to", file, "--replace")
+    after = f"{flush['time'] + 1e-6:.6f}"
+    assert "no selected key" in cli("restore", source.path, "--at", after, "--database", 3, "--to", file, "--replace")
     assert keys_in(file) == set()
 
 
@@ -553,6 +554,11 @@ def test_a_refused_archiver_exits_with_1(copy, tmp_path):
                 errors = process.communicate(timeout=30)[1]
             assert (process.returncode, errors.count("\n")) == (1, 1), errors
             assert problem in errors
+
+
+def test_the_data_directory_of_a_node_is_no_destination(cli, tmp_path):
+    (tmp_path / "journal").mkdir()
+    assert "is the data directory of a node" in cli("backup", "run", tmp_path, "--url", f"{HOST}:1", status=2)
 
 
 def test_forget_asks_every_node_and_a_restore_refuses_the_cluster_view(cli, tmp_path):

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import Client, ClientError, parse_info
+from respkv.cli.backup import run_forget
 from respkv.cli.process import running_pid
 from respkv.system import platform
 from tests.support.cluster import (
@@ -24,7 +25,7 @@ from tests.support.cluster import (
     wait_until,
 )
 from tests.support.recovery import KEYS, write_keys
-from tests.support.supervisor import SUPERVISOR, Start, connect
+from tests.support.supervisor import PASSWORD, SUPERVISOR, Start, connect
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +89,7 @@ def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start_su
                 one.call(*command)
     with connect(port + 1) as own:
         assert own.call("CONFIG", "SET", "timeout", "1000") == b"OK"
+    assert run_forget(f"redis://:{PASSWORD}@127.0.0.1:{port}") == 0
 
     first_supervisor.kill()
     first_supervisor.wait(STOP_S)

@@ -19,8 +19,10 @@ from threading import Event, Lock, Thread
 from typing import Final, TypeVar
 
 import structlog
+from msgspec.structs import replace
 
 from respkv.admin.backup.bases import Head, Postponed, take_base
+from respkv.admin.backup.catalog import Base
 from respkv.admin.backup.destination import Destination, DestinationError, Exists, Missing
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.nodes import UNAVAILABLE_CODES, Connections, LogReader, Members, OtherHistory, send_report
@@ -70,7 +72,7 @@ class Archiver:
         self._label: Label | None = None
         self._histories: tuple[str, ...] = ("",)  # the cluster's history ids; the last is the current one
         self._head: Head | None = None
-        self._base: tuple[int, int] | None = None  # the timeline of a base copy that the log follows, and its time
+        self._base: Base | None = None  # the newest base copy that the log follows
         self._restorable_us = 0
         self._problems = dict.fromkeys(("store", "read", "base", "report"), "")
         self._storing_since: float | None = None
@@ -256,7 +258,9 @@ class Archiver:
         return not readable
 
     def _store(self, head: Head, sequencer: Sequencer) -> Head:
-        header, blocks = sequencer.take()
+        (header, blocks), base = sequencer.take(), self._base
+        first_log = base.folder.first_log if base and base.folder.timeline == head.timeline else head.header.base
+        header = replace(header, base=first_log)
         if blocks or header != head.header:
             head = Head(head.timeline, head.number + 1, header)
             name = log_name(head.timeline, head.number, head.number)
@@ -310,16 +314,15 @@ class Archiver:
         upkeep.merge()
         if upkeep.is_base_due(head.timeline, head.header.until_us):
             stall = DestinationError(f"{self._archive.destination} is too slow to store a base copy")
-            timeline, index = take_base(
-                self._archive, self._members, self._poll_head, lambda: self._note("base", stall)
-            )
-            if self._base is None or self._base[0] != timeline:
-                self._base = timeline, index.from_us
-            log.info("backup_base_stored", timeline=timeline, bytes=index.stored_bytes)
+            base = take_base(self._archive, self._members, self._poll_head, lambda: self._note("base", stall))
+            self._base = base
+            log.info("backup_base_stored", timeline=base.folder.timeline, bytes=base.contents.stored_bytes)
 
     def _use_current_base(self, upkeep: Upkeep, head: Head) -> None:
         base = upkeep.current_base(head.timeline)
-        self._base = None if base is None else (head.timeline, base.contents.from_us)
+        if self._base is not None and base is None and self._base.folder.timeline == head.timeline:
+            log.error("backup_object_bad", problem=f"{self._base.folder.index_name} or an object that it needs is lost")
+        self._base = base
 
     # -- the report
 
@@ -344,7 +347,11 @@ class Archiver:
             indexes = {}
             if head is not None and head.header.history == history:
                 indexes = {shard: cursor.index for shard, cursor in head.header.cursors.items()}
-                if base is not None and base[0] == head.timeline and base[1] <= head.header.until_us:
+                if (
+                    base is not None
+                    and base.folder.timeline == head.timeline
+                    and base.contents.from_us <= head.header.until_us
+                ):
                     self._restorable_us = head.header.until_us
             report = ArchiverReport(
                 archive=label.id,

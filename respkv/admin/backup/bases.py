@@ -8,7 +8,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from threading import Timer
 from typing import Final, NamedTuple
 
+from respkv.admin.backup.catalog import Base
 from respkv.admin.backup.destination import DestinationError
+from respkv.admin.backup.listing import BaseFolder
 from respkv.admin.backup.nodes import Members
 from respkv.admin.backup.objects import Archive, BaseIndex, LogHeader, ShardCopy, deflate, index_name, piece_name
 from respkv.admin.client import ClientError
@@ -39,8 +41,8 @@ def take_base(
     poll_head: Callable[[], Head],
     on_stall: Callable[[], None] = lambda: None,
     piece_timeout_s: float = PIECE_TIMEOUT_S,
-) -> tuple[int, BaseIndex]:
-    """Stores a base copy in the current timeline, and returns that timeline and the index.
+) -> Base:
+    """Stores a base copy in the current timeline, and returns it.
 
     `poll_head` waits a moment and returns the current head. If storing a piece takes over `piece_timeout_s`, another
     thread releases the snapshots and calls `on_stall`. Raises `Postponed`, `DestinationError` and ClientError.
@@ -72,7 +74,7 @@ def take_base(
         cleanup.pop_all()
     index = BaseIndex(from_us=from_us, shards=shards)
     archive.write(index_name(before.timeline, first_log), index)
-    return before.timeline, index
+    return Base(BaseFolder(before.timeline, first_log), index)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from respkv.admin.backup.objects import (
     Flush,
     Label,
     LogHeader,
+    index_name,
     log_name,
 )
 
@@ -128,6 +129,11 @@ class Catalog:
             if base.is_finished and not (logs and logs[0].first <= base.first_log <= logs[-1].last):
                 last = logs[0].first - 1 if logs and logs[0].first > base.first_log else base.first_log
                 holes.append((base.timeline, base.first_log, last))
+        if self.headers:  # the retention never deletes the newest base copy
+            log, header = next(reversed(self.headers.items()))
+            finished = [(base.timeline, base.first_log) for base in listing.bases if base.is_finished]
+            if header.base and max(finished, default=(0, 0)) < (log.timeline, header.base):
+                yield BadObject(index_name(log.timeline, header.base), "is missing")
         for timeline, first, last in holes:
             yield BadObject(log_name(timeline, first, last), "is missing" + " (or its parts are)" * (last > first))
 

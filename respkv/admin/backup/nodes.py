@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
-from dataclasses import replace
 from threading import Lock
 from typing import Any, Final, TypeVar
 
@@ -12,7 +11,7 @@ import msgspec
 
 from respkv.admin.backup.sequencer import Gap
 from respkv.admin.client import Address, Client, ClientError, parse_info
-from respkv.admin.overview import NodeStatus, gather
+from respkv.admin.overview import NodeStatus, gather, own_address
 from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
 
@@ -65,18 +64,14 @@ class Members:
             for seed in dict.fromkeys([*self.responding, *self._known, self._first]):
                 nodes = gather(seed)
                 if is_same := any(node.info.get("history_id") == history for node in nodes):
-                    self._known = [self._address_of(node) for node in nodes]
+                    self._known = [own_address(node, self._first) for node in nodes]
                 if is_same or all(node.error for node in found):
                     found = nodes
                 if is_same:
                     break
-            self.responding = {self._address_of(node): node for node in found if not node.error}
+            self.responding = {own_address(node, self._first): node for node in found if not node.error}
             self.error = "" if self.responding else found[0].error
             self._refreshed_at = time.monotonic()
-
-    def _address_of(self, node: NodeStatus) -> Address:
-        listed = Address.parse(node.address)
-        return replace(self._first, host=listed.host, port=listed.port)
 
     def mark_outdated(self) -> None:
         self._refreshed_at = float("-inf")

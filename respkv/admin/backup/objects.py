@@ -92,12 +92,16 @@ class Flush(msgspec.Struct, frozen=True):
 
 
 class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """The header of a log object. No entry that matters before `until_us` is in a later object."""
+    """The header of a log object. No entry that matters before `until_us` is in a later object.
+
+    `base` is the `first_log` of the timeline's newest base copy, so that the loss of its index is noticed; 0 if none.
+    """
 
     history: str
     until_us: int
     cursors: dict[int, Cursor]
     flushes: tuple[Flush, ...] = ()
+    base: int = 0
 
 
 class LogEntry(msgspec.Struct, array_like=True, gc=False):

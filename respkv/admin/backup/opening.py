@@ -30,6 +30,8 @@ def open_destination(text: str, *, creates: bool = False) -> Destination:
         root = Path(text).expanduser()
     except RuntimeError:
         raise ValueError(f"cannot find the home directory in {text}: give an absolute path") from None
+    if creates and (root / "journal").is_dir():
+        raise ValueError(f"{root} is the data directory of a node: choose another, preferably on another machine")
     return DirectoryDestination(root, creates=creates)
 
 

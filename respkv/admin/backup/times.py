@@ -38,7 +38,7 @@ def parse_duration_us(text: str) -> int:
 
 def parse_time_us(text: str, now_us: int) -> int:
     """Parses a point in time. Without a zone it is local time. Raises ValueError."""
-    text = " ".join(text.split())
+    text = " ".join(text.split()).removeprefix("@")  # as in `date -d @SECONDS`
     if text.endswith("ago"):
         if (time_us := now_us - parse_duration_us(text.removesuffix("ago").strip())) < 0:
             raise ValueError(f"{text!r} is before 1970")

@@ -5,11 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Final
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.overview import find_leaders, gather
+from respkv.admin.overview import find_leaders, gather, own_address
 from respkv.admin.transfer.pipeline import Pipeline
 
 _CHUNK_BYTES: Final = 256 << 10
@@ -64,8 +63,7 @@ class Leaders:
             self.slot_counts = None if newest.change is not None and newest.change.slots else counts
         if None in leaders.values():
             raise ClientError("a shard has no leader; `respkv status` shows which nodes to start")
-        addresses = {node.node: Address.parse(node.address) for node in nodes}
-        found = {name: replace(first, host=endpoint.host, port=endpoint.port) for name, endpoint in addresses.items()}
+        found = {node.node: own_address(node, first) for node in nodes}
         self._addresses = found
         self._nodes = list(dict.fromkeys((*self._nodes, *found.values())))
         return {shard: found[name] for shard, name in leaders.items() if name is not None}
