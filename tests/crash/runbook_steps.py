@@ -10,6 +10,7 @@ from tests.support.runbooks import Site
 
 FOUNDERS = "n1 n2 n3"
 WAIT_FOR_STATUS = "until respkv status --url 10.0.0.1:6379; do sleep 1; done"
+WAIT_FOR_FLUSH = "until respkv backup list /var/lib/respkv-backup | grep FLUSHALL; do sleep 1; done"
 MORE_THAN_ANY_DISK = str(1 << 50)
 KILL = "kill -9 $(cat service.pid)"
 WIPE = "systemctl stop respkv; rm -r /var/lib/respkv/*"

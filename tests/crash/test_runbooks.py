@@ -14,6 +14,7 @@ from tests.crash.runbook_steps import (
     FOUNDERS,
     KILL,
     MORE_THAN_ANY_DISK,
+    WAIT_FOR_FLUSH,
     WAIT_FOR_STATUS,
     WIPE,
     corrupt_a_replica,
@@ -206,7 +207,7 @@ def undo_a_flushall(directory: Path) -> None:
     node.call("MSET", "last", "before", "both", "before")
     node.call("FLUSHALL")
     node.call("SET", "both", "after")
-    site.run("any", "until respkv backup list /var/lib/respkv-backup | grep FLUSHALL; do sleep 1; done")
+    site.run("any", WAIT_FOR_FLUSH)
     site.follow("Undo a FLUSHALL")
     node.check_keys()
     assert node.call("MGET", "last", "both") == [b"before", b"after"]

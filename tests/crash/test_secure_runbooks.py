@@ -14,6 +14,7 @@ from tests.crash.runbook_steps import (
     FOUNDERS,
     KILL,
     MORE_THAN_ANY_DISK,
+    WAIT_FOR_FLUSH,
     WAIT_FOR_STATUS,
     WIPE,
     corrupt_a_replica,
@@ -22,7 +23,7 @@ from tests.crash.runbook_steps import (
 from tests.released.version import Version
 from tests.support.cluster import wait_until
 from tests.support.machines import SCENARIO_S, require, run_isolated
-from tests.support.runbooks import executed_sections
+from tests.support.runbooks import executed_sections, sections
 from tests.support.secure_site import SecureSite
 
 RELEASE = "c092177"
@@ -151,12 +152,24 @@ def restore_and_grow(site: SecureSite, backed_up: int) -> None:
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
 
+def undo_a_flushall(site: SecureSite) -> None:
+    """The archiver has been running through the repairs and the membership changes."""
+    with site.application.paused():
+        site["n1"].call("FLUSHALL")
+        site.run("any", WAIT_FOR_FLUSH)
+        site.run("any", sections("backup.md")["Undo a FLUSHALL"][0])
+    site.follow("Undo a FLUSHALL")  # a second time changes nothing
+    assert "gaps:" not in site.follow("Check the archive")
+
+
 def every_runbook(directory: Path) -> None:
     site = SecureSite(directory)
     found_and_upgrade(site)
     change_credentials(site)
+    site.follow("Continuous backup")
     repair(site)
     resize(site)
+    undo_a_flushall(site)
     backed_up = len(site.application.acknowledged)
     site.follow("Add or remove shards", meanwhile=lambda: site.follow("Backup"))
     replace_and_recover(site)

@@ -10,6 +10,7 @@ import pytest
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import backup
+from respkv.admin.transfer.snapshots import Leaders
 from tests.support.cluster import TestCluster
 from tests.support.running import stable_cluster
 
@@ -27,8 +28,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
 def export(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, *, stale_lookups: int) -> bytes:
     """Exports the cluster. The first `stale_lookups` lookups of the leader name the follower."""
     follower = Address("127.0.0.1", cluster.followers(0)[0].port)
-    find, stale = backup._Leaders.find, iter([{0: follower}] * stale_lookups)
-    monkeypatch.setattr(backup._Leaders, "find", lambda leaders: next(stale, find(leaders)))
+    find, stale = Leaders.find, iter([{0: follower}] * stale_lookups)
+    monkeypatch.setattr(Leaders, "find", lambda leaders: next(stale, find(leaders)))
     output = io.BytesIO()
     assert backup.write_backup(follower, output, Mock(), Mock()) == 1
     return output.getvalue()

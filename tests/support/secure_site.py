@@ -118,6 +118,8 @@ class SecureSite(Site):
         script = re.sub(r"10\\?\.0\\?\.0\\?\.(\d)", rf"n\1.{DOMAIN}", script)
         script = script.replace('requirepass = "$PASSWORD"\n', self.settings)
         script = re.sub(r"--url (?!rediss://)(?=\S+:6379)", "--url rediss://admin@", script)
+        tls = "".join(f"\nRESPKVCLI_{each}=$RESPKVCLI_{each}" for each in ("CERT", "KEY", "CACERT"))
+        script = re.sub(r"^URL=redis://(.*)", rf"URL=rediss://admin@\1{tls}", script, flags=re.M)
         script = re.sub(r'(?<=join = ")[^"]+', lambda found: "rediss://" + found[0].replace(",", ",rediss://"), script)
         return super().run(name, script)
 
