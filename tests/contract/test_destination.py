@@ -119,14 +119,11 @@ def test_a_deleted_object_is_missing_and_its_name_is_free(destination):
     assert destination.read("a/b") == b"second"
 
 
-def test_prefixes_match_whole_components(destination, location):
+def test_a_listing_omits_a_destination_with_a_longer_name(destination, location):
     for name in ("top", "log/1", "log/2/3", "logs/4"):
         destination.create(name, b"x")
     open_destination(location + "2", creates=True).create("other", b"x")
     assert destination.sizes().keys() == {"top", "log/1", "log/2/3", "logs/4"}
-    assert destination.sizes("log/").keys() == {"log/1", "log/2/3"}
-    assert destination.sizes("log/2/") == {"log/2/3": 1}
-    assert destination.sizes("lo/") == destination.sizes("top/") == {}
 
 
 @pytest.mark.slow
@@ -167,7 +164,7 @@ def test_a_listing_has_more_objects_than_one_page_of_s3(destination):
     sizes = {f"log/{number:04}": number % 7 for number in range(1100)}
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: destination.create(name, bytes(sizes[name])), sizes))
-    assert destination.sizes("log/") == sizes
+    assert destination.sizes() == sizes
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ class MemoryDestination:
             raise Missing(name)
         return self.objects[name][:limit]
 
-    def sizes(self, prefix: str = "") -> dict[str, int]:
-        return {name: len(data) for name, data in self.objects.items() if name.startswith(prefix)}
+    def sizes(self) -> dict[str, int]:
+        return {name: len(data) for name, data in self.objects.items()}
 
     def delete(self, name: str) -> None:
         self.objects.pop(name, None)

@@ -33,8 +33,8 @@ class Destination(Protocol):
     def read(self, name: str, limit: int | None = None) -> bytes:
         """Returns an object, or at most its first `limit` bytes. Raises `Missing` and `Unreadable`."""
 
-    def sizes(self, prefix: str = "") -> dict[str, int]:
-        """Returns the size of each object whose name starts with `prefix`, which is empty or ends with `/`."""
+    def sizes(self) -> dict[str, int]:
+        """Returns the size of every object, by name."""
 
     def delete(self, name: str) -> None:
         """Deletes an object, if it exists."""

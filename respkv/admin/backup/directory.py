@@ -80,9 +80,9 @@ class DirectoryDestination:
                     raise Unreadable(f"{self}: cannot read {name}: {error.strerror}") from error
                 raise
 
-    def sizes(self, prefix: str = "") -> dict[str, int]:
-        with self._attempting(f"list {prefix or 'the directory'}"):
-            sizes = dict(self._walk(prefix))
+    def sizes(self) -> dict[str, int]:
+        with self._attempting("list the directory"):
+            sizes = dict(self._walk(""))
             self._check_root()  # a directory that disappeared must not look empty
             return sizes
 

@@ -97,9 +97,9 @@ class S3Destination:
                     raise Unreadable(f"{self}: {name} has been moved to an archive storage class") from None
                 raise
 
-    def sizes(self, prefix: str = "") -> dict[str, int]:
-        with self._attempting(f"list {prefix or 'the objects'}"):
-            pages = self._reader.list(prefix or None, chunk_size=1000)
+    def sizes(self) -> dict[str, int]:
+        with self._attempting("list the objects"):
+            pages = self._reader.list(chunk_size=1000)
             return {entry["path"]: entry["size"] for page in pages for entry in page}
 
     def delete(self, name: str) -> None:
