@@ -64,7 +64,7 @@ class Upkeep:
         return next((base for base in reversed(self._bases) if is_followed_by(base.folder, series[-1])), None)
 
     def verify_current_base(self, timeline: int) -> None:
-        """Reads the current base copy back, once for each. If it is corrupt, the previous one becomes current."""
+        """Verifies the current base copy, unless that is done. If it is corrupt, the previous one becomes current."""
         while (base := self.current_base(timeline)) is not None and base.folder.index_name != self._verified:
             if self._is_intact(base):
                 self._verified = base.folder.index_name
@@ -89,7 +89,7 @@ class Upkeep:
         return is_old or log_bytes > max(base.contents.stored_bytes, LOG_BYTES_MIN)
 
     def is_base_overdue(self, timeline: int, now_us: int) -> bool:
-        """Whether there is no current base copy, or a whole turn of the schedule was missed."""
+        """Whether there is no current base copy, or it is twice as old as the schedule allows."""
         base = self.current_base(timeline)
         return base is None or now_us - base.contents.from_us >= 2 * self._base_every_us
 
