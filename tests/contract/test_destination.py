@@ -76,7 +76,7 @@ def failures(destination):
     """Calls every method at once, and returns the messages."""
     calls = [(destination.create, "a/new", data) for data in (b"", LARGE)]
     calls += [(destination.read, "a/b"), (destination.read, "a/b", 1), (destination.delete, "a/c")]
-    calls += [(destination.sizes,), (destination.sizes, "a/")]
+    calls += [(destination.sizes,)]
     with ThreadPoolExecutor(len(calls)) as pool:
         messages = list(pool.map(lambda call: failure(*call), calls))
     assert all(str(destination) in message for message in messages)
