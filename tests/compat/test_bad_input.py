@@ -53,8 +53,6 @@ BAD_FRAMES = [
     b"GET 'a\r\n",
     b'SET a "b"c\r\n',
     b"$5\r\nnosuch\r\n",
-    b"GET / HTTP/1.1\r\nHost: example.org\r\n\r\n",
-    b"POST / HTTP/1.1\r\nHost: example.org\r\n\r\n",
 ]
 GOOD = b"*1\r\n$4\r\nPING\r\n*2\r\n$4\r\nECHO\r\n$2\r\nhi\r\n"
 
@@ -87,6 +85,19 @@ def test_malformed_frames_get_the_same_errors_as_in_redis(single: NodeProcess, r
     theirs = until_closed(redis_port, GOOD + frame)
     assert until_closed(single.port, GOOD + frame) == theirs
     assert until_closed(single.cluster_port, GOOD + frame) == theirs
+    ping(single)
+
+
+@needs_redis
+@pytest.mark.parametrize("method", [b"GET", b"POST"])
+def test_an_http_request_closes_the_connection_as_in_redis(single: NodeProcess, redis_port: int, method: bytes) -> None:
+    """Replies that are not sent yet are dropped. How many those are depends on where a read or a time slice ends."""
+    earlier_replies = b"+PONG\r\n$2\r\nhi\r\n"
+    if method == b"GET":
+        earlier_replies += b"-ERR wrong number of arguments for 'get' command\r\n"
+    request = method + b" / HTTP/1.1\r\nHost: example.org\r\n\r\n"
+    for port in (redis_port, single.port, single.cluster_port):
+        assert earlier_replies.startswith(until_closed(port, GOOD + request))
     ping(single)
 
 

@@ -18,6 +18,7 @@ from respkv.admin.client import Address, Client, parse_info
 from respkv.config.example import EXAMPLE_SECRET
 from tests.support.certificates import Authority
 from tests.support.cluster import ROOT, NodeProcess, free_ports, running_cluster, wait_until
+from tests.support.wire import Wire
 
 HAPROXY = shutil.which("haproxy", path=os.environ["PATH"] + ":/usr/sbin")
 METRICS_OFFSET = 500
@@ -108,8 +109,11 @@ def test_nothing_after_the_request_line_is_executed(single: NodeProcess) -> None
     assert single.call("DBSIZE") == 0
     assert single.call("GET", "/readyz") is None
     assert get(single.port, "/readyz", "HEAD") == (200, "")
-    with pytest.raises(ConnectionError):  # the Host header ends the connection, as in Redis
-        get(single.port, "/other")
+    with Wire(single.port) as wire:  # any other path is an ordinary command, as in Redis
+        wire.socket.sendall(b"GET /other HTTP/1.1\r\n")
+        assert wire.rest_of_line() == b"-ERR wrong number of arguments for 'get' command\r\n"
+        wire.socket.sendall(b"Host: example.org\r\nPING\r\n")
+        assert wire.rest() == b""
 
 
 def test_the_health_check_passes_on_a_tls_only_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
