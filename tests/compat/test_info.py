@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.compat.targets import SocketTarget
+from tests.sim.cluster import Sim
 from tests.support.cluster import NodeProcess, running_redis
 
 # Sections whose fields depend on past activity: they are named after commands, errors and databases.
@@ -79,12 +80,16 @@ def test_client_list_starts_with_the_redis_fields_in_order(redis: SocketTarget, 
     assert names(ours)[: len(theirs)] == theirs
 
 
-def test_client_info_buffer_fields_match_redis(redis: SocketTarget, ours: SocketTarget) -> None:
-    """CLIENT INFO is pipelined after another command, so that the buffers are not empty."""
+def test_client_info_buffer_fields_match_redis(redis: SocketTarget) -> None:
+    """CLIENT INFO is pipelined after another command, so that the buffers are not empty.
 
-    def shown(target: SocketTarget) -> dict[str, str]:
-        _, text = target.run([[b"ECHO", b"x" * 100], [b"CLIENT", b"INFO"]])
-        fields = dict(field.split("=", 1) for field in text.decode().split(" "))
+    The node runs on simulated time, where no time slice ends between the two.
+    """
+    commands = [[b"ECHO", b"x" * 100], [b"CLIENT", b"INFO"]]
+
+    def shown(replies: list[bytes]) -> dict[str, str]:
+        fields = dict(field.split("=", 1) for field in replies[1].decode().split(" "))
         return {name: fields[name] for name in ("qbuf", "argv-mem", "multi-mem", "obl", "oll", "omem", "cmd")}
 
-    assert shown(ours) == shown(redis)
+    with Sim(nodes=1) as sim:
+        assert shown(sim.connect("a").pipeline(*commands)) == shown(redis.run(commands))

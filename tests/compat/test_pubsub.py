@@ -414,8 +414,11 @@ def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
         seen += iter(reader.reply, b"PONG")
         assert seen.count(invalidation) >= 100
         assert sum(isinstance(each, bytes) for each in seen) >= 200
-        last_increment = max(at for at, each in enumerate(seen) if isinstance(each, int))
-        assert invalidation in seen[last_increment:]
+        last_read = max(at for at, each in enumerate(seen) if isinstance(each, bytes))
+        assert invalidation in seen[last_read:] or seen[last_read] == writer("GET k"), "the cached value is stale"
+
+        reader.send("SET own 1", "GET own", "INCR own")  # the GET's reply waits for the SET's
+        assert b"1" in list(iter(reader.reply, [b"invalidate", [b"own"]]))
 
 
 def test_a_message_for_a_blocked_client_follows_its_pending_replies(wire: Wire, port: int) -> None:

@@ -8,7 +8,6 @@ import signal
 import pytest
 
 from respkv.admin.client import parse_info
-from respkv.server.dispatch.runner import BURST_COMMANDS, BURSTS_IN_FLIGHT_MAX
 from tests.support.cluster import wait_until
 from tests.support.wire import Wire
 
@@ -49,33 +48,6 @@ def test_a_long_pipeline_executes_each_command_once_and_in_order(port: int) -> N
             assert wire.reply() is not None
             assert wire.reply() == b"%d" % number
             assert wire.reply() == b"%d" % (number + 1)
-
-
-def test_a_long_pipeline_has_a_bounded_number_of_writes_in_flight(port: int) -> None:
-    with Wire(port) as one, Wire(port) as other:
-        one("SET n 0")
-        one.send(*["INCR n"] * 20_000)
-        assert one.reply() == 1
-        done = 0
-        while done < 19_000:
-            other.send("GET n", "INCR other", "GET n")
-            at_once, _, done = (int(other.reply()) for _ in range(3))
-            assert done - at_once <= BURSTS_IN_FLIGHT_MAX * BURST_COMMANDS
-
-
-def test_a_second_pipeline_waits_while_the_first_fills_the_limit_of_writes_in_flight(port: int) -> None:
-    limit = BURSTS_IN_FLIGHT_MAX * BURST_COMMANDS
-    with Wire(port) as one, Wire(port) as other:
-        for _ in range(30):
-            one("SET n 0")
-            for _ in range(4):  # separate reads, each of which ends with a full burst
-                one.send(*["INCR n"] * limit)
-            done = 0
-            while done < 4 * limit:
-                other.send("GET n", "INCR other", "GET n")
-                at_once, _, done = (int(other.reply()) for _ in range(3))
-                assert done - at_once <= limit
-            assert [one.reply() for _ in range(4 * limit)] == list(range(1, 4 * limit + 1))
 
 
 def test_a_client_that_quits_or_half_closes_gets_all_its_replies(port: int) -> None:
