@@ -167,6 +167,21 @@ class Decimal:
     __hash__ = None  # type: ignore[assignment]
 
 
+class ByProtocol:
+    """A reply whose structure differs between RESP2 and RESP3, as those of some JSON and search commands do."""
+
+    __slots__ = ("resp2", "resp3")
+
+    def __init__(self, resp2: Any, resp3: Any) -> None:
+        self.resp2 = resp2
+        self.resp3 = resp3
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ByProtocol) and (other.resp2, other.resp3) == (self.resp2, self.resp3)
+
+    __hash__ = None  # type: ignore[assignment]
+
+
 class NullArray:
     """A null array (`*-1`) in RESP2, a null in RESP3."""
 
@@ -197,6 +212,7 @@ Reply = (
         | BigNumber
         | Decimal
         | Encoded
+        | ByProtocol
         | NullArray
         | LargeBulk
     )

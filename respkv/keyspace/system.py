@@ -14,6 +14,8 @@ The keys of database 0 are stored unchanged, with one bucket per slot. Every oth
 | 16384                   | `RESERVED`, 20                              | a prepared cross-shard write     |
 | 16384                   | `RESERVED`, 20, a shard's number            | cross-shard commit decisions     |
 | 16384                   | `RESERVED`, 21                              | the slot record (migrations)     |
+| 16384                   | `RESERVED`, 22, index name                  | search index definitions         |
+| 16384                   | `RESERVED`, 23, alias                       | search index aliases             |
 | 1024 per other database | `RESERVED`, database number, client's key   | 16 slots per bucket              |
 
 Buckets 16384 to 16386 are hidden buckets. A timer has no value, only an expiry at or before the earliest field expiry
@@ -57,6 +59,8 @@ _TIMERS: Final = RESERVED + b"\x12"
 _LIBRARIES: Final = RESERVED + b"\x13"
 INTENT_KEY: Final = RESERVED + b"\x14"
 SLOT_RECORD_KEY: Final = RESERVED + b"\x15"
+_INDEXES: Final = RESERVED + b"\x16"
+_ALIASES: Final = RESERVED + b"\x17"
 FLUSHDB_MARK: Final = b"flushdb"
 """A FLUSHDB of a shard's last keys clears the whole shard. A second clear with this client key then names the database,
 so that a backup can tell it from a FLUSHALL."""
@@ -119,6 +123,14 @@ def library_key(name: bytes) -> bytes:
     return _LIBRARIES + name
 
 
+def index_key(name: bytes) -> bytes:
+    return _INDEXES + name
+
+
+def alias_key(alias: bytes) -> bytes:
+    return _ALIASES + alias
+
+
 def decision_key(shard: int) -> bytes:
     """The stored key under which shard 0 records the last cross-shard commit in which `shard` took part."""
     return INTENT_KEY + b"%d" % shard
@@ -157,8 +169,8 @@ def buckets_of(database: int) -> range:
 
 _FIRST_BUCKETS: Final = {prefix_of(database): buckets_of(database).start for database in range(1, DATABASES_MAX)}
 _HIDDEN_BUCKETS: Final = {_PAGES: PAGES_BUCKET, _SCRIPTS: RECORDS_BUCKET, _TIMERS: TIMERS_BUCKET,
-                         _LIBRARIES: RECORDS_BUCKET, INTENT_KEY: RECORDS_BUCKET,
-                         SLOT_RECORD_KEY: RECORDS_BUCKET}  # fmt: skip
+                         _LIBRARIES: RECORDS_BUCKET, INTENT_KEY: RECORDS_BUCKET, SLOT_RECORD_KEY: RECORDS_BUCKET,
+                         _INDEXES: RECORDS_BUCKET, _ALIASES: RECORDS_BUCKET}  # fmt: skip
 
 
 def bucket_of(key: bytes) -> int:

@@ -33,6 +33,7 @@ Kind = Literal["data", "server"]
 CATEGORIES: Final = (
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream",
     "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
+    "json", "search",
 )  # fmt: skip
 FLAGS: Final = (
     "write", "readonly", "denyoom", "module", "admin", "pubsub", "noscript", "blocking", "loading", "stale",
@@ -48,9 +49,11 @@ _GROUP_CATEGORY: Final = {
     "geo": "geo",
     "hash": "hash",
     "hyperloglog": "hyperloglog",
+    "json": "json",
     "list": "list",
     "pubsub": "pubsub",
     "scripting": "scripting",
+    "search": "search",
     "set": "set",
     "sorted-set": "sortedset",
     "stream": "stream",

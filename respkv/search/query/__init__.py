@@ -1,0 +1,1 @@
+"""The query language: its syntax tree (`tree`) and its parser."""

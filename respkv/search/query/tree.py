@@ -1,0 +1,116 @@
+"""The syntax tree of a query, with its parameters substituted and its escapes removed.
+
+A tree names fields but is not checked against a definition; an index does that when it evaluates the tree. Text is
+neither case-folded nor stemmed yet. `fields` lists the TEXT fields to search, and is empty for all of them.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+
+class Node(msgspec.Struct, frozen=True):
+    """An expression that selects documents."""
+
+
+class Everything(Node, frozen=True):
+    """`*`"""
+
+
+class And(Node, frozen=True):
+    """`a b`"""
+
+    children: tuple[Node, ...]
+
+
+class Or(Node, frozen=True):
+    """`a | b`"""
+
+    children: tuple[Node, ...]
+
+
+class Not(Node, frozen=True):
+    """`-a`"""
+
+    child: Node
+
+
+class Optional(Node, frozen=True):
+    """`~a` selects every document, and raises the score of those that `child` selects."""
+
+    child: Node
+
+
+class Weighted(Node, frozen=True):
+    """`(a) => {$weight: 2}` multiplies the score that `child` contributes."""
+
+    child: Node
+    weight: float
+
+
+class Term(Node, frozen=True):
+    """`word`, which also matches the terms with the same stem. `text` may turn out to be several terms, or none."""
+
+    text: str
+    fields: tuple[bytes, ...] = ()
+
+
+class Phrase(Node, frozen=True):
+    """`"some words"`: adjacent terms in this order, without stemming. `""` matches an empty field."""
+
+    text: str
+    fields: tuple[bytes, ...] = ()
+
+
+class Affix(Node, frozen=True):
+    """`pre*`, `*suffix` or `*infix*`, as a text term or as one of the values of `Tags`."""
+
+    text: str
+    kind: Literal["prefix", "suffix", "infix"]
+    fields: tuple[bytes, ...] = ()
+
+
+class Tags(Node, frozen=True):
+    """`@field:{a | b*}`"""
+
+    field: bytes
+    values: tuple[str | Affix, ...]
+
+
+class Range(Node, frozen=True):
+    """`@field:[low (high]`, or a comparison such as `@field>=1`."""
+
+    field: bytes
+    low: float
+    high: float
+    excludes_low: bool = False
+    excludes_high: bool = False
+
+
+class Missing(Node, frozen=True):
+    """`ismissing(@field)`"""
+
+    field: bytes
+
+
+class VectorRange(Node, frozen=True):
+    """`@field:[VECTOR_RANGE radius $vector]`. If `alias` is set, the results hold the distance under that name."""
+
+    field: bytes
+    radius: float
+    vector: bytes
+    alias: bytes | None = None
+    epsilon: float | None = None
+
+
+class Nearest(Node, frozen=True):
+    """`filter=>[KNN count @field $vector AS alias]`, which is valid only as the root."""
+
+    filter: Node
+    count: int
+    field: bytes
+    vector: bytes
+    alias: bytes
+    ef_runtime: int | None = None

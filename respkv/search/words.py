@@ -1,0 +1,69 @@
+"""Reads the arguments of the FT commands from left to right."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from respkv import errors
+from respkv.printable import printable
+from respkv.reply import RespError
+
+
+def unsupported(feature: bytes | str) -> RespError:
+    """The error for a part of Redis's search that respkv does not have."""
+    return errors.generic(f"{printable(feature)} is not supported by respkv")
+
+
+class Words:
+    """A position in a command's arguments. Every method raises a RespError that names `option` if its value is bad."""
+
+    def __init__(self, args: Sequence[bytes], start: int = 0) -> None:
+        self._args = args
+        self._at = start
+
+    def __bool__(self) -> bool:
+        """Whether arguments are left."""
+        return self._at < len(self._args)
+
+    def peek(self) -> bytes:
+        """The next argument in upper case, without consuming it; empty at the end."""
+        return self._args[self._at].upper() if self else b""
+
+    def accept(self, keyword: bytes) -> bool:
+        """Consumes the next argument if it is `keyword`, in any case."""
+        if self.peek() != keyword:
+            return False
+        self._at += 1
+        return True
+
+    def take(self, option: str) -> bytes:
+        if not self:
+            raise errors.generic(f"Bad arguments for {option}: expected an argument, but none provided")
+        self._at += 1
+        return self._args[self._at - 1]
+
+    def integer(self, option: str, minimum: int = 0, maximum: int = (1 << 63) - 1) -> int:
+        text = self.take(option)
+        if not (len(text) <= 20 and text.removeprefix(b"-").isdigit() and minimum <= int(text) <= maximum):
+            raise errors.generic(f"Bad arguments for {option}: expected an integer from {minimum} to {maximum}")
+        return int(text)
+
+    def number(self, option: str) -> float:
+        """Consumes a finite number."""
+        text = self.take(option)
+        try:
+            value = float(text)
+        except ValueError:
+            value = math.nan
+        if not math.isfinite(value):
+            raise errors.generic(f"Bad arguments for {option}: expected a number")
+        return value
+
+    def counted(self, option: str) -> list[bytes]:
+        """Consumes a count and that many arguments, and returns those."""
+        count = self.integer(option)
+        if count > len(self._args) - self._at:
+            raise errors.generic(f"Bad arguments for {option}: expected {count} arguments")
+        self._at += count
+        return list(self._args[self._at - count : self._at])
