@@ -176,6 +176,10 @@ class ByProtocol:
         self.resp2 = resp2
         self.resp3 = resp3
 
+    def select(self, protocol: int) -> Any:
+        """Returns the reply for RESP version `protocol`."""
+        return self.resp2 if protocol == 2 else self.resp3
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ByProtocol) and (other.resp2, other.resp3) == (self.resp2, self.resp3)
 

@@ -20,7 +20,7 @@ from operator import length_hint
 from typing import Any, Final, TypeVar
 
 from respkv import errors
-from respkv.reply import Encoded, LargeBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
+from respkv.reply import ByProtocol, Encoded, LargeBulk, OrderedSet, PairMap, Pairs, RespError, Simple, Verbatim
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 CLIENT_BYTES_MAX: Final = DEFAULT_TUNABLES.reply_bytes_max
@@ -52,6 +52,7 @@ _ELEMENTS: Final[dict[type, Callable[[Any], Collection[Any]]]] = {
     OrderedSet: lambda reply: reply.items,
     Pairs: lambda reply: reply.words,
     PairMap: lambda reply: list(chain.from_iterable(reply.pairs)),
+    ByProtocol: lambda reply: (reply.resp3,),  # only one form is sent, and this one has more elements
 }
 _STRING_BYTES: Final[dict[type, Callable[[Any], int]]] = {
     LargeBulk: lambda reply: reply.value_bytes,

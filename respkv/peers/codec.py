@@ -12,9 +12,11 @@
 | 8         | `BigNumber`  | the digits                                           |
 | 9         | `PairMap`    | the encoded list of its pairs                        |
 | 10        | `Decimal`    | the digits                                           |
+| 11        | `ByProtocol` | the encoded list of its RESP2 and RESP3 forms        |
 
 The classes are those of `respkv.reply`, for RESP replies such as simple strings, errors and RESP3 sets and maps.
-Decoding produces only these types and MessagePack's own. A Python set arrives as a list.
+Decoding produces only these types and MessagePack's own. A Python set arrives as a list. Extension 11 needs
+cluster version 3, as do the commands that return it.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ import msgspec
 from respkv.reply import (
     NULL_ARRAY,
     BigNumber,
+    ByProtocol,
     Decimal,
     LargeBulk,
     NullArray,
@@ -61,6 +64,8 @@ def _to_wire(value: Any) -> Any:
         return _Ext(9, encode(value.pairs))
     if isinstance(value, Decimal):
         return _Ext(10, value.text)
+    if isinstance(value, ByProtocol):
+        return _Ext(11, encode((value.resp2, value.resp3)))
     raise TypeError(f"{type(value).__name__} cannot be sent between nodes")
 
 
@@ -72,6 +77,9 @@ def _from_wire(code: int, data: memoryview) -> Any:
         return OrderedSet(_decode_list(data))
     if code == 9:
         return PairMap((key, value) for key, value in _decode_list(data))
+    if code == 11:
+        resp2, resp3 = _decode_list(data)
+        return ByProtocol(resp2, resp3)
     content = bytes(data)  # collections, which may be large, are decoded without this copy
     if code == 1:
         return Simple(content)

@@ -15,6 +15,7 @@
 | Pairs | array of all items | array of pairs |
 | PairMap | array of pairs | `%pairs`, alternating keys and values |
 | Push | array | `>length`, items |
+| ByProtocol | its `resp2` | its `resp3` |
 | Encoded | unchanged | unchanged |
 | Verbatim | bulk string | `=length`, `txt:` and the text |
 | BigNumber | bulk string | `(` and the digits |
@@ -32,12 +33,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from collections.abc import Set as AbstractSet
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Any, Final
 
 from respkv.reply import OK as OK_STATUS
 from respkv.reply import (
     BigNumber,
+    ByProtocol,
     Decimal,
     Encoded,
     LargeBulk,
@@ -108,7 +110,7 @@ def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) ->
     `check` lets the caller yield to the event loop. A large reply is returned as RESP bytes wrapped in `Encoded`. A
     small reply is returned unchanged.
     """
-    if not _is_large(reply):
+    if not _is_large(reply, protocol):
         return reply
     parts = _CheckedList(check)
     _write(parts, reply, protocol)
@@ -119,12 +121,15 @@ def _items_of(reply: Any) -> Any:
     return reply.items if type(reply) is OrderedSet else reply.words if type(reply) is Pairs else reply
 
 
-def _is_large(reply: Any) -> bool:
+def _is_large(reply: Any, protocol: int) -> bool:
     """Whether the reply, or a collection nested in it, has at least `_LARGE_ITEMS` items."""
+    if type(reply) is ByProtocol:
+        return _is_large(reply.select(protocol), protocol)
     items = _items_of(reply)
     if type(items) not in (list, dict):
         return False
-    return len(items) >= _LARGE_ITEMS or any(map(_is_large, items.values() if type(items) is dict else items))
+    nested = items.values() if type(items) is dict else items
+    return len(items) >= _LARGE_ITEMS or any(map(_is_large, nested, repeat(protocol)))
 
 
 def free_gradually(replies: list[Reply], check: Callable[[], None]) -> None:
@@ -141,7 +146,7 @@ def free_gradually(replies: list[Reply], check: Callable[[], None]) -> None:
 
 def _batches_of(reply: Any, check: Callable[[], None]) -> Iterator[list[Any]]:
     """Yields new lists that together refer to the items of every large collection in the reply."""
-    items = _items_of(reply)
+    items = [reply.resp2, reply.resp3] if type(reply) is ByProtocol else _items_of(reply)
     if type(items) not in (list, dict):
         return
     remaining = chain(items, items.values()) if type(items) is dict else iter(items)
@@ -349,6 +354,10 @@ def _write_encoded(parts: list[bytes], value: Encoded, protocol: int) -> None:
     parts.append(value.data)
 
 
+def _write_by_protocol(parts: list[bytes], value: ByProtocol, protocol: int) -> None:
+    _write(parts, value.select(protocol), protocol)
+
+
 def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int) -> None:
     parts.append(b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value))
     if 2 * len(value) > _BATCH_ITEMS:
@@ -378,5 +387,6 @@ _WRITERS: Final[dict[type, Callable[[list[bytes], Any, int], None]]] = {
     BigNumber: _write_big_number,
     Decimal: _write_decimal,
     Encoded: _write_encoded,
+    ByProtocol: _write_by_protocol,
     LargeBulk: _write_large_bulk,
 }

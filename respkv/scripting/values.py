@@ -12,7 +12,19 @@ from typing import Any, Final
 
 from lupa import lua51
 
-from respkv.reply import BigNumber, Decimal, NullArray, OrderedSet, PairMap, Pairs, Reply, RespError, Simple, Verbatim
+from respkv.reply import (
+    BigNumber,
+    ByProtocol,
+    Decimal,
+    NullArray,
+    OrderedSet,
+    PairMap,
+    Pairs,
+    Reply,
+    RespError,
+    Simple,
+    Verbatim,
+)
 from respkv.reply_limit import is_large, size_of
 
 _INT_MIN: Final = -(1 << 63)
@@ -125,6 +137,8 @@ def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
         return lua.table_from({b"err": error_text(reply), b"ignore_error_stats_update": True})
     if kind is bool:
         return reply if protocol == 3 else int(reply)
+    if kind is ByProtocol:
+        return lua_value(lua, reply.select(protocol), protocol)
     if protocol == 3 and kind in _TYPED:
         return lua.table_from(_TYPED[kind](lua, reply))
     if kind is float:

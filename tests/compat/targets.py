@@ -24,7 +24,7 @@ from respkv.keyspace.collections.streams import GROUP
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import load
 from respkv.keyspace.values import SET, STREAM, ReadNeedsLog
-from respkv.reply import Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
+from respkv.reply import ByProtocol, Decimal, NullArray, OrderedSet, PairMap, Pairs, RespError, Simple
 from tests.support.engines import open_test_engine
 from tests.support.one_shard import writing
 
@@ -183,6 +183,8 @@ def plain(reply: Any) -> Any:
         return [plain(item) for item in reply.items]
     if isinstance(reply, Pairs):
         return [plain(item) for item in reply.words]
+    if isinstance(reply, ByProtocol):
+        return plain(reply.resp2)
     if isinstance(reply, PairMap):
         return [[plain(name), plain(value)] for name, value in reply.pairs]
     if isinstance(reply, list | AbstractSet):

@@ -81,14 +81,22 @@ class Context:
 
     SCAN iterates over keys in the order of their hash slots. `may_split_slots` returns whether SCAN may return a cursor
     in the middle of a slot, which requires that all nodes run a version that understands such a cursor.
+
+    `require_documents` raises RespError unless the cluster version allows JSON documents. Only a command outside the
+    groups `json` and `search` that can create a document, such as RESTORE, needs to call it.
     """
 
-    __slots__ = ("may_split_slots", "rng", "scripts", "value_bytes_max")
+    __slots__ = ("may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
     scripts: Scripts
 
     def __init__(
-        self, seed: int = 0, value_bytes_max: int = VALUE_BYTES_MAX, may_split_slots: Callable[[], bool] = lambda: True
+        self,
+        seed: int = 0,
+        value_bytes_max: int = VALUE_BYTES_MAX,
+        may_split_slots: Callable[[], bool] = lambda: True,
+        require_documents: Callable[[], None] = lambda: None,
     ) -> None:
         self.value_bytes_max = value_bytes_max
         self.may_split_slots = may_split_slots
+        self.require_documents = require_documents
         self.rng = random.Random(seed)

@@ -8,6 +8,7 @@ are fixed. `respkv.shard.protocol.validation` checks the commands inside a reque
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -15,6 +16,7 @@ import msgspec
 from respkv.net.schema import BadMessage, Count, Message, parse_message
 from respkv.reply import (
     BigNumber,
+    ByProtocol,
     Decimal,
     LargeBulk,
     NullArray,
@@ -240,10 +242,11 @@ def check_replies(replies: Iterable[Any]) -> None:
         elif kind is Pairs:
             check_replies(reply.words)
         elif kind is PairMap:
-            for pair in reply.pairs:
-                check_replies(pair)
+            check_replies([*chain.from_iterable(reply.pairs)])
         elif kind is OrderedSet:
             check_replies(reply.items)
+        elif kind is ByProtocol:
+            check_replies((reply.resp2, reply.resp3))
         elif kind in _LINES:
             if b"\r" in reply.text or b"\n" in reply.text:
                 raise BadMessage(f"Outcome: a line break in a {kind.__name__}")

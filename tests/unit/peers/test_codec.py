@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from respkv.peers.codec import decode, encode
-from respkv.reply import NULL_ARRAY, OrderedSet, Pairs, RespError, Simple, Verbatim
+from respkv.reply import NULL_ARRAY, ByProtocol, OrderedSet, Pairs, RespError, Simple, Verbatim
 
 
 @pytest.mark.parametrize(
@@ -23,6 +23,7 @@ from respkv.reply import NULL_ARRAY, OrderedSet, Pairs, RespError, Simple, Verba
         [Simple(b""), [RespError("ERR a")]],
         Pairs([(b"a", -0.5), (b"b", [Simple(b"x")])]),
         OrderedSet([b"b", b"a", [1]]),
+        [ByProtocol(Simple(b"a"), {b"b": [ByProtocol(None, 1.5)]})],
         1 << 63,
         -(1 << 63),
         "Grüße",

@@ -7,7 +7,7 @@ from typing import Any
 import hiredis
 import pytest
 
-from respkv.reply import NULL_ARRAY, OK, OrderedSet, Pairs, Push, RespError, Simple, Verbatim
+from respkv.reply import NULL_ARRAY, OK, ByProtocol, OrderedSet, Pairs, Push, RespError, Simple, Verbatim
 from respkv.resp import encoder
 from respkv.resp.encoder import encode, encode_collection, encode_commands, free_gradually
 
@@ -52,6 +52,7 @@ REPLIES: list[tuple[Any, bytes, bytes]] = [
     ({b"a"}, b"*1\r\n$1\r\na\r\n", b"~1\r\n$1\r\na\r\n"),
     (frozenset({1}), b"*1\r\n:1\r\n", b"~1\r\n:1\r\n"),
     (OrderedSet([b"b", [b"a"]]), b"*2\r\n$1\r\nb\r\n*1\r\n$1\r\na\r\n", b"~2\r\n$1\r\nb\r\n*1\r\n$1\r\na\r\n"),
+    (ByProtocol(b"a", [ByProtocol(1, 2)]), b"$1\r\na\r\n", b"*1\r\n:2\r\n"),
     (Pairs([]), b"*0\r\n", b"*0\r\n"),
     (
         Pairs([(b"a", 1.5), (b"b", 2.0)]),
@@ -152,6 +153,7 @@ def test_commands_are_arrays_of_bulk_strings() -> None:
         lambda: [b"a", [[b"%d" % number, [b"b", b"c"]] for number in range(5000)]],
         lambda: {b"%d" % number: b"v" for number in range(5000)},
         lambda: {b"stream": [[b"%d" % number, [b"b", b"c"]] for number in range(5000)]},
+        lambda: ByProtocol([b"a"] * 5000, {b"results": [b"a"] * 5000}),
         lambda: OrderedSet(b"%d" % number for number in range(5000)),
         lambda: Pairs((b"%d" % number, float(number)) for number in range(5000)),
     ],

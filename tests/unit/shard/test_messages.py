@@ -14,7 +14,7 @@ from respkv.raft import messages
 from respkv.raft import validation as raft_validation
 from respkv.raft.chunking import LAST, PIECE
 from respkv.raft.log import NO_OP, ShardLog
-from respkv.reply import LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
+from respkv.reply import ByProtocol, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Origin, Written, encode_entry, encode_replies
@@ -271,7 +271,7 @@ def test_an_append_that_does_not_continue_the_log_is_not_a_bad_message() -> None
         [0, None], [0, b"OK"], [0, ["text"]], [0, [[[{b"a": "text"}]]]], [0, [Simple(b"a\r\nb")]],
         [0, [Verbatim(b"", b"")]], [0, [Pairs([(b"a", "text")])]], [0, [OrderedSet(["text"])]],
         [0, [LargeBulk(3, [])]], [0, [b"x"], [b"parts"]], [1, []], [1, ["n1"]], [1, [1, 2]], [2, None], [2, b"ERR"],
-        [3, None], [-1, None], [True, None],
+        [0, [ByProtocol("text", 1)]], [0, [ByProtocol(1, "text")]], [3, None], [-1, None], [True, None],
     ],
     ids=lambda outcome: re.sub(" at 0x.*?>", ">", repr(outcome)),
 )  # fmt: skip
@@ -281,7 +281,13 @@ def test_replies_that_cannot_be_encoded_for_a_client_are_rejected(outcome: list[
 
 
 def test_valid_responses_pass() -> None:
-    replies = [b"x", 1, None, [Simple(b"OK"), {b"a": 1.5}, Pairs([(b"a", 1.5)]), OrderedSet([b"a"])]]
+    replies = [
+        b"x",
+        1,
+        None,
+        [Simple(b"OK"), {b"a": 1.5}, Pairs([(b"a", 1.5)]), OrderedSet([b"a"])],
+        ByProtocol(1, [1]),
+    ]
     for outcome in ([0, replies], [1, None], [1, ["n1", 4]], [2, RespError("X")]):
         shard_messages.parse([shard_messages.FORWARDED, 0, 1, *outcome])
     shard_messages.parse([shard_messages.READ_DONE, 0, 1, 0, [LargeBulk(5, [])], [b"par", b"ts"]])

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from respkv.commands.keys.transfer import payload_of
-from respkv.reply import OK, LargeBulk, OrderedSet, PairMap, Pairs, RespError
+from respkv.reply import OK, ByProtocol, LargeBulk, OrderedSet, PairMap, Pairs, RespError
 from respkv.reply_limit import CLIENT_BYTES_MAX, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
 from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batcher import ClientBatch
@@ -111,7 +111,7 @@ def leader(tmp_path: Path) -> Iterator[Leader]:
 def test_every_kind_of_reply_is_measured() -> None:
     text = b"x" * 5000
     kinds: list[Any] = [text, [[text]], {b"": text}, OrderedSet([text]), Pairs([(text, 1.0)]), LargeBulk(5000, [])]
-    for reply in (*kinds, PairMap([(b"", [[b"", [text]]])])):
+    for reply in (*kinds, PairMap([(b"", [[b"", [text]]])]), ByProtocol(text, [text]), [ByProtocol(text, text)]):
         assert 5000 <= size_of(reply) < 5300
     assert size_of([None] * LIMIT) > LIMIT
     mixed = [text, None, 7, 1.5, True]
