@@ -6,31 +6,95 @@ A definition's record holds the `Definition` in MessagePack, and an alias's reco
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import Final
 
 import msgspec
 
+from respkv import errors
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import alias_key, index_key
-from respkv.printable import printable
+from respkv.keyspace.system import TYPE, alias_key, index_key
 from respkv.reply import RespError
 from respkv.search.schema import Definition
 
+INDEXES_MAX: Final = 256
+ALIASES_MAX: Final = 1024
+DEFINITION_BYTES_MAX: Final = 64 << 10
+"""The limit on one definition's record. A slot migration sends all of them in one message."""
 
-@lru_cache(256)
+
+@lru_cache(2 * INDEXES_MAX)
 def decode(record: bytes) -> Definition:
     return msgspec.msgpack.decode(record, type=Definition)
 
 
 def definitions(db: Db) -> list[Definition]:
-    """All definitions, ordered by name."""
-    return [decode(db.system_value(key) or b"") for key in sorted(db.system_keys(index_key(b"")))]
+    """All definitions, ordered by name. Raises RespError outside database 0, as every function here does."""
+    return [decode(record) for record in _records(db, index_key(b"")).values()]
+
+
+def aliases(db: Db) -> dict[bytes, bytes]:
+    """The name of the index of each alias, ordered by alias."""
+    return _records(db, alias_key(b""))
+
+
+def _records(db: Db, prefix: bytes) -> dict[bytes, bytes]:
+    _require_database_0(db)
+    return {key[len(prefix) :]: db.system_value(key) or b"" for key in sorted(db.system_keys(prefix))}
+
+
+def _require_database_0(db: Db) -> None:
+    if db.number:
+        raise errors.generic("search indexes exist only in database 0")
 
 
 def find(db: Db, name: bytes) -> Definition:
     """The definition with this name or alias. Raises RespError if there is none."""
+    _require_database_0(db)
     record = db.system_value(index_key(name))
     if record is None and (target := db.system_value(alias_key(name))) is not None:
         record = db.system_value(index_key(target))
     if record is None:
-        raise RespError(f"ERR {printable(name)}: no such index")
+        raise RespError(f"ERR {errors.quoted(name)}: no such index")
     return decode(record)
+
+
+def add(db: Db, definition: Definition) -> None:
+    """Stores a new definition. Raises RespError if its name is taken or a limit is reached."""
+    if db.number:
+        raise errors.generic("Cannot create index on db != 0")
+    if db.system_value(index_key(definition.name)) is not None:
+        raise errors.generic("Index already exists")
+    if db.system_value(alias_key(definition.name)) is not None:
+        raise errors.generic("Index name conflicts with an existing alias")
+    if len(db.system_keys(index_key(b""))) >= INDEXES_MAX:
+        raise errors.generic(f"there may be at most {INDEXES_MAX} indexes; drop unused ones")
+    put(db, definition)
+
+
+def put(db: Db, definition: Definition) -> None:
+    """Stores a definition in place of the one with the same name. Raises RespError if it is too large."""
+    record = msgspec.msgpack.encode(definition)
+    if len(record) > DEFINITION_BYTES_MAX:
+        raise errors.generic(f"an index definition may have at most {DEFINITION_BYTES_MAX} bytes")
+    db.written.put(index_key(definition.name), record, TYPE)
+
+
+def remove(db: Db, definition: Definition) -> None:
+    """Removes a definition and its aliases."""
+    for alias, name in aliases(db).items():
+        if name == definition.name:
+            remove_alias(db, alias)
+    db.written.delete(index_key(definition.name))
+
+
+def put_alias(db: Db, alias: bytes, definition: Definition) -> None:
+    """Adds or redirects an alias. Raises RespError if an index has that name or the limit is reached."""
+    if db.system_value(index_key(alias)) is not None:
+        raise errors.generic("Alias conflicts with an existing index name")
+    if len(aliases(db).keys() - {alias}) >= ALIASES_MAX:
+        raise errors.generic(f"there may be at most {ALIASES_MAX} aliases; delete unused ones")
+    db.written.put(alias_key(alias), definition.name, TYPE)
+
+
+def remove_alias(db: Db, alias: bytes) -> None:
+    db.written.delete(alias_key(alias))

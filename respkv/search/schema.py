@@ -24,6 +24,7 @@ class Field(msgspec.Struct, frozen=True, kw_only=True, tag_field="type"):
     no_index: bool = False  # for sorting only
     index_missing: bool = False
     index_empty: bool = False
+    suffix_trie: bool = False  # only reported by FT.INFO: suffix queries return the same without it
 
 
 class TagField(Field, frozen=True, kw_only=True, tag="TAG"):

@@ -26,9 +26,10 @@ class Words:
         """Whether arguments are left."""
         return self._at < len(self._args)
 
-    def peek(self) -> bytes:
-        """The next argument in upper case, without consuming it; empty at the end."""
-        return self._args[self._at].upper() if self else b""
+    def peek(self, skipped: int = 0) -> bytes:
+        """The next argument after `skipped` others, in upper case and without consuming any; empty at the end."""
+        at = self._at + skipped
+        return self._args[at].upper() if at < len(self._args) else b""
 
     def accept(self, keyword: bytes) -> bool:
         """Consumes the next argument if it is `keyword`, in any case."""
