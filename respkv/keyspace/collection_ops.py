@@ -1,4 +1,4 @@
-"""`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets and streams."""
+"""`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets, streams and documents."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from respkv import errors
 from respkv.keyspace.collections import timers
+from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.kinds import VALUES
@@ -98,12 +99,12 @@ class CollectionOps(WriteTxn):
 
     def set_collection(self, kind: type[Collection], key: bytes, items: Any, expire_at_ms: int = NO_EXPIRY) -> None:
         """Replaces `key` with a collection of type `kind` that holds `items`: a list's elements, a set's members, a
-        dict of hash values or scores, or a stream's content. Without items the key is deleted, unless it is a
-        stream."""
+        dict of hash values or scores, a stream's content, or a JSON value. Without items the key is deleted, unless it
+        is a stream or a document."""
         page = kind.page_of(key, items)
         if len(page) or kind.may_be_empty:
             self._put_root(key, page, expire_at_ms)
-            self.retain(key, _item_bytes(page) if isinstance(page, Fields | Items) else size_of(items))
+            self.retain(key, _item_bytes(page) if isinstance(page, Fields | Items | Document) else size_of(items))
         else:
             self.delete(key)
 
@@ -139,7 +140,9 @@ class CollectionOps(WriteTxn):
         self.pages.open(key, root)
 
 
-def _item_bytes(page: Fields | Items) -> int:
+def _item_bytes(page: Fields | Items | Document) -> int:
     """The total length of a page's items, including the values of a hash."""
+    if isinstance(page, Document):
+        return page.size_bytes
     size = sum(map(len, page.data))
     return size + sum(map(len, page.data.values())) if isinstance(page, Fields) and page.type == HASH else size

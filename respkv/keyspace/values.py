@@ -13,13 +13,14 @@ SET: Final = 3
 SORTED_SET: Final = 4
 HASH: Final = 5
 STREAM: Final = 6
+JSON: Final = 7
 TREE_FLAG: Final = 32
 """A flag in the type of a large collection, which is stored as a B+ tree under several internal keys."""
 KEY_BYTES_MAX: Final = 65_536
 """The longest key that a client may use."""
 
 TYPE_NAMES: Final[dict[int, str]] = {
-    STRING: "string", LIST: "list", SET: "set", SORTED_SET: "zset", HASH: "hash", STREAM: "stream",
+    STRING: "string", LIST: "list", SET: "set", SORTED_SET: "zset", HASH: "hash", STREAM: "stream", JSON: "ReJSON-RL",
 }  # fmt: skip
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.lists import ListValue
@@ -38,7 +39,7 @@ class Applied:
 
     def slices(self, key: bytes, count: int) -> Iterator[list[Any]]:
         """Yields the contents of a collection, about `count` at a time: the items of a list, the encoded entries and
-        consumer group state of a stream, or the field-value pairs of the other types.
+        consumer group state of a stream, the text of a document, or the field-value pairs of the other types.
 
         Writes between two slices may or may not be included.
         """
@@ -62,4 +63,6 @@ class Applied:
                 if not position:
                     return
             else:
+                if isinstance(value, DocumentValue):
+                    yield [value.text()]
                 return

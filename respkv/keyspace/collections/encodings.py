@@ -17,10 +17,11 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple, Protocol
 
 from respkv.keyspace.collections.pages import Page
-from respkv.keyspace.values import HASH, SET, SORTED_SET, STREAM
+from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM
 
 _INTEGER_BYTES_MAX: Final = 20
 _NAMES: Final = {HASH: ("listpack", "hashtable"), SET: ("intset", "hashtable"), SORTED_SET: ("listpack", "skiplist")}
+_ONLY_NAMES: Final = {LIST: "quicklist", STREAM: "stream", JSON: "raw"}
 
 
 LIMITS: Final = (
@@ -61,7 +62,7 @@ class Encodings(NamedTuple):
     def of(self, collection: _Collection) -> str:
         """The name that OBJECT ENCODING reports for `collection`."""
         if collection.type not in _NAMES:
-            return "stream" if collection.type == STREAM else "quicklist"
+            return _ONLY_NAMES[collection.type]
         kind, count = collection.type, len(collection)
         is_large = collection.root.was_large or any(
             self.is_large_with(kind, count, field, value) for field, value in collection.items()

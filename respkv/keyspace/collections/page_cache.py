@@ -22,12 +22,13 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final
 
+from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
 from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items, items_in
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import COLLECTION_ID_BYTES, TYPE, page_key, timer_key
-from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
+from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
 from respkv.storage.batch import GONE, Batch, is_expiry
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
@@ -42,7 +43,7 @@ _IN_USE_MAX: Final = 64
 UNPACKED_NEW_MAX: Final = 1024
 """A new hash, set or sorted set is packed once this many newer ones exist."""
 _PAGES_PER_CHECK: Final = 16  # pages written between two calls of `check`
-_TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM))
+_TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM, JSON))
 
 
 def _page_class(record_type: int, order: int) -> type[Fields | Items | Ranks | Rows]:
@@ -57,6 +58,8 @@ def _page_class(record_type: int, order: int) -> type[Fields | Items | Ranks | R
 def _root_class(record_type: int) -> type[Page]:
     if record_type & TREE_FLAG:
         return StreamRoot if record_type & ~TREE_FLAG == STREAM else Root
+    if record_type == JSON:
+        return Document
     return Items if record_type == LIST else Fields
 
 

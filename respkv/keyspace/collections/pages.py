@@ -35,10 +35,10 @@ from respkv.tunables import Tunables
 _JOINED_ITEMS: Final = 64
 """A page with fewer items is merged into its left sibling."""
 _SPLIT_FILL: Final = 3 / 4  # the fill factor of pages after a split
-_SMALL_BYTES: Final = 256  # an image of this size costs no more than a delta
-_DELTAS_MAX: Final = 80  # each delta needs a separate read
+SMALL_BYTES: Final = 256  # an image of this size costs no more than a delta
+DELTAS_MAX: Final = 80  # each delta needs a separate read
 _DELTAS_READ: Final = 32  # a page loaded with more deltas is next written as an image
-_DELTA_BYTES: Final = 40  # the overhead of a delta, excluding its value
+DELTA_BYTES: Final = 40  # the overhead of a delta, excluding its value
 PAGE_BYTES: Final = 300  # the memory of an empty page
 _WORTH_PACKING: Final = 16  # fewer items are either large or use little memory
 
@@ -174,8 +174,8 @@ class Page(_PageState, gc=False, eq=False):
         base, *deltas = [len(record.value) for record in records]
         self.base_bytes, self.deltas = base, sum(map(bool, deltas))
         if self.deltas > _DELTAS_READ:
-            self.deltas = _DELTAS_MAX
-        self.delta_bytes = sum(deltas) + _DELTA_BYTES * len(deltas)
+            self.deltas = DELTAS_MAX
+        self.delta_bytes = sum(deltas) + DELTA_BYTES * len(deltas)
         return self
 
     def take_log(self) -> bytes:
@@ -186,8 +186,8 @@ class Page(_PageState, gc=False, eq=False):
     def record(self, expire_ms: int = 0) -> Record:
         """The record for the pending changes: a delta, or an image once the deltas are as large as the stored image."""
         value = self.take_log()
-        if self.base_bytes > _SMALL_BYTES and self.deltas < _DELTAS_MAX and expire_ms <= EXPIRY_MAX:
-            self.delta_bytes += len(value) + _DELTA_BYTES
+        if self.base_bytes > SMALL_BYTES and self.deltas < DELTAS_MAX and expire_ms <= EXPIRY_MAX:
+            self.delta_bytes += len(value) + DELTA_BYTES
             if self.delta_bytes <= self.base_bytes:
                 self.deltas += bool(value)
                 return make_record((self.type, ~expire_ms if value else flagged(expire_ms, empty=True), value))
@@ -271,7 +271,7 @@ class Fields(Page):
             if self.names:
                 self.names.append(field)
         data[field] = value
-        if self.base_bytes > _SMALL_BYTES:  # otherwise the next record is an image
+        if self.base_bytes > SMALL_BYTES:  # otherwise the next record is an image
             self.note(field, value)
         if self.expiries:
             self.expiries.pop(field, None)

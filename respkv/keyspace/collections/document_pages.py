@@ -1,0 +1,147 @@
+"""The page of a JSON document. A document is one page, whatever its size, and is parsed only when that is needed.
+
+The image is the document as compact JSON text. A delta has one line of JSON for each operation, in order:
+
+| line                                          | operation                                       |
+| --------------------------------------------- | ----------------------------------------------- |
+| `[size, 0, location, value]`                  | replaces a value, or adds a member to an object |
+| `[size, 1, location]`                         | removes a value                                 |
+| `[size, 2, location, start, removed, items]`  | replaces a range of an array                    |
+| `[size, 3, location, text]`                   | appends to a string                             |
+
+`size` is the length of the document's text after the operation. A full chain is replaced by one joined delta
+(`respkv.storage.delta`) while that is much smaller than the image, so a large document is rarely rewritten.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+
+from respkv.documents.codec import serialize
+from respkv.keyspace.collections.pages import DELTA_BYTES, DELTAS_MAX, PAGE_BYTES, SMALL_BYTES, Page
+from respkv.keyspace.values import JSON
+from respkv.storage.delta import EXPIRY_MAX, flagged
+from respkv.storage.record import Record, make_record
+
+PUT: Final = 0
+REMOVE: Final = 1
+SPLICE: Final = 2
+APPEND: Final = 3
+
+_IMAGE_BYTES_PER_DELTA: Final = 4096  # reading a delta takes less time than parsing this much
+_LONG_DELTAS_MAX: Final = 512  # Bitcask copies a chain's locations whenever it grows
+_JOINED_DIVISOR: Final = 16  # a joined delta is at most this fraction of the image
+_PARSED_BYTES: Final = {b",": 60, b"{": 200, b"[": 90}
+"""The memory of a parsed document beyond its text, for each occurrence of these characters."""
+_UNPARSED: Final = object()
+
+_decode: Final = msgspec.json.Decoder().decode
+_decode_lines: Final = msgspec.json.Decoder(list[Any]).decode_lines
+
+
+class Document(Page):
+    """The page of a JSON document.
+
+    Attributes:
+        size_bytes: the length of the document's current text.
+        text: the text, or b"" if the document has changed since it was last serialized.
+        value: the parsed document, or `_UNPARSED`.
+        expansion: the estimated memory of `value` for each byte of text; 0 while it is not parsed.
+        history: the operations of all stored deltas, from which a joined delta is built; None if there are none.
+    """
+
+    size_bytes: int
+    text: bytes
+    value: Any = _UNPARSED
+    expansion: float = 0.0
+    history: bytearray | None = None
+
+    def __len__(self) -> int:
+        return 1  # never empty, and never split
+
+    @property
+    def memory_bytes(self) -> int:
+        return PAGE_BYTES + len(self.text) + self.delta_bytes + int(self.size_bytes * self.expansion)
+
+    def rekeyed(self, key: bytes) -> Page:
+        return Document(JSON, key, self.size_bytes, self.text, self.value, self.expansion)
+
+    @classmethod
+    def load(cls, record_type: int, key: bytes, records: list[Record]) -> Document:
+        image, deltas = records[0].value, [record.value for record in records[1:] if record.value]
+        page = cls(JSON, key, len(image), image, base_bytes=len(image))
+        if deltas:
+            page.history = bytearray().join(deltas)
+            page.deltas, page.delta_bytes = len(deltas), len(page.history) + DELTA_BYTES * len(deltas)
+            page.parse()
+            for operation in _decode_lines(page.history):
+                page._apply(*operation)
+        return page
+
+    def parse(self) -> None:
+        self.value, self.expansion = _decode(self.text), _expansion(self.text)
+
+    def image(self) -> bytes:
+        if not self.text:
+            self.text = serialize(self.value)
+        return self.text
+
+    def replace(self, text: bytes) -> None:
+        """Replaces the whole document. The next record will be an image."""
+        self.size_bytes, self.text, self.value, self.expansion = len(text), text, _UNPARSED, 0.0
+        self.log, self.base_bytes = (), 0
+
+    def change(self, growth_bytes: int, code: int, location: Iterable[str | int], *arguments: Any) -> None:
+        """Applies an operation to the parsed document and logs it. `growth_bytes` is its effect on `size_bytes`."""
+        operation = [self.size_bytes + growth_bytes, code, [*location], *arguments]
+        line = serialize(operation) + b"\n" if self.base_bytes > SMALL_BYTES else b""  # later changes modify the values
+        self._apply(*operation)
+        self.delta_bytes += len(line)
+        if line and self.delta_bytes <= self.base_bytes:
+            self.note(line)
+        else:
+            self.log, self.base_bytes = (), 0
+
+    def _apply(self, size_bytes: int, code: int, location: list[Any], *arguments: Any) -> None:
+        parent: Any = [self.value]  # so that the root has a parent too
+        holder, step = parent, 0
+        for following in location:
+            parent, step = parent[step], following
+        if code == PUT:
+            parent[step] = arguments[0]
+        elif code == REMOVE:
+            del parent[step]
+        elif code == SPLICE:
+            start, removed, items = arguments
+            parent[step][start : start + removed] = items
+        else:
+            parent[step] += arguments[0]
+        self.value, self.text, self.size_bytes = holder[0], b"", size_bytes
+
+    def record(self, expire_ms: int = 0) -> Record:
+        """The record for the pending changes: a delta, a joined delta or an image."""
+        value, self.log = b"".join(self.log), ()
+        if self.base_bytes > SMALL_BYTES and expire_ms <= EXPIRY_MAX:
+            if not value:
+                return make_record((JSON, flagged(expire_ms, empty=True), b""))
+            history = self.history = self.history or bytearray()
+            history += value
+            if self.deltas < min(max(DELTAS_MAX, self.base_bytes // _IMAGE_BYTES_PER_DELTA), _LONG_DELTAS_MAX):
+                self.deltas += 1
+                self.delta_bytes += DELTA_BYTES
+                return make_record((JSON, flagged(expire_ms), value))
+            if len(history) <= self.base_bytes // _JOINED_DIVISOR:
+                self.deltas, self.delta_bytes = 1, len(history) + DELTA_BYTES
+                return make_record((JSON, flagged(expire_ms, joined=True), bytes(history)))
+        image = self.image()
+        self.base_bytes, self.delta_bytes, self.deltas, self.history = len(image), 0, 0, None
+        if self.expansion:
+            self.expansion = _expansion(image)
+        return make_record((JSON, expire_ms, image))
+
+
+def _expansion(text: bytes) -> float:
+    return 1 + sum(text.count(character) * cost for character, cost in _PARSED_BYTES.items()) / len(text)

@@ -1,0 +1,115 @@
+"""JSON documents, as commands read and change them. The module `document_pages` describes how they are stored."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from respkv.documents.codec import DOCUMENT_BYTES_MAX, Json, serialize, too_large
+from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE, SPLICE, Document
+from respkv.keyspace.collections.pages import Page
+from respkv.keyspace.collections.values import Collection
+from respkv.keyspace.values import JSON
+
+Location = tuple[str | int, ...]
+
+
+class DocumentValue(Collection):
+    """A JSON document. Any JSON value is one, including `null` and `{}`, so no change deletes the key.
+
+    Every location must exist, except that `put` may name a new member of an object. Inserted values become part of the
+    document, so the caller must not use them again. The caller also checks the limits on size and depth.
+    """
+
+    __slots__ = ()
+    type = JSON
+    root: Document
+
+    @classmethod
+    def page_of(cls, key: bytes, items: Json | bytes) -> Page:
+        """`items` is a JSON value, which is copied, or the result of `serialize` for one."""
+        text = items if isinstance(items, bytes) else serialize(items)
+        return Document(JSON, key, len(text), text)
+
+    @property
+    def size_bytes(self) -> int:
+        """The length of `text()`."""
+        return self.root.size_bytes
+
+    def is_larger_than(self, bytes_max: int) -> bool:
+        return self.size_bytes > bytes_max
+
+    def text(self) -> bytes:
+        """The document as compact JSON. Needs no parsing, and no serializing unless the document has changed."""
+        root = self.root
+        if not root.text:
+            root.image()
+            self._db.pages.recount(root)
+        return root.text
+
+    def content(self) -> Json:
+        """The parsed document, which the caller must not modify. Later changes may modify it in place."""
+        root = self.root
+        if not root.expansion:
+            root.parse()
+            self._db.pages.recount(root)
+        value: Json = root.value
+        return value
+
+    def check_growth(self, added_bytes: int, replaced: Iterable[Json] = ()) -> None:
+        """Raises RespError if the document would be too large with `added_bytes` more text and without the values
+        `replaced`. Those are measured only near the limit."""
+        size_bytes = self.size_bytes + added_bytes
+        if size_bytes > DOCUMENT_BYTES_MAX and size_bytes - sum(map(_size, replaced)) > DOCUMENT_BYTES_MAX:
+            raise too_large()
+
+    def put(self, location: Location, value: Json) -> None:
+        """Replaces the value at `location`, or adds it to an object as the last member."""
+        if not location:
+            text = serialize(value)
+            self._change()
+            self.root.replace(text)
+            self._db.retain(self.key, len(text))
+            return
+        parent, step = self._at(location[:-1]), location[-1]
+        if isinstance(parent, dict) and step not in parent:
+            growth_bytes = _size(step) + len(b":") + _size(value) + bool(parent)
+        else:
+            growth_bytes = _size(value) - _size(parent[step])
+        self._operate(growth_bytes, PUT, location, value)
+
+    def remove(self, location: Location) -> None:
+        """Removes the value at `location`, which is not the root, from its object or array."""
+        parent, step = self._at(location[:-1]), location[-1]
+        name_bytes = _size(step) + len(b":") if isinstance(parent, dict) else 0
+        self._operate(-(name_bytes + _size(parent[step]) + (len(parent) > 1)), REMOVE, location)
+
+    def splice(self, location: Location, start: int, removed: int, items: list[Json]) -> None:
+        """Replaces `removed` elements of the array at `location`, from index `start` on, with `items`."""
+        array = self._at(location)
+        taken = array[start : start + removed]
+        growth_bytes = _size(items) - _size(taken)
+        if len(taken) < len(array):  # a comma separates a range from the other elements
+            growth_bytes += bool(items) - bool(taken)
+        self._operate(growth_bytes, SPLICE, location, start, removed, items)
+
+    def append(self, location: Location, text: str) -> None:
+        """Appends `text` to the string at `location`."""
+        self.content()
+        self._operate(_size(text) - len(b'""'), APPEND, location, text)
+
+    def _at(self, location: Location) -> Any:
+        value: Any = self.content()
+        for step in location:
+            value = value[step]
+        return value
+
+    def _operate(self, growth_bytes: int, code: int, location: Location, *arguments: Any) -> None:
+        self._change()
+        self.root.change(growth_bytes, code, location, *arguments)
+        if growth_bytes > 0:
+            self._db.retain(self.key, growth_bytes)
+
+
+def _size(value: Json) -> int:
+    return len(serialize(value))
