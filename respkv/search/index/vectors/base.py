@@ -1,0 +1,143 @@
+"""The interface of a vector index, and the validation of vectors.
+
+Validation needs only the standard library, so that a node without the extra `search` indexes the same documents as its
+peers.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from pyroaring import BitMap
+
+from respkv import errors
+from respkv.keyspace.suspension import Check
+from respkv.reply import RespError
+from respkv.search.schema import Component, VectorField
+
+FORMATS: Final[dict[Component, str]] = {
+    "FLOAT16": "e",
+    "BFLOAT16": "H",  # the upper half of a FLOAT32
+    "FLOAT32": "f",
+    "FLOAT64": "d",
+    "INT8": "b",
+    "UINT8": "B",
+}
+"""The format character of each component type, for both `struct` and numpy."""
+
+
+class Vector(NamedTuple):
+    """A valid vector: its little-endian components, and its Euclidean norm."""
+
+    blob: bytes
+    norm: float
+
+
+class Vectors:
+    """The vectors of one field, by document number. This base class stores nothing and refuses queries.
+
+    Distances are those of Redis: 1 - cosine similarity, the squared Euclidean distance, or 1 - inner product. The
+    cosine distance from a zero vector is 1, and a distance that overflows is infinite.
+    """
+
+    def __init__(self, field: VectorField) -> None:
+        self.field = field
+        self._layout = struct.Struct(f"<{field.dimensions}{FORMATS[field.component]}")
+
+    def parse(self, value: object) -> Vector:
+        """Validates the value of a hash field, or a JSON array. Raises a ValueError that gives the reason."""
+        blob = value if isinstance(value, bytes) else self._pack(value)
+        if len(blob) != self._layout.size:
+            raise ValueError(f"expected a vector of {self._layout.size} bytes, but got {len(blob)}")
+        components = _unpack_bfloat16(blob) if self.field.component == "BFLOAT16" else self._layout.unpack(blob)
+        norm = math.hypot(*components)
+        if not math.isfinite(norm):
+            raise ValueError("a vector must not contain NaN or infinity")
+        return Vector(blob, norm)
+
+    def _pack(self, value: object) -> bytes:
+        if not isinstance(value, list) or len(value) != self.field.dimensions or set(map(type, value)) - {int, float}:
+            raise ValueError(f"expected an array of {self.field.dimensions} numbers")
+        try:
+            return self._layout.pack(*(_round_to_bfloat16(value) if self.field.component == "BFLOAT16" else value))
+        except (OverflowError, struct.error):
+            raise ValueError(f"a component of the vector is not a valid {self.field.component}") from None
+
+    def _parse_query(self, blob: bytes) -> Vector:
+        prefix = "Error parsing vector similarity query"
+        if len(blob) != self._layout.size:
+            raise errors.generic(
+                f"{prefix}: query vector blob size ({len(blob)}) does not match index's expected size"
+                f" ({self._layout.size})."
+            )
+        try:
+            return self.parse(blob)
+        except ValueError as error:
+            raise errors.generic(f"{prefix}: {error}") from None
+
+    def put(self, number: int, vectors: Sequence[Vector]) -> None:
+        """Replaces a document's vectors. The next query sees them."""
+
+    def remove(self, number: int) -> None:
+        """Removes a document's vectors, if it has any."""
+        self.put(number, ())
+
+    def nearest(
+        self,
+        query: bytes,
+        count: int,
+        among: BitMap,
+        check: Check,
+        ef_runtime: int | None = None,
+        key_of: Callable[[int], Any] = int,
+    ) -> dict[int, float]:
+        """The distances of the `count` documents of `among` that are nearest to `query`, in ascending order.
+
+        There are fewer only if fewer of them have a vector. Ties are ordered by `key_of(number)`.
+        """
+        raise _not_installed()
+
+    def within(
+        self, query: bytes, radius: float, among: BitMap, check: Check, epsilon: float | None = None
+    ) -> dict[int, float]:
+        """The distances of the documents of `among` that are at most `radius` from `query`, in no order."""
+        raise _not_installed()
+
+    def __len__(self) -> int:
+        """The number of stored vectors."""
+        return 0
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory in use. It leaves out free rows, which new vectors fill first."""
+        return 0
+
+    @property
+    def has_upkeep(self) -> bool:
+        return False
+
+    def keep_up(self) -> None:
+        """Does one or two milliseconds of the work that makes queries faster."""
+
+    def release(self) -> Iterator[None]:
+        """Frees the memory in short steps. The index must not be used afterwards."""
+        return iter(())
+
+
+def _not_installed() -> RespError:
+    return errors.generic("vector search needs numpy and usearch on every node: pip install 'respkv[search]'")
+
+
+def _unpack_bfloat16(blob: bytes) -> tuple[float, ...]:
+    wide = bytearray(2 * len(blob))
+    wide[2::4], wide[3::4] = blob[::2], blob[1::2]
+    return struct.unpack(f"<{len(blob) // 2}f", wide)
+
+
+def _round_to_bfloat16(numbers: list[float]) -> list[int]:
+    """The bits of the nearest BFLOAT16 values, with ties to even."""
+    words = struct.unpack(f"<{len(numbers)}I", struct.pack(f"<{len(numbers)}f", *numbers))
+    return [(word + 0x7FFF + (word >> 16 & 1)) >> 16 for word in words]

@@ -1,0 +1,198 @@
+"""The HNSW algorithm: graphs select the documents that a query scans.
+
+Adding a row to a graph takes up to a millisecond, so a write only stores the row, and `keep_up` adds it later. A query
+scans every document that no graph has yet. It also scans when that is cheaper than searching a graph, as it is for a
+selective filter, or when the search would block the node for too long.
+
+The *width* of a graph search is the length of its candidate list, which Redis calls EF.
+
+A row that no longer belongs to a document is *dead*. It stays in its graph and guides searches, because usearch's
+removal loses recall when nodes are reused. A graph with too many dead rows is *retired*: it answers queries until
+`keep_up` has added its documents to the newest graph, and is then dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from pyroaring import BitMap
+
+from respkv.keyspace.suspension import Check
+from respkv.search.index.vectors.base import Vector
+from respkv.search.index.vectors.flat import FlatVectors
+from respkv.search.index.vectors.graph import Graph
+from respkv.search.index.vectors.rows import Array
+from respkv.search.schema import VectorField
+
+ROWS_MIN: Final = 1000
+"""An index with fewer rows builds no graph."""
+GRAPH_ROWS_MAX: Final = 250_000
+"""Further rows go into a new graph, because usearch rehashes all nodes in one step when a graph grows."""
+
+_DEFAULT_WIDTH: Final = 128
+_SCANNED_ROWS_PER_WIDTH: Final = 20  # a search costs as much as a scan of this many rows for each unit of its width
+# The cost of a search or an insertion is estimated as width * M * (dimensions + _VISIT_COST).
+_VISIT_COST: Final = 128
+_STEP_COST: Final = 4_000_000
+_SEARCH_COST_MAX: Final = 16_000_000
+_FREED_TOGETHER: Final = 1000
+# Outside this range of norms, usearch's single-precision distances overflow or vanish.
+_NORM_MIN: Final = 1e-15
+_NORM_MAX: Final = 1e15
+
+_Suffices = Callable[[BitMap, Array], bool]
+"""Whether a search was wide enough, given the wanted documents that it found and the distances in its list."""
+
+
+class HnswVectors(FlatVectors):
+    """Approximate search. The distances that it reports are exact."""
+
+    def __init__(self, field: VectorField, rows_min: int = ROWS_MIN, graph_rows_max: int = GRAPH_ROWS_MAX) -> None:
+        super().__init__(field)
+        self._rows_min = rows_min
+        self._graph_rows_max = graph_rows_max
+        cost_per_width = field.m * (field.dimensions + _VISIT_COST)
+        self._width_max = max(_DEFAULT_WIDTH, _SEARCH_COST_MAX // cost_per_width)
+        self._ef_construction = min(max(field.ef_construction, field.m), self._width_max)
+        self._rows_per_step = max(1, min(16, _STEP_COST // (cost_per_width * self._ef_construction)))
+        self._graphs: list[Graph] = []  # the oldest first; a document is in the `numbers` of at most one
+        self._retired: list[Graph] = []
+        self._waiting = BitMap()  # the documents that are in no graph yet
+        self._unused = BitMap()  # the dead rows of dropped graphs, until they are freed
+
+    @property
+    def memory_bytes(self) -> int:
+        return super().memory_bytes + sum(graph.memory_bytes for graph in self._all_graphs())
+
+    def release(self) -> Iterator[None]:
+        for graphs in (self._retired, self._graphs):
+            while graphs:
+                graphs.pop()
+                yield
+        yield from super().release()
+
+    def _all_graphs(self) -> list[Graph]:
+        return self._retired + self._graphs
+
+    # --- writes
+
+    def _assign(self, number: int, rows: list[int]) -> None:
+        super()._assign(number, rows)
+        for graph in self._all_graphs():
+            graph.numbers.discard(number)
+        if rows and all(_NORM_MIN < self._rows.norms[row] < _NORM_MAX for row in rows):
+            self._waiting.add(number)
+        else:
+            self._waiting.discard(number)
+
+    def _discard(self, row: int) -> None:
+        holders = [graph for graph in self._all_graphs() if row in graph.rows]
+        if not holders:
+            super()._discard(row)
+            return
+        self._live.remove(row)
+        for graph in holders:
+            graph.dead += 1
+            if 3 * graph.dead > len(graph.rows) and graph in self._graphs:
+                self._graphs.remove(graph)
+                self._retired.append(graph)
+
+    # --- upkeep
+
+    @property
+    def has_upkeep(self) -> bool:
+        return bool(self._retired or self._unused or (self._waiting and len(self) >= self._rows_min))
+
+    def keep_up(self) -> None:
+        if self._unused:
+            self._free_unused()
+        elif self._retired and not (self._retired[0].numbers and len(self) >= self._rows_min):
+            self._drop(self._retired.pop(0))
+        elif self._retired:
+            # This precedes the waiting documents, or steady writes would keep the dead rows in memory for ever.
+            self._link(self._retired[0].numbers)
+        elif self.has_upkeep:
+            self._link(self._waiting)
+
+    def _link(self, numbers: BitMap) -> None:
+        """Adds a few rows of the given documents to the newest graph, and moves each complete document there."""
+        budget = self._rows_per_step
+        while numbers and budget:
+            number = numbers.min()
+            if not self._graphs or self._is_full(self._graphs[-1], number):
+                self._graphs.append(Graph(self.field, self._ef_construction))
+            graph = self._graphs[-1]
+            missing = BitMap(self._rows_of(number)) - graph.rows
+            for row in missing[:budget]:
+                graph.add(row, self._rows[row])
+            if len(missing) <= budget:
+                numbers.remove(number)
+                graph.numbers.add(number)
+            budget = max(0, budget - max(1, len(missing)))
+
+    def _is_full(self, graph: Graph, number: int) -> bool:
+        """Whether a document needs a new graph. One that is partly in `graph` is completed there."""
+        return len(graph.rows) >= self._graph_rows_max and not graph.rows.intersect(BitMap(self._rows_of(number)))
+
+    def _drop(self, graph: Graph) -> None:
+        self._waiting |= graph.numbers
+        dead = graph.rows - self._live
+        for other in self._all_graphs():
+            dead -= other.rows
+        self._unused |= dead
+
+    def _free_unused(self) -> None:
+        rows = self._unused[:_FREED_TOGETHER]
+        self._unused -= rows
+        for row in rows:
+            self._rows.free(row)
+
+    # --- queries
+
+    def _nearest_candidates(
+        self, query: Vector, count: int, numbers: BitMap, check: Check, ef_runtime: int | None
+    ) -> BitMap:
+        width = ef_runtime or self.field.ef_runtime or max(_DEFAULT_WIDTH, 2 * count)
+        return self._narrow(query, numbers, check, width, count, lambda found, _: len(found) >= count)
+
+    def _range_candidates(
+        self, query: Vector, radius: float, numbers: BitMap, check: Check, epsilon: float | None
+    ) -> BitMap:
+        boundary = radius + abs(radius) * (self.field.epsilon if epsilon is None else epsilon)
+
+        def suffices(_: BitMap, distances: Array) -> bool:
+            # A search is least accurate at the end of its list, so half of the list must lie beyond the boundary.
+            return bool(distances[len(distances) // 2] > boundary)
+
+        return self._narrow(query, numbers, check, _DEFAULT_WIDTH, 0, suffices)
+
+    def _narrow(
+        self, query: Vector, numbers: BitMap, check: Check, width: int, count: int, suffices: _Suffices
+    ) -> BitMap:
+        """Removes from `numbers` the documents that a graph has, but does not find near `query`."""
+        if not _NORM_MIN < query.norm < _NORM_MAX:
+            return numbers
+        # The sets are taken first, because `keep_up` may move documents while the query is suspended.
+        for graph, wanted in [(graph, numbers & graph.numbers) for graph in self._all_graphs()]:
+            if len(wanted) * len(self) >= self._rows_min * len(self._numbers) > 0:
+                # A filter, dead rows and further rows of the same documents all take places in the list.
+                needed = count * len(graph.rows) // len(wanted)
+                numbers -= wanted - self._search(graph, query, wanted, check, max(width, needed), suffices)
+        return numbers
+
+    def _search(
+        self, graph: Graph, query: Vector, wanted: BitMap, check: Check, width: int, suffices: _Suffices
+    ) -> BitMap:
+        """Widens a search until it suffices, and returns what it found of `wanted`; or all, if a scan is better."""
+        wanted_rows = len(wanted) * len(self) // len(self._numbers)
+        while width <= min(self._width_max, wanted_rows // _SCANNED_ROWS_PER_WIDTH):
+            rows, distances = graph.search(self._rows.components(query), width)
+            found = wanted & BitMap([self._rows.owners[row] for row in rows if row in self._live])
+            check()
+            if len(rows) < width:  # the search was trapped in a part of the graph
+                break
+            if suffices(found, distances):
+                return found
+            width *= 3
+        return wanted
