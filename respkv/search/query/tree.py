@@ -51,14 +51,17 @@ class Weighted(Node, frozen=True):
 
 
 class Term(Node, frozen=True):
-    """`word`, which also matches the terms with the same stem. `text` may turn out to be several terms, or none."""
+    """`word`, which also matches the terms with the same stem. `text` is one term, even if it has punctuation."""
 
     text: str
     fields: tuple[bytes, ...] = ()
 
 
 class Phrase(Node, frozen=True):
-    """`"some words"`: adjacent terms in this order, without stemming. `""` matches an empty field."""
+    """`"some words"`: adjacent terms in this order, without stemming. `""` matches an empty field.
+
+    `text` keeps its escapes, so that it can be split into terms like the text of a document.
+    """
 
     text: str
     fields: tuple[bytes, ...] = ()

@@ -1,0 +1,51 @@
+"""The values of a document as RETURN and LOAD give them.
+
+Up to dialect 2, a JSON path gives its first value, and a string has no quotes. From dialect 3 on, it gives a JSON array
+of all its values.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from respkv.documents.codec import Json, serialize, serialize_each
+from respkv.documents.paths import compile_path
+from respkv.keyspace.suspension import Check
+from respkv.search.schema import Definition
+
+_ARRAYS_DIALECT: Final = 3
+
+
+def load(definition: Definition, content: Any, name: bytes, dialect: int, check: Check) -> bytes | None:
+    """The value of a field of the index, a hash field or a JSONPath; None if the document has none.
+
+    Raises RespError if the path is malformed.
+    """
+    field = definition.field_named(name)
+    identifier = name if field is None else field.identifier
+    if not definition.on_json:
+        value: bytes | None = content.get(identifier)
+        return value
+    if field is None and not name.startswith(b"$"):
+        return None
+    values = compile_path(identifier).values(content, check)
+    if not values:
+        return None
+    return _text(values[0]) if dialect < _ARRAYS_DIALECT else b"[%b]" % b",".join(serialize_each(values, check))
+
+
+def load_all(definition: Definition, content: Any, dialect: int) -> dict[bytes, bytes]:
+    """All fields of a hash, or the whole of a JSON document under the name `$`."""
+    if not definition.on_json:
+        return dict(content)
+    return {b"$": serialize([content] if dialect >= _ARRAYS_DIALECT else content)}
+
+
+def _text(value: Json) -> bytes | None:
+    if value is None:
+        return None
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, bool) or (isinstance(value, float) and value.is_integer() and abs(value) < 1 << 63):
+        return b"%d" % value
+    return serialize(value)

@@ -1,0 +1,372 @@
+"""Builds the syntax tree of a query from its parse tree and its parameters."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from lark import Token, Tree
+from msgspec.structs import replace
+
+from respkv import errors
+from respkv.printable import printable
+from respkv.reply import RespError
+from respkv.search.query import tree
+from respkv.search.query.grammar import NAMES, TAG_PARTS, parse_tree, syntax_error, unescape
+from respkv.search.query.tree import Node
+from respkv.search.words import Words, unsupported
+
+QUERY_BYTES_MAX: Final = 256 << 10
+"""The limit on a query together with the parameters that it uses, except vectors."""
+DEPTH_MAX: Final = 64
+VALUES_MAX: Final = 10_000
+"""The limit on the words in all tag lists, field lists and phrases of a query."""
+PARAMETERS_MAX: Final = 10_000
+NEAREST_MAX: Final = 10_000
+
+_INFINITY: Final = float("inf")
+_NOTHING: Final = tree.Not(tree.Everything())
+_NUMBER: Final = re.compile(r"[+-]?(?:(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:e[+-]?[0-9]++)?|inf(?:inity)?)", re.I | re.A)
+_GEO_PREDICATES: Final = ("WITHIN", "CONTAINS", "INTERSECTS", "DISJOINT")
+
+Scope = tuple[bytes, ...] | None
+"""The TEXT fields that words are searched in. It is empty for all fields, and None if nested scopes leave none."""
+
+
+class _Precedence(NamedTuple):
+    """An operator takes the operand on its left if its `left` power exceeds the `right` power of the operator before.
+
+    AND is implicit, and its left power may depend on the token that follows.
+    """
+
+    left: dict[str, int]
+    right: dict[str, int]
+
+
+_DIALECT_1: Final = _Precedence(
+    left={"OPTIONAL": 1, "NOT": 2, "PHRASE": 2, "AND": 3, "OR": 4},
+    right={"OPTIONAL": 1, "NOT": 2, "AND": 3, "SCOPE": 3, "OR": 4},
+)
+_DIALECT_2: Final = _Precedence(
+    left={"OR": 1, "AND": 2}, right={"OR": 1, "AND": 2, "OPTIONAL": 2, "NOT": 2, "SCOPE": 2}
+)
+
+
+def parse_query(text: bytes, params: dict[bytes, bytes], dialect: int, fields: tuple[bytes, ...] = ()) -> Node:
+    """Parses a query whose words are searched only in `fields`, if any are given. Raises RespError."""
+    if len(text) > QUERY_BYTES_MAX:
+        raise _too_long()
+    expression, nearest = parse_tree(_decode(text), dialect).children
+    builder = _Builder(params, dialect, QUERY_BYTES_MAX - len(text))
+    if expression is None:
+        if nearest is not None:
+            raise syntax_error(0, _decode(text), "KNN must follow a filter or *")
+        return _NOTHING
+    node = tree.Everything() if _is_star(expression) else builder.group(expression, fields)
+    return node if nearest is None else builder.nearest(node, nearest)
+
+
+def read_params(words: Words) -> dict[bytes, bytes]:
+    """Consumes the arguments of PARAMS."""
+    items = words.counted("PARAMS")
+    if len(items) % 2 or not items:
+        raise errors.generic("Parameters must be specified in PARAM VALUE pairs")
+    if len(items) > 2 * PARAMETERS_MAX:
+        raise errors.generic(f"PARAMS exceeds the maximum of {PARAMETERS_MAX} parameters")
+    params: dict[bytes, bytes] = {}
+    for name, value in zip(items[::2], items[1::2], strict=True):
+        if name in params:
+            raise errors.generic(f"Duplicate parameter `{printable(name[:40])}`")
+        params[name] = value
+    return params
+
+
+def parse_number(text: str) -> float | None:
+    """The value of a decimal number or an infinity, or None if `text` is neither."""
+    return float(text) if _NUMBER.fullmatch(text) else None
+
+
+class _Builder:
+    """Converts the parts of one parse tree, and enforces the limits on their total size."""
+
+    def __init__(self, params: dict[bytes, bytes], dialect: int, bytes_left: int) -> None:
+        self._params = params
+        self._is_dialect_1 = dialect == 1
+        self._precedence = _DIALECT_1 if dialect == 1 else _DIALECT_2
+        self._bytes_left = bytes_left
+        self._values = 0
+        self._depth = 0
+
+    # --- operators
+
+    def group(self, expression: Any, scope: Scope) -> Node:
+        return self._expression(deque(expression.children), 0, scope)
+
+    def _expression(self, items: deque[Any], power: int, scope: Scope) -> Node:
+        """Consumes an operand, and the operators that bind more tightly than `power` with their operands."""
+        self._depth += 1
+        if self._depth > DEPTH_MAX:
+            raise errors.generic(f"query exceeds the maximum nesting depth of {DEPTH_MAX}")
+        left, right = self._precedence
+        node = self._prefixed(items, scope)
+        while items and left.get(kind := _kind(items[0]), left["AND"]) > power:
+            if kind == "OR":
+                items.popleft()
+                node = _join(tree.Or, node, self._expression(items, right["OR"], scope))
+            else:
+                node = _join(tree.And, node, self._expression(items, right["AND"], scope))
+        self._depth -= 1
+        return node
+
+    def _prefixed(self, items: deque[Any], scope: Scope) -> Node:
+        item = items.popleft()
+        kind = _kind(item)
+        if kind == "SCOPE":
+            return self._expression(items, self._precedence.right[kind], self._narrow(scope, item))
+        if kind in ("NOT", "OPTIONAL"):
+            child = self._expression(items, self._precedence.right[kind], scope)
+            if kind == "OPTIONAL":
+                return tree.Optional(child)
+            return child.child if isinstance(child, tree.Not) else tree.Not(child)
+        node = self._operand(item, kind, scope)
+        while self._is_dialect_1 and kind == "TERM" and items and _kind(items[0]) == "TERM":
+            node = _join(tree.And, node, self._text(items.popleft(), scope))  # adjacent terms are one operand
+        while items and _kind(items[0]) == "attributes":
+            node = self._with_attributes(node, _attributes(items.popleft()))
+        return node
+
+    def _narrow(self, scope: Scope, token: Token) -> Scope:
+        fields = tuple(dict.fromkeys(map(_name, self._counted(NAMES.findall(token)))))
+        if scope is None:
+            return None
+        return tuple(filter(set(scope).__contains__, fields)) or None if scope else fields
+
+    # --- operands
+
+    def _operand(self, item: Any, kind: str, scope: Scope) -> Node:
+        match kind:
+            case "expression":
+                return self.group(item, scope)
+            case "tags":
+                return tree.Tags(_field(item.children[0]), tuple(self._tags(item.children[1])))
+            case "brackets":
+                return self._brackets(_field(item.children[0]), item.children[1:])
+            case "comparison":
+                return self._comparison(*item.children)
+            case "missing":
+                self._require_dialect_2(item.children[0], "ismissing")
+                return tree.Missing(_field(item.children[0]))
+            case "STAR":
+                raise _error(item, "* must be the whole query, or adjoin a word")
+            case "FUZZY":
+                raise unsupported("fuzzy matching (%term%)")
+            case "WILDCARD":
+                raise unsupported("wildcard matching (w'pattern')")
+        return self._text(item, scope)
+
+    def _text(self, token: Token, scope: Scope) -> Node:
+        node: Node
+        if _kind(token) == "PHRASE":
+            node = tree.Phrase(token[1:-1], scope or ())
+            self._counted(NAMES.findall(token))
+        elif isinstance(word := self._word(token, token), str):
+            node = tree.Term(word, scope or ())
+        else:
+            node = replace(word, fields=scope or ())
+        return _NOTHING if scope is None else node
+
+    def _word(self, word: str, token: Token) -> str | tree.Affix:
+        """Converts a word of `token`, which may have a star on either side."""
+        is_suffix = word[0] == "*"
+        # A final star is literal if an odd number of backslashes precedes it.
+        is_prefix = word[-1] == "*" and (len(word) - len(word[:-1].rstrip("\\"))) % 2 == 1
+        text = unescape(self._value(word[is_suffix : len(word) - is_prefix], token))
+        if is_prefix or is_suffix:
+            return tree.Affix(text, "infix" if is_prefix and is_suffix else "prefix" if is_prefix else "suffix")
+        return text
+
+    def _tags(self, token: Token) -> Iterable[str | tree.Affix]:
+        words: list[Any] = []
+        for part in TAG_PARTS.finditer(token[1:-1] + "|"):
+            wildcard, word, symbol = part.groups()
+            if wildcard:
+                raise unsupported("wildcard matching (w'pattern')")
+            if word:
+                words += self._counted([self._word(word, token)])
+            elif symbol == "|" and len(words) == 1:
+                yield words.pop()
+            elif symbol == "|" and words and all(isinstance(each, str) for each in words):
+                yield " ".join(words)
+                words.clear()
+            elif symbol:
+                raise _error(token, "expected tags separated by |; escape punctuation and spaces with a backslash")
+
+    def _brackets(self, field: bytes, arguments: list[Token]) -> Node:
+        first = arguments[0]
+        if first.upper() == "VECTOR_RANGE" and len(arguments) == 3:
+            self._require_dialect_2(first, "VECTOR_RANGE")
+            radius = self._amount("the radius of VECTOR_RANGE", arguments[1])
+            return tree.VectorRange(field, radius, self._vector(arguments[2]))
+        if len(arguments) == 4 or first.upper() in _GEO_PREDICATES:
+            raise unsupported("a GEO or GEOSHAPE filter")
+        if len(arguments) == 2:
+            low, high = (self._number(each, each.removeprefix("(").lstrip()) for each in arguments)
+            return tree.Range(field, low, high, first[0] == "(", arguments[1][0] == "(")
+        if len(arguments) > 2:
+            raise _error(first, "expected a range")
+        self._require_dialect_2(first, "a range with one value")
+        value = self._number(first, first)
+        return tree.Range(field, value, value)
+
+    def _comparison(self, compared: Token, argument: Token) -> Node:
+        self._require_dialect_2(compared, "a comparison")
+        [name] = NAMES.findall(compared)
+        field, operator, value = _name(name), compared[1 + len(name) :].lstrip(), self._number(argument, argument)
+        if operator[0] == "<":
+            return tree.Range(field, -_INFINITY, value, excludes_high=operator == "<")
+        if operator[0] == ">":
+            return tree.Range(field, value, _INFINITY, excludes_low=operator == ">")
+        equal = tree.Range(field, value, value)
+        return equal if operator == "==" else tree.Not(equal)
+
+    # --- KNN and attributes
+
+    def nearest(self, selected: Node, item: Any) -> Node:
+        *arguments, attributes = item.children
+        self._require_dialect_2(arguments[0], "KNN")
+        if arguments[0].upper() != "KNN" or len(arguments) < 4 or len(arguments) % 2 or arguments[2][0] != "@":
+            raise _error(arguments[0], "expected KNN count @field $vector, and options with their values")
+        count, field = self._integer("the count of KNN", arguments[1], 0, NEAREST_MAX), _field(arguments[2])
+        node = tree.Nearest(selected, count, field, self._vector(arguments[3]), b"__%b_score" % field)
+        options = list(zip(arguments[4::2], arguments[5::2], strict=True))
+        return self._with_attributes(node, options + (_attributes(attributes) if attributes else []))
+
+    def _with_attributes(self, node: Node, attributes: list[tuple[Token, Token]]) -> Node:
+        weight = None
+        if isinstance(node, tree.Weighted):
+            node, weight = node.child, node.weight
+        seen = set()
+        for token, value in attributes:
+            name = "YIELD_DISTANCE_AS" if token.upper() == "AS" else token.removeprefix("$").upper()
+            if name in seen:
+                raise _error(token, "the attribute is given twice")
+            seen.add(name)
+            if name == "WEIGHT" and not isinstance(node, tree.Nearest):
+                weight = self._amount("$weight", value, 1e6)
+            elif name == "YIELD_DISTANCE_AS" and isinstance(node, tree.Nearest | tree.VectorRange):
+                node = replace(node, alias=_name(self._value(value, value)))
+            elif name == "EF_RUNTIME" and isinstance(node, tree.Nearest):
+                node = replace(node, ef_runtime=self._integer(name, value, 1, (1 << 31) - 1))
+            elif name == "EPSILON" and isinstance(node, tree.VectorRange):
+                node = replace(node, epsilon=self._amount("$EPSILON", value, 1e6))
+            elif name in ("WEIGHT", "YIELD_DISTANCE_AS", "EF_RUNTIME", "EPSILON"):
+                raise _error(token, "the attribute does not apply to this expression")
+            else:
+                raise unsupported(f"the query attribute {token[:40]}")
+        return node if weight is None else tree.Weighted(node, weight)
+
+    # --- values
+
+    def _value(self, word: str, token: Token) -> str:
+        """The text of a literal, a quoted string or a parameter, with its escapes."""
+        if word[:1] in ('"', "'"):
+            return word[1:-1]
+        if word[:1] != "$":
+            return word
+        value = self._parameter(word, token)
+        self._bytes_left -= len(value)
+        if self._bytes_left < 0:
+            raise _too_long()
+        return _decode(value)
+
+    def _parameter(self, word: str, token: Token) -> bytes:
+        self._require_dialect_2(token, "a parameter")
+        value = self._params.get(_name(word[1:]))
+        if value is None:
+            raise errors.generic(f"No such parameter `{printable(word[1:41])}`")
+        return value
+
+    def _vector(self, token: Token) -> bytes:
+        if token[0] != "$":
+            raise _error(token, "a vector must be a parameter")
+        return self._parameter(token, token)
+
+    def _number(self, token: Token, word: str) -> float:
+        sign = word[0] if word.startswith(("-$", "+$")) else ""
+        value = parse_number(self._value(word.removeprefix(sign), token))
+        if value is None:
+            raise _error(token, "expected a number")
+        return -value if sign == "-" else value
+
+    def _amount(self, what: str, token: Token, maximum: float = _INFINITY) -> float:
+        value = self._number(token, token)
+        if not 0 <= value <= maximum:
+            raise errors.generic(f"{what} must be a number from 0 to {maximum:.0f}")
+        return value
+
+    def _integer(self, what: str, token: Token, minimum: int, maximum: int) -> int:
+        value = self._number(token, token)
+        if not (minimum <= value <= maximum and value.is_integer()):
+            raise errors.generic(f"{what} must be an integer from {minimum} to {maximum}")
+        return int(value)
+
+    def _counted(self, values: list[Any]) -> list[Any]:
+        self._values += len(values)
+        if self._values > VALUES_MAX:
+            raise errors.generic(f"query exceeds the maximum of {VALUES_MAX} tags, fields and words of phrases")
+        return values
+
+    def _require_dialect_2(self, token: Token, feature: str) -> None:
+        if self._is_dialect_1:
+            raise _error(token, f"{feature} requires DIALECT 2")
+
+
+def _kind(item: Token | Tree[Token]) -> str:
+    """The name of an item's rule or terminal. A word is a TERM, a PHRASE or, if it has a star, an AFFIX."""
+    if isinstance(item, Tree):
+        return str(item.data)
+    if item.type != "WORD":
+        return item.type
+    if item[0] == "*" or (item[-1] == "*" and item[-2] != "\\"):
+        return "AFFIX"
+    return "PHRASE" if item[0] in "\"'" else "TERM"
+
+
+def _is_star(item: Any) -> bool:
+    while _kind(item) == "expression" and len(item.children) == 1:
+        [item] = item.children
+    return _kind(item) == "STAR"
+
+
+def _join(operator: type[tree.And | tree.Or], left: Node, right: Node) -> Node:
+    first, second = (each.children if isinstance(each, operator) else (each,) for each in (left, right))
+    return operator(first + second)
+
+
+def _attributes(item: Any) -> list[tuple[Token, Token]]:
+    return list(zip(item.children[::2], item.children[1::2], strict=True))
+
+
+def _field(token: Token) -> bytes:
+    names = NAMES.findall(token)
+    if len(names) != 1:
+        raise _error(token, "expected one field")
+    return _name(names[0])
+
+
+def _name(text: str) -> bytes:
+    return unescape(text).encode("utf-8", "surrogateescape")
+
+
+def _decode(text: bytes) -> str:
+    return text.decode("utf-8", "surrogateescape")
+
+
+def _error(token: Token, reason: str) -> RespError:
+    return syntax_error(token.start_pos, token, reason)
+
+
+def _too_long() -> RespError:
+    return errors.generic(f"query exceeds maximum allowed size ({QUERY_BYTES_MAX >> 10} KiB)")
