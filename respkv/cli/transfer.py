@@ -196,6 +196,8 @@ def failed(error: Exception) -> int:
     text = str(error)
     if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
         text += "; --replace overwrites existing keys and functions, and --keep-existing keeps them"
+    elif "already exists (FT." in text:
+        text += "; --replace overwrites existing search indexes and aliases, and --keep-existing keeps them"
     elif text.startswith("NOAUTH"):
         text = with_login_hint(text)
     print_error(text)
@@ -252,7 +254,7 @@ def _import_as_replica(
     addresses = list(masters.values()) or [first.address]
     with ExitStack() as closing:
         following = Following(
-            job.target, master_count=len(addresses), only_database=job.only_database, tunables=job.tunables
+            job.target, master_count=len(addresses), only_database=job.only_database, tunables=job.tunables, warn=warn
         )
         closing.enter_context(following)
         replications: list[Replication] = []

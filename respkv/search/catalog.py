@@ -87,6 +87,16 @@ def remove(db: Db, definition: Definition) -> None:
     db.written.delete(index_key(definition.name))
 
 
+def stored_keys(db: Db) -> list[bytes]:
+    """The internal keys of all definitions and aliases."""
+    return db.system_keys(index_key(b"")) + db.system_keys(alias_key(b""))
+
+
+def clear(db: Db) -> None:
+    for key in stored_keys(db):
+        db.written.delete(key)
+
+
 def put_alias(db: Db, alias: bytes, definition: Definition) -> None:
     """Adds or redirects an alias. Raises RespError if an index has that name or the limit is reached."""
     if db.system_value(index_key(alias)) is not None:

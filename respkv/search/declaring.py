@@ -8,6 +8,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from respkv import errors
+from respkv.documents.paths import compile_path
 from respkv.printable import printable
 from respkv.search.schema import AnyField, Component, Definition, Metric, NumericField, TagField, TextField, VectorField
 from respkv.search.words import Words, unsupported
@@ -154,6 +155,8 @@ def _field(words: Words, on_json: bool) -> AnyField:
     if kind is None:
         raise errors.generic(f"Invalid field type for field `{printable(name)}`")
     words.take("SCHEMA")
+    if on_json:
+        compile_path(identifier)
     attributes = _vector_attributes(words) if kind is VectorField else {}
     if kind is TagField and on_json:
         attributes["separator"] = b""

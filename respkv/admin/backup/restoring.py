@@ -18,6 +18,7 @@ from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.times import format_time
 from respkv.admin.transfer.backup import write_keys
 from respkv.admin.transfer.copying import OnProgress, libraries_in
+from respkv.admin.transfer.declarations import Command, declarations_of
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.files import Output, Writer
 from respkv.admin.transfer.users import AUX_FIELD
@@ -33,7 +34,10 @@ from respkv.storage.errors import EngineUnavailable, StorageError
 
 @dataclass(frozen=True)
 class Selection:
-    """What a restore includes. A `database` or `pattern` of None selects all."""
+    """What a restore includes. A `database` or `pattern` of None selects all.
+
+    Search indexes and their aliases are included if all keys of database 0 are.
+    """
 
     database: int | None = None
     pattern: bytes | None = None
@@ -48,6 +52,7 @@ class Contents:
     Attributes:
         expired_count: the keys that were left out because they have expired since the point.
         libraries: the code of each function library.
+        declarations: those of the search indexes and their aliases.
         users: in the format of an ACL file; empty unless they are selected.
     """
 
@@ -55,6 +60,7 @@ class Contents:
     expired_count: int = 0
     databases: set[int] = field(default_factory=set)
     libraries: list[bytes] = field(default_factory=list)
+    declarations: list[Command] = field(default_factory=list)
     users: bytes = b""
 
 
@@ -134,6 +140,9 @@ class Restore:
         if self._selection.with_functions:
             writer.add_libraries(payload := first_shard.scripts.libraries.dump())
             self._contents.libraries = libraries_in(payload)
+        if not self._selection.database and self._selection.pattern is None:
+            self._contents.declarations = declarations_of(first_shard.db)
+            writer.add_declarations(self._contents.declarations)
         return writer
 
     def _keys(self, db: Db, point_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:

@@ -9,6 +9,7 @@ from respkv.admin.backup.restoring import Contents, Selection
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import gather
 from respkv.admin.transfer.copying import libraries_at
+from respkv.admin.transfer.declarations import declarations_at
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.source import is_cluster
 from respkv.keyspace.system import DATABASES_MAX
@@ -43,6 +44,13 @@ def check_target(target: Address, selection: Selection, contents: Contents, *, a
             if existing.get(name := _name_of(code), code) != code:
                 raise ClientError(
                     f"the target has another version of the function library '{printable(name)}'; {_EXISTING_REMEDY}"
+                )
+    if contents.declarations and not allows_existing:
+        declared = {command[1]: command for command in declarations_at(target) or ()}
+        for command in contents.declarations:
+            if declared.get(command[1], command) != command:
+                raise ClientError(
+                    f"the target has another search index or alias named '{printable(command[1])}'; {_EXISTING_REMEDY}"
                 )
 
 

@@ -20,6 +20,7 @@ import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import users
 from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer.declarations import declarations_of
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.files import Writer
 from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
@@ -165,6 +166,7 @@ class _Export:
                 machine = Machine(engine)
                 if snapshot.shard == 0:
                     self._writer.add_libraries(machine.scripts.libraries.dump())
+                    self._writer.add_declarations(declarations_of(machine.db))
                 self._write_keys(machine, (_PROGRESS_SCALE - 1) * snapshot.size_bytes / max(1, len(engine)))
         except StorageError as error:
             raise ClientError(f"the snapshot of shard {snapshot.shard} cannot be read: {error}") from None

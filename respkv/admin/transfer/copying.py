@@ -8,7 +8,8 @@ from mmap import ACCESS_READ, mmap
 from typing import IO, Final
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer.files import FileError, Key, Library, Position, check, read
+from respkv.admin.transfer.declarations import CREATE, declarations_at
+from respkv.admin.transfer.files import Declaration, FileError, Item, Key, Position, check, read
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.restorer import Restorer
 from respkv.admin.transfer.tally import Tally
@@ -19,8 +20,8 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 OnProgress = Callable[[int, int], None]
 """A progress callback that takes `(done, total)`."""
-Admit = Callable[[Key | Library], bool]
-"""A predicate that decides whether a key or function library is restored. It may be called twice for one item."""
+Admit = Callable[[Item], bool]
+"""A predicate that decides whether an item is restored. It may be called twice for one item."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000
 _LIBRARY_BYTES_MAX: Final = 512 << 20
 
@@ -51,6 +52,7 @@ def copy_file(
     tally = tally or Tally()
     is_in_range, checked = cache(partial(has_database, nodes, tunables)), 0
     existing_libraries = cache(lambda: {rdb.dump_libraries([code]) for code in libraries_at(nodes[0])})
+    existing_declarations = cache(lambda: set(declarations_at(nodes[0]) or ()))
 
     def is_selected(key: Key) -> bool:
         return only_database in (None, key.position.database)
@@ -58,7 +60,10 @@ def copy_file(
     def is_copied(key: Key) -> bool:
         return is_selected(key) and not _unsupported(key) and is_in_range(key.position.database)
 
-    def is_needed(item: Key | Library) -> bool:
+    def is_needed(item: Item) -> bool:
+        if isinstance(item, Declaration):
+            may_be_dropped = replaces and item.command[0] != CREATE  # replacing an index deletes its aliases
+            return not only_database and (may_be_dropped or item.command not in existing_declarations())
         return is_copied(item) if isinstance(item, Key) else item.payload not in existing_libraries()
 
     def inspect(key: Key) -> None:
@@ -73,7 +78,7 @@ def copy_file(
         on_progress(size // 10 + at * 9 // 10, size)
 
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        check(data, inspect)
+        check(data, inspect, unsupported.warn_of_foreign_indexes)
         unsupported.report()
         with Target[Position](nodes, tunables) as target:
             restorer = Restorer(target, tally, "replace" if replaces else "keep" if keeps_existing else "fail")
@@ -111,8 +116,8 @@ def libraries_in(payload: bytes) -> list[bytes]:
     return rdb.load_libraries(payload, _LIBRARY_BYTES_MAX)
 
 
-def _copy(items: Iterable[Key | Library], restorer: Restorer, on_offset: Callable[[int], None], admit: Admit) -> None:
-    """Submits the keys and libraries that `admit` accepts."""
+def _copy(items: Iterable[Item], restorer: Restorer, on_offset: Callable[[int], None], admit: Admit) -> None:
+    """Submits the items that `admit` accepts."""
     for count, item in enumerate(items, 1):
         if admit(item):
             restorer.restore(item)

@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from mmap import ACCESS_READ, mmap
 from typing import IO, Final, NamedTuple, Protocol
 
+from respkv.admin.transfer import declarations
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
@@ -37,6 +38,8 @@ _SLOT_INFO, _LIBRARY, _MODULE, _IDLE, _FREQUENCY, _AUX, _SIZES, _EXPIRE_MS, _EXP
 _MODULE_END, _MODULE_NUMBERS, _MODULE_FLOAT, _MODULE_DOUBLE, _MODULE_STRING = 0, (1, 2), 3, 4, 5
 _MODULE_CODE, _ARRAY_CODE = 7, 28
 _MODULE_NAME_ALPHABET: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_SEARCH_MODULES: Final = ("ft_index0", "Vk-Search")  # of Redis and Valkey
+_EMPTY_METADATA_BYTES: Final = 24  # without an index, it has only the module ID and a few numbers
 _ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)  # the tags of an array's elements
 _EOF_MARK: Final = re.compile(rb"(?:[0-9a-f]{40})?\Z")
 _MS: Final = struct.Struct("<Q")
@@ -47,7 +50,7 @@ class FileError(Exception):
 
 
 class Position(NamedTuple):
-    """The byte offset at which a key or library starts in the file, and the database that is selected there."""
+    """The byte offset at which an item starts in the file, and the database that is selected there."""
 
     at: int = HEAD_BYTES
     database: int = 0
@@ -73,6 +76,16 @@ class Library(NamedTuple):
     payload: bytes
 
 
+class Declaration(NamedTuple):
+    """A search index or alias in an RDB file (`respkv.admin.transfer.declarations`)."""
+
+    position: Position
+    command: declarations.Command
+
+
+Item = Key | Library | Declaration
+
+
 def version_of(data: bytes | mmap) -> int:
     """Returns the RDB version in the file's header. Raises FileError if it is not an RDB file."""
     head = data[:HEAD_BYTES]
@@ -88,26 +101,34 @@ def is_rdb(data: bytes | mmap) -> bool:
     return data[:HEAD_BYTES].startswith(tuple(_MAGICS))
 
 
-def check(data: bytes | mmap, on_key: Callable[[Key], None] = lambda _key: None) -> None:
+def check(
+    data: bytes | mmap,
+    on_key: Callable[[Key], None] = lambda _key: None,
+    on_foreign_indexes: Callable[[], None] = lambda: None,
+) -> None:
     """Verifies the structure and the checksum of a whole file, and calls `on_key` for each key.
 
     Raises FileError if the file is corrupt or unsupported.
 
     The output of `redis-cli --rdb -` is accepted; it ends with the EOF mark of a diskless replication.
     """
-    end = check_prefix(data, on_key)
+    end = check_prefix(data, on_key, on_foreign_indexes)
     if not _EOF_MARK.match(data, end):
         raise FileError(f"unexpected data after the end of the RDB file, at byte {end}")
 
 
-def check_prefix(data: bytes | mmap, on_key: Callable[[Key], None] = lambda _key: None) -> int:
+def check_prefix(
+    data: bytes | mmap,
+    on_key: Callable[[Key], None] = lambda _key: None,
+    on_foreign_indexes: Callable[[], None] = lambda: None,
+) -> int:
     """Verifies the RDB file with which `data` starts, and returns its size.
 
     Raises FileError if the file is corrupt or unsupported.
 
-    `on_key` is called for each key, with an empty payload.
+    `on_key` is called for each key, with an empty payload, and `on_foreign_indexes` if the file has any.
     """
-    items = _items(data, Position(), with_payloads=False)
+    items = _items(data, Position(), on_foreign_indexes, with_payloads=False)
     end = 0
     while not end:
         try:
@@ -127,16 +148,18 @@ def check_prefix(data: bytes | mmap, on_key: Callable[[Key], None] = lambda _key
     return end + FOOTER_BYTES
 
 
-def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Key | Library]:  # noqa: B008 - it never changes
-    """Yields the file's keys and libraries in order, starting at `first`.
+def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Item]:  # noqa: B008 - it never changes
+    """Yields the file's items in order, starting at `first`.
 
     Raises FileError if the file is corrupt or unsupported.
     """
-    return _items(data, first, with_payloads=True)
+    return _items(data, first, lambda: None, with_payloads=True)
 
 
-def _items(data: bytes | mmap, first: Position, *, with_payloads: bool) -> Generator[Key | Library, None, int]:
-    """Yields the keys and libraries from `first` on, and returns the offset after the end opcode."""
+def _items(
+    data: bytes | mmap, first: Position, on_foreign_indexes: Callable[[], None], *, with_payloads: bool
+) -> Generator[Item, None, int]:
+    """Yields the items from `first` on, and returns the offset after the end opcode."""
     version = version_of(data)
     source = Reader(data, first.at, len(data), version=version, available_bytes=_ANY_SIZE)
     position, expire_ms, name = first, 0, b""
@@ -155,6 +178,14 @@ def _items(data: bytes | mmap, first: Position, *, with_payloads: bool) -> Gener
             elif opcode == _LIBRARY:
                 yield Library(position, rdb.dump_libraries([source.string()]))
                 position = Position(source.at, position.database)
+            elif opcode == _AUX:
+                field, value = source.string(), source.string()
+                if field == declarations.AUX_FIELD:
+                    yield Declaration(position, declarations.decode(value))
+                    position = Position(source.at, position.database)
+            elif opcode == _MODULE:
+                if _skip_module_metadata(source):
+                    on_foreign_indexes()
             elif opcode >= _SLOT_INFO:
                 _skip(opcode, source)
             else:
@@ -231,6 +262,13 @@ def _skip_module_data(source: Reader) -> str:
     return "".join(_MODULE_NAME_ALPHABET[module_id >> shift & 63] for shift in range(58, 9, -6))
 
 
+def _skip_module_metadata(source: Reader) -> bool:
+    """Skips a module's metadata, and returns whether it holds search indexes."""
+    start = source.at
+    name = _skip_module_data(source)
+    return name in _SEARCH_MODULES and source.at - start > _EMPTY_METADATA_BYTES
+
+
 def _skip_array(source: Reader) -> None:
     """Skips an array of Redis 8.8: a count, an optional insert cursor, and an index, tag and value per element."""
     count = source.length()
@@ -249,10 +287,7 @@ def _skip_array(source: Reader) -> None:
 
 def _skip(opcode: int, source: Reader) -> None:
     """Skips a metadata item, which does not affect any key's value."""
-    if opcode == _AUX:
-        source.string()
-        source.string()
-    elif opcode == _SIZES:
+    if opcode == _SIZES:
         source.length()
         source.length()
     elif opcode == _SLOT_INFO:
@@ -262,8 +297,6 @@ def _skip(opcode: int, source: Reader) -> None:
         source.length()
     elif opcode == _FREQUENCY:
         source.take(1)
-    elif opcode == _MODULE:
-        _skip_module_data(source)
     else:
         raise rdb.BadFormat
 
@@ -305,6 +338,11 @@ class Writer:
     def add_libraries(self, payload: bytes) -> None:
         """Adds the libraries in a FUNCTION DUMP payload."""
         self._write(payload[: 1 - rdb.OVERHEAD_BYTES])
+
+    def add_declarations(self, commands: Iterable[declarations.Command]) -> None:
+        for command in commands:
+            value = declarations.encode(command)
+            self._write(bytes((_AUX,)) + encode_string(declarations.AUX_FIELD) + encode_string(value))
 
     def _write(self, part: bytes) -> None:
         self._parts.append(part)

@@ -16,7 +16,7 @@ up to that offset are skipped.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Self
@@ -24,7 +24,8 @@ from typing import Final, Self
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.deadlines import NEVER, Deadlines
-from respkv.admin.transfer.files import Key, Library
+from respkv.admin.transfer.declarations import changes_indexes, replay_index_change
+from respkv.admin.transfer.files import Declaration, Item, Library
 from respkv.admin.transfer.pieces import restoring
 from respkv.admin.transfer.protocol import interpreting
 from respkv.admin.transfer.replication import START_AGAIN, Replication, Write
@@ -95,7 +96,8 @@ class Following:
 
     Raises ClientError when the import cannot continue.
 
-    With `only_database`, writes to the other databases are ignored.
+    With `only_database`, writes to the other databases are ignored. `warn` reports the search commands that the target
+    rejects.
     """
 
     def __init__(
@@ -105,12 +107,14 @@ class Following:
         master_count: int,
         only_database: int | None = None,
         tunables: Tunables = DEFAULT_TUNABLES,
+        warn: Callable[[str], None] = lambda _text: None,
     ) -> None:
         self.write_count = 0
         self.copy_count = 0  # keys that were copied again
         self.copy_error = ""  # why stale keys cannot be copied at the moment
         self.replays = True  # if False, all keys that are written are copied again
         self._nodes = nodes
+        self._warn = warn
         self._tunables = tunables
         self._connection: Target[PlannedWrite | None] | None = None
         self._masters: list[_Master] = []
@@ -136,12 +140,14 @@ class Following:
         """Adds a master whose writes are followed. Call it before that master's snapshot is copied."""
         self._masters.append(_Master(replication))
 
-    def admit(self, item: Key | Library) -> bool:
-        """Records a key or function library of the newest master's RDB snapshot, and returns whether to restore it.
+    def admit(self, item: Item) -> bool:
+        """Records an item of the newest master's RDB snapshot, and returns whether to restore it.
 
         The newest master is that of the last `add_master` call.
         """
         master = self._masters[-1]
+        if isinstance(item, Declaration):
+            return True
         if isinstance(item, Library):
             return self._libraries.setdefault(item.payload, master) is master
         self._databases.add(item.position.database)
@@ -277,6 +283,9 @@ class Following:
     def _execute_keyless(self, master: _Master, write: Write) -> None:
         """Executes FLUSHALL, SWAPDB, FUNCTION and the like. An error is fatal, except for SWAPDB."""
         name = write.command[0]
+        if changes_indexes(write.command):
+            replay_index_change(self._target, write.command, self._warn)
+            return
         if name in _FLUSHING and self._holders:
             raise ClientError(f"one of several masters ran {name.decode()}; {START_AGAIN}")
         self._deadlines.record_keyless(write.database, write.command)

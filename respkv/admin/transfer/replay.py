@@ -20,7 +20,8 @@ from typing import Any, Final, NamedTuple
 
 from respkv.admin.transfer import aof, files
 from respkv.admin.transfer.copying import OnProgress
-from respkv.admin.transfer.files import FileError, Key, Library, Output, Writer
+from respkv.admin.transfer.declarations import changes_indexes, is_without_effect
+from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
 from respkv.admin.transfer.pieces import STRING_CODE, restoring
 from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
 from respkv.admin.transfer.scratch import FROZEN_MS, ScratchShard
@@ -29,6 +30,7 @@ from respkv.commands.core.table import COMMANDS, resolve
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import UNLIMITED
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
+from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.shard.protocol.operations import can_run
 from respkv.shard.protocol.runs import command_of, sent_by
@@ -106,7 +108,8 @@ class _Replay:
 
     def load(self, data: bytes | mmap) -> int:
         """Applies one file, and returns the offset after its last complete command or transaction."""
-        start = files.check_prefix(data) if files.is_rdb(data) else 0
+        warn = self._unsupported.warn_of_foreign_indexes
+        start = files.check_prefix(data, on_foreign_indexes=warn) if files.is_rdb(data) else 0
         end, database = aof.complete_end(data, start), 0
         for item in files.read(data) if start else ():
             self._at = item.position.at
@@ -127,6 +130,7 @@ class _Replay:
         """Writes the result as an RDB file, and records the unsupported keys that still exist."""
         writer = Writer(output)
         writer.add_libraries(self._shard.libraries())
+        writer.add_declarations(self._shard.declarations())
         for stored_in, stored_name, expire_ms, payload in self._shard.live_keys():
             name = self._aliased.get(stored_name, stored_name)
             is_short_string = payload[0] == STRING_CODE and len(payload) <= _PLACEHOLDER_BYTES_MAX
@@ -137,10 +141,12 @@ class _Replay:
                 writer.add(self._stored_in.index(stored_in), name, expire_ms, payload)
         writer.close()
 
-    def _restore(self, item: Key | Library) -> None:
+    def _restore(self, item: Item) -> None:
         database = item.position.database
         if isinstance(item, Library):
             self._add(0, [b"FUNCTION", b"RESTORE", item.payload, b"REPLACE"])
+        elif isinstance(item, Declaration):
+            self._change_indexes(list(item.command))
         elif database >= DATABASES_MAX:
             self._unsupported.add("key", out_of_range(database), item.name)
         elif item.unsupported_type:
@@ -163,6 +169,8 @@ class _Replay:
         others = list(map(_checked_database, other_databases(command)))
         if max([0 if name in _GLOBAL else database, *others]) >= DATABASES_MAX:
             self._replay_out_of_range(database, others, command)
+        elif changes_indexes(command):
+            self._change_indexes(command)
         elif name not in COMMANDS:
             self._replay_unknown(database, command)
         elif not can_run(command) or not _is_data_command(command):
@@ -180,6 +188,17 @@ class _Replay:
             self._flush(min([SYSTEM_CLOCK.unix_ms(), *(at_ms - 1 for at_ms in expiries)]))
         else:
             self._add(0 if name in _GLOBAL else database, _with_absolute_ttl(command))
+
+    def _change_indexes(self, command: list[bytes]) -> None:
+        """Executes a search command, or records it as unsupported. Indexes stay in database 0 after a SWAPDB."""
+        self._flush()
+        reason = "which respkv does not have"
+        if can_run(command) and _is_data_command(command):
+            failure = self._shard.execute([command])
+            if failure is None or is_without_effect(failure[1].text):
+                return
+            reason = f"which failed with `{failure[1].text}`"
+        self._unsupported.add("command", f"named {printable(command[0][:40])}, {reason}", command[1])
 
     def _replay_out_of_range(self, database: int, others: list[int], command: list[bytes]) -> None:
         """Records a command that uses a database above respkv's maximum as unsupported, and skips it.

@@ -1,4 +1,4 @@
-"""Writes keys and function libraries to an import's target, and counts what became of them.
+"""Writes the items of an RDB file to an import's target, and counts what became of them.
 
 A key appears whole or not at all, so an import that has stopped can be continued by one that keeps existing keys. For
 that, a large collection is assembled under a *staging key* and then renamed. Its name depends only on the key's name,
@@ -14,7 +14,8 @@ from typing import Any, Final, Literal
 
 import hiredis
 
-from respkv.admin.transfer.files import Key, Library, Position
+from respkv.admin.transfer.declarations import CREATE
+from respkv.admin.transfer.files import Declaration, Item, Key, Library, Position
 from respkv.admin.transfer.pieces import is_large, restoring, string_in
 from respkv.admin.transfer.tally import Tally
 from respkv.admin.transfer.target import Target, TargetError
@@ -23,7 +24,7 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 
 OnExisting = Literal["fail", "keep", "replace"]
-"""What an import does with a key or library that the target already has."""
+"""What an import does with a key, library, index or alias that the target already has."""
 
 _STAGING_MARK: Final = b":respkv-import:"
 
@@ -57,7 +58,7 @@ class Restorer:
         if self._is_new(key):
             self._tally.copied += 1
 
-    def restore(self, item: Key | Library) -> None:
+    def restore(self, item: Item) -> None:
         """Submits an item. Its outcome is known at the latest when the target is flushed."""
         self._tally.is_partial = True
         replaces = self._on_existing == "replace"
@@ -66,6 +67,8 @@ class Restorer:
         if isinstance(item, Library):
             command = "FUNCTION", "RESTORE", item.payload, "REPLACE" if replaces else "APPEND"
             self._target.add(0, command, item.position, on_reply=partial(self._library_replied, item))
+        elif isinstance(item, Declaration):
+            self._declare(item)
         elif not is_large(item.payload):
             self._submit(item, *restoring(item.name, item.expire_ms, item.payload, replaces=replaces))
         elif (value := string_in(item.name, item.payload)) is not None:
@@ -73,9 +76,32 @@ class Restorer:
         else:
             self._restore_collection(item)
 
-    def _is_new(self, item: Key | Library) -> bool:
+    def _is_new(self, item: Item) -> bool:
         is_new, self._last_at = item.position.at > self._last_at, max(self._last_at, item.position.at)
         return is_new
+
+    def _declare(self, item: Declaration) -> None:
+        name, *words = item.command
+        replaces = self._on_existing == "replace"
+        if replaces and name != CREATE:
+            self._target.add(0, ("FT.ALIASUPDATE", *words), item.position)
+            return
+        tolerates_existing = self._on_existing != "fail" or item.position.at <= self._repeated_until
+        existing = []
+
+        def on_reply(reply: Any) -> bool:
+            if str(reply).endswith("already exists"):
+                existing.append(item)
+                return tolerates_existing
+            return not isinstance(reply, hiredis.ReplyError)
+
+        self._target.add(0, item.command, item.position, on_reply=on_reply)
+        self._target.flush()
+        if existing and replaces:
+            self._target.add(0, ("FT.DROPINDEX", words[0]), item.position)
+            self._target.add(0, item.command, item.position)
+        elif existing and self._on_existing == "keep":
+            self._tally.kept_declarations += 1
 
     def _restore_string(self, key: Key, value: bytes) -> None:
         replaces, database = self._on_existing == "replace", key.position.database

@@ -21,6 +21,14 @@ _DROPPED: Final = frozenset(
         b"TRIMSLOTS",  # removes keys that another master has taken over (Redis 8.4)
     )
 )
+_SEARCH_NAMES: Final = {
+    b"FT._CREATEIFNX": b"FT.CREATE",
+    b"FT._ALTERIFNX": b"FT.ALTER",
+    b"FT._ALIASADDIFNX": b"FT.ALIASADD",
+    b"FT._ALIASDELIFX": b"FT.ALIASDEL",
+    **dict.fromkeys((b"FT.DROP", b"FT._DROPIFX", b"FT._DROPINDEXIFX"), b"FT.DROPINDEX"),
+}
+"""The client commands for the other forms in which Redis replicates changes to search indexes."""
 _STREAM_FLAGS: Final = frozenset((b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED"))
 _DROPPED_STREAM_OPTIONS: Final = {b"LIMIT": 2, b"IDMPAUTO": 2, b"IDMP": 3}
 """The dropped options of XADD and XTRIM, each with its length in words.
@@ -38,6 +46,10 @@ def for_client(command: list[bytes]) -> list[bytes] | None:
         return [name, command[1], *_stream_arguments(command[2:])]
     if name == b"FUNCTION":
         return [name, *_repeatable_function(command[1].upper(), command[2:])]
+    if name.startswith((b"FT.", b"_FT.")):
+        name = _SEARCH_NAMES.get(name := name.removeprefix(b"_"), name)
+        # A master replicates the deletion of each document by itself.
+        return [name, command[1]] if name == b"FT.DROPINDEX" else [name, *command[1:]]
     return [b"RESTORE" if name == b"RESTORE-ASKING" else name, *command[1:]]
 
 

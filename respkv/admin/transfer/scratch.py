@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import respkv.commands  # noqa: F401 - fills the table
+from respkv.admin.transfer.declarations import Command, declarations_of
 from respkv.admin.transfer.dumping import live_keys
 from respkv.reply import RespError
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
@@ -86,6 +87,9 @@ class ScratchShard:
     def libraries(self) -> bytes:
         """The shard's function libraries, as the payload of FUNCTION DUMP."""
         return self._machine.scripts.libraries.dump()
+
+    def declarations(self) -> list[Command]:
+        return declarations_of(self._machine.db)
 
     def live_keys(self) -> Iterator[tuple[int, bytes, int, bytes]]:
         """Yields the database, name, expiry and DUMP payload of each key that has not expired by the system clock."""

@@ -15,6 +15,7 @@ class Tally:
     Attributes:
         copied: the keys that were written.
         kept, kept_libraries: the keys and function libraries that were left out because the target has their names.
+        kept_declarations: the same for search indexes and aliases.
         unconfirmed: the keys that were submitted, but have no reply yet.
         doubtful: the copied keys that existed when they were sent again after a failure. The first attempt may have
             written them, or the target had them before.
@@ -25,6 +26,7 @@ class Tally:
     copied: int = 0
     kept: int = 0
     kept_libraries: int = 0
+    kept_declarations: int = 0
     unconfirmed: int = 0
     doubtful: int = 0
     followed: int = 0
@@ -39,6 +41,8 @@ class Tally:
             parts.append(
                 f"{self.kept_libraries} existing function librar{'ies' if self.kept_libraries > 1 else 'y'} kept"
             )
+        if self.kept_declarations:
+            parts.append(f"{counted(self.kept_declarations, 'existing search index name')} kept")
         return ", ".join(parts)
 
     def describe_written(self) -> str:

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from respkv.admin.transfer.declarations import FOREIGN_INDEXES
 from respkv.admin.transfer.files import FileError
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX
@@ -35,6 +36,10 @@ class Unsupported:
         examples, shown = self._examples.setdefault((noun, reason), []), key[:_EXAMPLE_BYTES_MAX]
         if len(examples) < _EXAMPLES_MAX and shown not in examples:
             examples.append(shown)
+
+    def warn_of_foreign_indexes(self) -> None:
+        """Foreign indexes do not stop an import, because they hold no data of their own."""
+        self._report(f"warning: {FOREIGN_INDEXES}")
 
     def report(self) -> None:
         """Reports and clears the unsupported keys and commands. Raises FileError if there are any, unless `skips`."""

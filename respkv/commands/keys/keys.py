@@ -17,6 +17,7 @@ from respkv.keyspace.events import EVICTED, GENERIC
 from respkv.keyspace.system import timed_key
 from respkv.keyspace.values import type_name
 from respkv.reply import OK, Reply, Simple
+from respkv.search import catalog
 
 
 def expire_keys(db: Db, keys: list[bytes]) -> int:
@@ -378,6 +379,7 @@ _keyspace_flush = partial(
 def flushall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _check_flush(args)
     db.flush_all()
+    catalog.clear(db.database(0))
     return OK
 
 
@@ -385,4 +387,6 @@ def flushall(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def flushdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     _check_flush(args)
     db.flush()
+    if not db.number:
+        catalog.clear(db)
     return OK

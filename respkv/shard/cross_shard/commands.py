@@ -72,6 +72,8 @@ def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]
     """Executes the command `args`, whose key arguments `keys` may be on several shards. Raises RespError."""
     if spec.name in _COMMANDS:
         return _COMMANDS[spec.name](shards, spec, args, keys)
+    if spec.group == "search" and spec.is_write:
+        _drop_partial_indexes(shards)
     if spec.fan_out is not None:
         return shards.fan_out(spec, args)
     return _with_copies(shards, spec, args, keys)
@@ -258,6 +260,20 @@ def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes
     for own in sizes if len(databases) > 1 else ():
         check_swappable(sum(map(_checked, own)))
     return shards.fan_out(spec, args)
+
+
+def _drop_partial_indexes(shards: Shards) -> None:
+    """Drops the search indexes that some shard lacks, which clients already see as absent.
+
+    In the cluster view, FLUSHALL drops the indexes of only some shards.
+    """
+    listed = [shards.submit(shard, [b"FT._LIST"]) for shard in shards.owning]
+    shards.wait()
+    names = [set(_checked(each).items) for each in listed]
+    complete = set.intersection(*names)
+    for shard, own in zip(shards.owning, names, strict=True):
+        for name in sorted(own - complete):
+            shards.submit(shard, [b"FT.DROPINDEX", name])
 
 
 # -- streams

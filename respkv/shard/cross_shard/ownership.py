@@ -19,7 +19,7 @@ class Ownership(NamedTuple):
 
     Attributes:
         owning: the shards that own slots, in ascending order. Commands on the whole keyspace apply to them. A shard
-            that gains its first slots receives the scripts and function libraries in the handover.
+            that gains its first slots receives the scripts, function libraries and index definitions in the handover.
     """
 
     shard_of_slot: Sequence[int]

@@ -107,7 +107,8 @@ class Acquire(_Struct):
     Attributes:
         parts: the number of parts that the target has acknowledged.
         rows: everything that those parts lack.
-        code: the stored key and source code of each of the source's scripts and function libraries.
+        code: the stored key and value of each of the source's scripts, function libraries, index definitions and
+            aliases.
         clock_ms, ahead_ms: the source's clock, and how far it is ahead of the time of day.
     """
 

@@ -18,6 +18,7 @@ from respkv.keyspace.slots import CopyAttempt, SlotRecord, slot_of_stored, slot_
 from respkv.keyspace.system import DATABASES_MAX, TYPE, client_key, library_key, script_key
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
+from respkv.search import catalog
 from respkv.shard.protocol.migration import (
     ACCEPTED,
     NOT_YET,
@@ -278,8 +279,12 @@ class MigrationOps:
         """Adds the source's scripts and function libraries that this shard lacks.
 
         Its own libraries stay, because they may be newer: a cluster client loads a library on one node at a time.
+        Its index definitions are replaced by the source's, because a shard without slots misses their changes.
         """
         db = self._db
+        for key in catalog.stored_keys(db):
+            if db.system_value(key) != code.get(key):
+                db.written.delete(key)
         for key, source in code.items():
             db.suspender.check()
             if not db.has_record(key):
@@ -305,7 +310,7 @@ class MigrationOps:
 
     def _read_code(self) -> dict[bytes, bytes]:
         db, code = self._db, {}
-        for key in db.system_keys(script_key(b"")) + db.system_keys(library_key(b"")):
+        for key in db.system_keys(script_key(b"")) + db.system_keys(library_key(b"")) + catalog.stored_keys(db):
             db.suspender.check()
             code[key] = db.system_value(key) or b""
         return code
