@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from tests.fuzz import aof, clients, files, peers, rdb, replication
+from tests.fuzz import aof, clients, definitions, files, peers, rdb, replication
 
 Target = Callable[[Random], None]
 
@@ -20,6 +20,7 @@ TARGETS: Final[dict[str, Target]] = {
         clients.extreme_values,
         clients.dumps,
         clients.configuration,
+        definitions.index_definitions,
         peers.before_the_handshake,
         peers.the_handshake,
         peers.frames_after_the_handshake,
@@ -41,6 +42,7 @@ TARGETS: Final[dict[str, Target]] = {
 CASES: Final = {
     "extreme_values": 300,
     "messages_of_a_peer": 150,
+    "index_definitions": 300,
     "data_files": 250,
     "journals": 250,
     "identities": 250,

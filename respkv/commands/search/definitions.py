@@ -6,7 +6,9 @@ every shard.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 from respkv import errors
 from respkv.commands.core import fanout
@@ -16,7 +18,38 @@ from respkv.keyspace.db import Db
 from respkv.reply import OK, OrderedSet, Reply
 from respkv.search import catalog
 from respkv.search.declaring import checked_name, parse_alter, parse_create
-from respkv.search.schema import Definition
+from respkv.search.schema import Definition, VectorField
+
+
+class _Declaring(fanout.FanOut):
+    """The strategy for FT.CREATE and FT.ALTER.
+
+    One node decides whether VECTOR fields are available, because the shards' leaders could disagree.
+    """
+
+    is_write = True
+
+    def split(
+        self, args: list[bytes], slot_of: fanout.SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
+    ) -> list[fanout.Part]:
+        is_new = args[0].upper() == b"FT.CREATE"
+        declared = parse_create(args) if is_new else parse_alter(args, Definition(name=args[1], fields=()))
+        if any(isinstance(field, VectorField) for field in declared.fields):
+            from respkv.search.index import vectors
+
+            if not vectors.is_available():
+                raise errors.generic("VECTOR fields need numpy and usearch on every node: pip install 'respkv[search]'")
+        return super().split(args, slot_of, shard_of_slot, shards)
+
+
+class _Listing(fanout.FanOut):
+    """The strategy for FT._LIST. An index exists only if every shard has it."""
+
+    def join(
+        self, args: list[bytes], parts: Sequence[fanout.Part], replies: Sequence[Any], slot_of: fanout.SlotOf
+    ) -> Reply:
+        return OrderedSet(sorted(set.intersection(*(set(reply.items) for reply in replies))))
+
 
 _change = partial(
     command,
@@ -30,6 +63,7 @@ _change = partial(
 @_change(
     "FT.CREATE",
     arity=-2,
+    fan_out=_Declaring(),
     summary="Create a search index",
     complexity="O(F) for F fields; the existing documents are indexed in the background",
     syntax="index [ON (data-type: HASH | JSON)] [PREFIX (prefixes: count:integer prefix...)] [LANGUAGE language] "
@@ -43,6 +77,7 @@ def ft_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_change(
     "FT.ALTER",
     arity=-5,
+    fan_out=_Declaring(),
     summary="Add fields to a search index",
     complexity="O(F) for F fields; the documents are indexed again in the background",
     syntax="index SCHEMA (schema: ADD field...)",
@@ -66,6 +101,7 @@ def ft_dropindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="readonly module",
     group="search",
     since="8.0.0",
+    fan_out=_Listing(),
     summary="List the search indexes",
     complexity="O(N) for N indexes",
 )

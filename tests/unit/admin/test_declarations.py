@@ -1,0 +1,71 @@
+"""Search indexes in RDB files, append-only files and replication streams."""
+
+from __future__ import annotations
+
+import io
+from unittest.mock import Mock
+
+import hiredis
+import pytest
+
+from respkv.admin.transfer import files
+from respkv.admin.transfer.declarations import AUX_FIELD, FOREIGN_INDEXES, encode, replay_index_change
+from respkv.admin.transfer.replay import Part, convert
+from respkv.admin.transfer.rewriting import for_client
+from respkv.admin.transfer.unsupported import Unsupported
+from respkv.keyspace.rdb.strings import encode_length, encode_string
+from respkv.resp.encoder import encode_commands
+from respkv.search.declaring import parse_create
+
+FT_INDEX0_ID = 0x7EDFE29DD7B1D000
+
+
+def replayed(text: str, preamble: bytes = b"") -> tuple[list[files.Item], list[str]]:
+    """The items and the report that an append-only file with these commands yields."""
+    output, lines = io.BytesIO(), list[str]()
+    unsupported = Unsupported(lines.append, skips=True)
+    log = preamble + encode_commands([command.encode().split() for command in text.split(";")])
+    convert([Part("log", log)], output, Mock(), Mock(), unsupported)
+    unsupported.report()
+    return list(files.read(output.getvalue())), lines
+
+
+def test_the_replicated_forms_of_search_commands_are_replayed() -> None:
+    (index, alias, key), lines = replayed(
+        "FT._CREATEIFNX a SCHEMA x TAG; _FT._CREATEIFNX a SCHEMA other TAG; FT._ALTERIFNX a SCHEMA ADD y TEXT;"
+        "FT.CREATE b SCHEMA x TAG; FT._ALIASADDIFNX old b; FT._ALIASADDIFNX new a; FT._ALIASDELIFX never; HSET k x 1;"
+        "_FT._DROPINDEXIFX b _FORCEKEEPDOCS; FT._DROPIFX missing"
+    )
+    assert [field.name for field in parse_create(index.command).fields] == [b"x", b"y"]
+    assert (alias.command, key.name, lines) == ((b"FT.ALIASADD", b"new", b"a"), b"k", [])
+
+
+def test_an_unsupported_search_command_is_reported_and_harms_no_key() -> None:
+    (key,), lines = replayed("SET a 1; FT._CREATEIFNX a SCHEMA x GEO; FT.SYNUPDATE a group word")
+    assert key.name == b"a"
+    assert "GEO is not supported" in lines[0]
+    assert "FT.SYNUPDATE" in lines[1]
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_the_indexes_of_redis_are_skipped_with_a_warning(count: int) -> None:
+    indexes = (b"\5" + encode_string(b"private format")) * count
+    metadata = b"\xf7" + encode_length(FT_INDEX0_ID) + bytes((2, 1, 2, count)) + indexes + b"\0"
+    (key,), lines = replayed("SET a 1", b"REDIS0011" + metadata + b"\xff" + bytes(8))
+    assert (key.name, lines) == (b"a", [f"warning: {FOREIGN_INDEXES}"] * count)
+
+
+@pytest.mark.parametrize("value", [b"\xc1", encode((b"FT.CREATE",)), encode((b"SET", b"key", b"value"))])
+def test_a_file_can_hold_no_other_command(value: bytes) -> None:
+    output = io.BytesIO()
+    files.Writer(output, aux={AUX_FIELD: value}).close()
+    with pytest.raises(files.FileError):
+        files.check(output.getvalue())
+
+
+@pytest.mark.parametrize(("error", "count"), [("ERR Index already exists", 0), ("ERR GEO is not supported", 1)])
+def test_a_followed_search_command_that_fails_does_not_stop_the_import(error: str, count: int) -> None:
+    accepted, warnings = [], []
+    target = Mock(add=lambda *_, on_reply: accepted.append(on_reply(hiredis.ReplyError(error))))
+    replay_index_change(target, for_client(b"FT._CREATEIFNX a SCHEMA x GEO".split()), warnings.append)
+    assert (accepted, len(warnings)) == ([True], count)
