@@ -7,7 +7,9 @@ errors.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
+from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -27,6 +29,7 @@ INTEGERS: Final = range(-(1 << 63), 1 << 64)
 _CHECK_EVERY: Final = 4096
 _ONLY_DIGITS: Final = bytes(48 if byte in b"0123456789" else byte if byte in b"." else 32 for byte in range(256))
 _LONG_INTEGER: Final = b" " + b"0" * 19  # after translation with _ONLY_DIGITS; any shorter integer fits into 64 bits
+_TOKEN: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"|\[\]|\{\}|[][{},:]|[^][{},:"]+')
 
 _decode: Final[Callable[[bytes], Json]] = msgspec.json.Decoder().decode
 serialize: Final[Callable[[Json], bytes]] = msgspec.json.Encoder().encode
@@ -119,11 +122,22 @@ def copy_of(value: Json) -> Json:
     return _decode(serialize(value)) if isinstance(value, dict | list) else value
 
 
-def are_identical(left: Any, right: Any) -> bool:
-    """Whether two values are equal and have the same types throughout. Python's `==` takes 1, 1.0 and true as equal."""
-    if type(left) is not type(right) or left != right:
-        return False
-    return not isinstance(left, dict | list) or _canonical(left) == _canonical(right)
-
-
-_canonical: Final = msgspec.json.Encoder(order="sorted").encode
+def indented(text: bytes, indent: bytes, newline: bytes, space: bytes, check: Callable[[], None]) -> bytes:
+    """Lays out the result of `serialize` with one value on each line. Raises RespError beyond `OUTPUT_BYTES_MAX`."""
+    output = bytearray()
+    depth = 0
+    for count, token in enumerate(map(itemgetter(0), _TOKEN.finditer(text)), 1):
+        if token == b":":
+            output += token + space
+        elif token in (b"[", b"{", b",", b"]", b"}"):
+            is_closing = token in b"]}"
+            depth += (token in b"[{") - is_closing
+            check_output(len(output) + len(newline) + len(indent) * depth)
+            line_start = newline + indent * depth
+            output += line_start + token if is_closing else token + line_start
+        else:
+            output += token
+        check_output(len(output))
+        if not count % _CHECK_EVERY:
+            check()
+    return bytes(output)

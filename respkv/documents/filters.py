@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from respkv.documents.codec import Json
 from respkv.documents.patterns import contains_pattern
-from respkv.documents.selectors import Evaluation, Node, Selector, children
+from respkv.documents.selectors import Budget, Evaluation, Node, Selector, children
 
 _ORDERS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _NUMBERS: Final = (int, float)
@@ -106,7 +106,7 @@ class Comparison:
 
     def _holds_for(self, left: Any, right: Any, evaluation: Evaluation) -> bool:
         if self.symbol == "==":
-            return _are_equal(left, right, evaluation)
+            return are_equal(left, right, evaluation)
         if not _are_comparable(left, right, evaluation) or type(left) in (dict, list):
             return False
         if self.symbol == "=~":
@@ -114,17 +114,18 @@ class Comparison:
         return "=" in self.symbol if left is None else bool(_ORDERS[self.symbol](left, right))
 
 
-def _are_comparable(left: Any, right: Any, evaluation: Evaluation) -> bool:
+def _are_comparable(left: Any, right: Any, budget: Budget) -> bool:
     """Whether both values have the same JSON type. Accounts for the work of comparing them."""
-    evaluation.spend(1 + len(left) // _CHARACTERS_PER_WORK if type(left) is str else 1)
+    budget.spend(1 + len(left) // _CHARACTERS_PER_WORK if type(left) is str else 1)
     return type(left) is type(right) or (type(left) in _NUMBERS and type(right) in _NUMBERS)
 
 
-def _are_equal(left: Any, right: Any, evaluation: Evaluation) -> bool:
+def are_equal(left: Any, right: Any, budget: Budget, *, is_strict: bool = False) -> bool:
+    """Compares two values. Unlike in Python, `true` is not 1. If `is_strict`, neither is 1.0."""
     pending: list[Iterator[tuple[Any, Any]]] = [iter(((left, right),))]
     while pending:
         for one, other in pending[-1]:
-            if not _are_comparable(one, other, evaluation):
+            if not _are_comparable(one, other, budget) or (is_strict and type(one) is not type(other)):
                 return False
             if type(one) not in (dict, list):
                 if one != other:

@@ -21,7 +21,7 @@ NAME: Final = r"[-\w`~+#%$^\/:]+"
 """The regular expression for a member name that needs no quotes."""
 MATCHES_MAX: Final = 1_000_000
 WORK_MAX: Final = 10_000_000
-"""The limit on one evaluation, in units of about a microsecond: the time to visit one value."""
+"""The limit of a `Budget`, in units of about a microsecond: the time to visit one value."""
 _CHECK_EVERY: Final = 1000
 
 
@@ -29,27 +29,36 @@ class Selector(Protocol):
     def select(self, node: Node, evaluation: Evaluation) -> Iterator[Node]: ...
 
 
-class Evaluation:
-    """One evaluation of a path, including the paths in its filters."""
+class Budget:
+    """Limits the work of one operation on a document to `WORK_MAX`, and calls `check` about every millisecond."""
 
-    __slots__ = ("_check", "_next_check", "_work", "from_root", "root")
+    __slots__ = ("_check", "_next_check", "_work")
 
-    def __init__(self, root: Json, check: Callable[[], None]) -> None:
-        self.root = root
-        self.from_root: dict[int, list[Json]] = {}
-        """The matches of the `$` paths in filters, by the `id` of the path. They are the same for every candidate."""
+    def __init__(self, check: Callable[[], None]) -> None:
         self._check = check
         self._work = 0
         self._next_check = _CHECK_EVERY
 
     def spend(self, work: int = 1) -> None:
-        """Accounts for work that is about to be done. Raises RespError beyond `WORK_MAX`."""
+        """Accounts for work. Raises RespError beyond the limit."""
         self._work += work
         if self._work >= self._next_check:
             if self._work > WORK_MAX:
-                raise errors.generic("the path takes too long to evaluate on this document; use a narrower path")
+                raise errors.generic("the operation takes too long on this document; use a narrower path")
             self._next_check = self._work + _CHECK_EVERY
             self._check()
+
+
+class Evaluation(Budget):
+    """One evaluation of a path, including the paths in its filters."""
+
+    __slots__ = ("from_root", "root")
+
+    def __init__(self, root: Json, check: Callable[[], None]) -> None:
+        super().__init__(check)
+        self.root = root
+        self.from_root: dict[int, list[Json]] = {}
+        """The matches of the `$` paths in filters, by the `id` of the path. They are the same for every candidate."""
 
     def nodes(self, selectors: Sequence[Selector], start: Json) -> list[Node]:
         """Applies `selectors` in turn, from `start`."""

@@ -19,6 +19,8 @@ STREAM: Final = 1 << 10
 EXPIRED: Final = 1 << 8
 EVICTED: Final = 1 << 9
 MISS: Final = 1 << 11
+MODULE: Final = 1 << 13
+"""The class of the JSON commands, which belong to a module in Redis."""
 NEW: Final = 1 << 14
 
 Event = tuple[int, bytes, bytes]

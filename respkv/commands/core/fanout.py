@@ -33,6 +33,8 @@ class FanOut:
     """A fan-out strategy. The base class sends the same command to every shard and returns the first reply."""
 
     is_write = False
+    is_chunked = True
+    """Whether a long command may be cut after any even number of its arguments, into commands of the same name."""
     iterates_keyspace = False
     """Whether the command iterates over the keyspace. If so, the client's next command waits for this one's reply."""
 
@@ -120,6 +122,35 @@ class _Mset(FanOut):
             raise errors.arity("mset")
         rows = ([key, value] for key, value in zip(args[1::2], args[2::2], strict=True))
         return _by_shard(args[1::2], rows, args[0], slot_of, shard_of_slot)
+
+
+class _JsonMget(_Mget):
+    """The strategy for JSON.MGET, whose last argument is a path."""
+
+    is_chunked = False
+
+    def split(
+        self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
+    ) -> list[Part]:
+        return [(shard, [*part, args[-1]]) for shard, part in super().split(args[:-1], slot_of, shard_of_slot, shards)]
+
+    def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
+        return super().join(args[:-1], [(shard, part[:-1]) for shard, part in parts], replies, slot_of)
+
+
+class _JsonMset(FanOut):
+    """The strategy for JSON.MSET, which splits triples of key, path and value."""
+
+    is_write = True
+    is_chunked = False
+
+    def split(
+        self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
+    ) -> list[Part]:
+        if len(args) % 3 != 1:
+            raise errors.arity("json.mset")
+        rows = (args[at : at + 3] for at in range(1, len(args), 3))
+        return _by_shard(args[1::3], rows, args[0], slot_of, shard_of_slot)
 
 
 class _Sum(FanOut):
@@ -243,6 +274,8 @@ class _FunctionStats(FanOut):
 
 MGET: Final = _Mget(is_write=False)
 MSET: Final = _Mset()
+JSON_MGET: Final = _JsonMget(is_write=False)
+JSON_MSET: Final = _JsonMset()
 COUNT_READ: Final = _Keys(is_write=False)
 COUNT_WRITE: Final = _Keys(is_write=True)
 DBSIZE: Final = _Sum()

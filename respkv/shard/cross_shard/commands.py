@@ -28,6 +28,7 @@ from respkv.scripting import Ended
 from respkv.shard.cross_shard.round import Deferred
 from respkv.shard.cross_shard.steps import (
     CheckGroupRead,
+    CheckJsonMset,
     Copy,
     CopyOut,
     Drop,
@@ -252,6 +253,21 @@ def _msetex(shards: Shards, _spec: Spec, args: list[bytes], keys: Sequence[bytes
     )
 
 
+def _json_mset(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
+    """Validates every shard's part first, so that an error fails only this command and not its whole transaction."""
+    if len(args) % 3 != 1:
+        raise errors.arity(spec.name)
+    parts: dict[int, list[bytes]] = {}
+    for chunk in in_chunks(range(1, len(args), 3), shards.check):
+        for at in chunk:
+            parts.setdefault(shards.shard_of(args[at]), [args[0]]).extend(args[at : at + 3])
+    checks = [shards.submit(shard, step_args(CheckJsonMset(part))) for shard, part in parts.items()]
+    shards.wait()
+    for check in checks:
+        _checked(check)
+    return shards.fan_out(spec, args)
+
+
 def _swapdb(shards: Shards, spec: Spec, args: list[bytes], _keys: Sequence[bytes]) -> Deferred:
     """Swaps two databases on every shard. This rewrites their keys, so it fails if any shard has too many."""
     databases = [shards.in_database(number) for number in dict.fromkeys(map(database, args[1:]))]
@@ -312,5 +328,6 @@ _COMMANDS: Final[dict[str, Callable[[Shards, Spec, list[bytes], Sequence[bytes]]
     "smove": _move_member,
     "msetnx": _msetnx,
     "msetex": _msetex,
+    "json.mset": _json_mset,
     "swapdb": _swapdb,
 }

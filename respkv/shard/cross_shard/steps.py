@@ -17,6 +17,7 @@ import msgspec
 
 from respkv import errors
 from respkv.commands.core.context import VALUE_BYTES_MAX
+from respkv.commands.documents.writes import plan_mset
 from respkv.commands.keys.sort import indirect_keys
 from respkv.commands.keys.transfer import payload_of, store_value
 from respkv.commands.streams.stream_groups import group_read_starts
@@ -85,6 +86,12 @@ class CheckGroupRead(_Step):
     command: list[bytes]
 
 
+class CheckJsonMset(_Step):
+    """Replies with the error that the JSON.MSET `command` would get, or null. It changes nothing."""
+
+    command: list[bytes]
+
+
 class StreamStart(_Step):
     """Replies with the ID after which XREAD reads the stream `key`, given `entry_id`, which may be `$` or `+`."""
 
@@ -96,7 +103,7 @@ class TakeSnapshot(_Step):
     """Takes a snapshot of the shard for `respkv export`. Replies with this node's id and a token for fetching it."""
 
 
-Step = Types | CopyOut | WithCopies | Drop | IndirectKeys | CheckGroupRead | StreamStart | TakeSnapshot
+Step = Types | CopyOut | WithCopies | Drop | IndirectKeys | CheckGroupRead | CheckJsonMset | StreamStart | TakeSnapshot
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final[Callable[[bytes], Step]] = msgspec.msgpack.Decoder(Step).decode
@@ -169,6 +176,9 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callab
                 return list(indirect_keys(db, step.command))
             case CheckGroupRead():
                 group_read_starts(db, reading_of(step.command))
+                return None
+            case CheckJsonMset():
+                plan_mset(db, step.command)
                 return None
             case StreamStart():
                 return format_id(read_from(db, step.key, step.entry_id))

@@ -220,7 +220,7 @@ class _ClientShards:
         assert strategy is not None
         ownership, suspender = self.transaction.ownership, self.transaction.suspender
         parts: list[Part] = []
-        for number, chunk in enumerate(_in_chunks(args) if spec.key_specs else [args]):
+        for number, chunk in enumerate(_in_chunks(args) if spec.key_specs and strategy.is_chunked else [args]):
             parts += strategy.split(chunk, slot_of, ownership.shard_of_slot, ownership.owning)
             if number:
                 suspender.check()
