@@ -19,6 +19,8 @@ import pytest
 import redis
 
 import respkv
+from respkv.admin.transfer.declarations import declarations_at
+from respkv.cli.transfer import target_address
 from tests.compat.import_sources import WAIT_S
 from tests.support.cluster import ROOT, free_ports, running_redis, wait_until
 from tests.support.running import embedded_server
@@ -125,6 +127,35 @@ def test_an_rdb_file_round_trips_through_import_and_export(
     with running_redis(tmp_path, "--dbfilename", "export.rdb") as port:
         assert redis.Redis(port=port).fcall("one", 0) == 1
         assert run("compare", f"redis://127.0.0.1:{port}", "--url", server.url) == "no difference\n"
+
+
+def test_search_indexes_round_trip_in_a_file_that_redis_loads(
+    server: respkv.Server, ours: redis.Redis, tmp_path: Path
+) -> None:
+    file = tmp_path / "export.rdb"
+    ours.hset("doc:1", "tag", "a")
+    ours.execute_command("FT.CREATE index PREFIX 1 doc: STOPWORDS 0 SCHEMA tag TAG text TEXT WEIGHT 0.5")
+    ours.execute_command("FT.ALIASADD alias index")
+    declared = declarations_at(target_address(server.url, None))
+    run("export", file, "--url", server.url)
+    with running_redis(tmp_path, "--dbfilename", file.name) as port:
+        assert redis.Redis(port=port).keys() == [b"doc:1"]
+
+    def imported(*words: object, status: int = 0) -> str:
+        ours.delete("doc:1")
+        return run("import", *words, "--url", server.url, status=status)
+
+    assert "kept" not in imported(file)  # an identical index is no conflict
+    ours.flushall()
+    ours.execute_command("FT.CREATE index SCHEMA other TAG")
+    assert "--replace overwrites existing search indexes" in imported(file, status=1)
+    assert "1 existing search index name kept" in imported(file, "--keep-existing")
+    imported(file, "--replace")
+    assert declarations_at(target_address(server.url, None)) == declared
+    with embedded_server() as other:
+        run("import", server.url, "--once", "--url", other.url)
+        assert declarations_at(target_address(other.url, None)) == declared
+    assert [command[1] for command in declared] == [b"index", b"alias"]
 
 
 def test_import_and_export_work_through_pipes(server: respkv.Server, ours: redis.Redis) -> None:

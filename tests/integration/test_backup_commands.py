@@ -530,6 +530,24 @@ def test_undo_a_flushall_while_the_archiver_runs(cli, url, target, tmp_path):
         assert (process.returncode, events[0], events[-1]) == (0, "backup_timeline_begun", "backup_stopped")
 
 
+def test_a_restore_brings_back_search_indexes(cli, url, target, tmp_path, file):
+    path = tmp_path / "archive"
+    with archiver(path, url):
+        wait_until_archived(path)
+        target.execute_command("FT.CREATE index PREFIX 1 doc: SCHEMA tag TAG")
+        target.execute_command("FT.ALIASADD alias index")
+        target.hset("doc:1", "tag", "a")
+        target.flushall()
+        wait_until_archived(path)
+    target.execute_command("FT.CREATE index SCHEMA other TAG")
+    assert "another search index" in cli("restore", path, "--before-flush", "--url", url, status=1)
+    target.execute_command("FT.DROPINDEX index")
+    cli("restore", path, "--before-flush", "--url", url)
+    assert (target.ft("alias").info()["index_name"], target.keys()) == ("index", [b"doc:1"])
+    cli("restore", path, "--before-flush", "--to", file, "--match", "doc:*")
+    assert keys_in(file) == {"0/doc:1"}
+
+
 def test_sigterm_stops_an_archiver_whose_destination_hangs(url, tmp_path):
     os.mkfifo(tmp_path / LABEL)
     writers = []

@@ -18,6 +18,7 @@ from respkv.keyspace.db import Db
 from respkv.reply import OK, OrderedSet, Reply
 from respkv.search import catalog
 from respkv.search.declaring import checked_name, parse_alter, parse_create
+from respkv.search.describing import describe_definition
 from respkv.search.schema import Definition, VectorField
 
 
@@ -51,6 +52,7 @@ class _Listing(fanout.FanOut):
         return OrderedSet(sorted(set.intersection(*(set(reply.items) for reply in replies))))
 
 
+_read = partial(command, flags="readonly module", group="search", since="8.0.0")
 _change = partial(
     command,
     flags="write denyoom module noscript",
@@ -95,12 +97,16 @@ def ft_dropindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK
 
 
-@command(
+@_read("FT.INFO", arity=2, fan_out=fanout.EVERYWHERE, summary="Describe a search index", syntax="index")
+def ft_info(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    definition = catalog.find(db, args[1])
+    aliases = [alias for alias, name in catalog.aliases(db).items() if name == definition.name]
+    return describe_definition(definition, aliases)
+
+
+@_read(
     "FT._LIST",
     arity=1,
-    flags="readonly module",
-    group="search",
-    since="8.0.0",
     fan_out=_Listing(),
     summary="List the search indexes",
     complexity="O(N) for N indexes",
