@@ -1,0 +1,211 @@
+"""Compiles the expressions of APPLY and FILTER into Python closures.
+
+As in Redis, reading a missing property is an error, except in `exists` and directly as an operand of `&&` or `||`. A
+condition is 1 or 0; zero, null and an empty string or list count as false.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Final
+
+from lark import Lark, Token, Transformer, UnexpectedInput, v_args
+
+from respkv import errors
+from respkv.printable import printable
+from respkv.search.aggregate.functions import FUNCTIONS, OPERATORS
+from respkv.search.aggregate.limits import (
+    EXPRESSION_BYTES_MAX,
+    EXPRESSION_DEPTH_MAX,
+    EXPRESSION_TOKENS_MAX,
+    Budget,
+    exceeded,
+)
+from respkv.search.aggregate.values import Properties, Value, size_bytes
+from respkv.search.words import unsupported
+
+# The text is decoded as Latin-1, so that any bytes can appear in names and strings.
+_GRAMMAR: Final = r"""
+?disjunction: conjunction ("||" conjunction)*
+?conjunction: negation ("&&" negation)*
+?negation: comparison | "!" negation -> invert
+?comparison: sum | sum COMPARISON sum -> binary
+?sum: product | sum (PLUS | MINUS) product -> binary
+?product: power | product MULTIPLICATION power -> binary
+?power: signed | signed POWER power -> binary
+?signed: atom | (PLUS | MINUS) signed -> sign
+?atom: NUMBER -> number
+     | STRING -> string
+     | PROPERTY -> reference
+     | NAME -> constant
+     | NAME "(" (disjunction ("," disjunction)*)? ")" -> call
+     | "(" disjunction ")"
+
+COMPARISON: /[=!<>]=|[<>]/
+PLUS: "+"
+MINUS: "-"
+MULTIPLICATION: /[*\/%]/
+POWER: "^"
+NUMBER: /([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?/
+STRING: /"([^"\\]|\\.)*"|'([^'\\]|\\.)*'/s
+PROPERTY: /@([A-Za-z0-9_\x80-\xff]|\\.)+/s
+NAME: /[A-Za-z][A-Za-z0-9_]*/
+%ignore /[ \t\r\n]+/
+"""
+_ESCAPE: Final = re.compile(rb"\\([^A-Za-z0-9])")
+_CONSTANTS: Final = {"null": None, "inf": float("inf")}
+
+Evaluate = Callable[[Properties, Budget], Value]
+
+
+@dataclass(frozen=True, slots=True)
+class Expression:
+    """A compiled expression. `reads` names the properties that it uses, and `evaluate` may raise RespError."""
+
+    evaluate: Evaluate
+    reads: tuple[bytes, ...] = ()
+    depth: int = 0
+
+    @property
+    def is_property(self) -> bool:
+        return self.depth == 0 and bool(self.reads)
+
+
+def _combine(evaluate: Evaluate, operands: Sequence[Expression]) -> Expression:
+    depth = 1 + max(operand.depth for operand in operands)
+    if depth > EXPRESSION_DEPTH_MAX:
+        raise exceeded(f"{EXPRESSION_DEPTH_MAX} nested operators", "divide the expression among several APPLY steps")
+    return Expression(evaluate, tuple(dict.fromkeys(name for operand in operands for name in operand.reads)), depth)
+
+
+def _literal(value: Value) -> Expression:
+    size = size_bytes(value)
+
+    def evaluate(_: Properties, budget: Budget) -> Value:
+        budget.spend(1, size)
+        return value
+
+    return Expression(evaluate)
+
+
+def _unescape(text: str) -> bytes:
+    return _ESCAPE.sub(rb"\1", text.encode("latin-1"))
+
+
+def _call(function: Callable[..., Value], operands: Sequence[Expression]) -> Expression:
+    def evaluate(row: Properties, budget: Budget) -> Value:
+        result = function(*[operand.evaluate(row, budget) for operand in operands])
+        budget.spend(1, size_bytes(result))
+        return result
+
+    return _combine(evaluate, operands)
+
+
+def _or_null(operand: Expression) -> Evaluate:
+    """Evaluates `operand`, but to null if it is just a missing property."""
+    if not operand.is_property:
+        return operand.evaluate
+    return lambda row, budget: operand.evaluate(row, budget) if operand.reads[0] in row else budget.spend(1)
+
+
+def _connect(quantifier: Callable[..., bool], operands: Sequence[Expression]) -> Expression:
+    conditions = [_or_null(operand) for operand in operands]
+    return _combine(lambda row, budget: float(quantifier(each(row, budget) for each in conditions)), operands)
+
+
+def _check_arguments(name: str, count: int, minimum: int, maximum: int) -> None:
+    if not minimum <= count <= maximum:
+        expected = minimum if minimum == maximum else f"{minimum} to {maximum}"
+        raise errors.generic(f"Function '{name}' expects {expected} arguments, but got {count}")
+
+
+@v_args(inline=True)
+class _Compiler(Transformer[Token, Expression]):
+    """Has a method for each rule of the grammar. The parser calls them bottom-up, without recursion."""
+
+    def number(self, text: str) -> Expression:
+        return _literal(float(text))
+
+    def string(self, text: str) -> Expression:
+        return _literal(_unescape(text[1:-1]))
+
+    def constant(self, name: str) -> Expression:
+        if name.lower() not in _CONSTANTS:
+            raise errors.generic(f"Unknown symbol '{printable(name)}'; a property starts with @")
+        return _literal(_CONSTANTS[name.lower()])
+
+    def reference(self, text: str) -> Expression:
+        name = _unescape(text[1:])
+
+        def evaluate(row: Properties, budget: Budget) -> Value:
+            if name not in row:
+                raise errors.generic(f"Could not find the value for `{printable(name)}`; test it with exists() first")
+            budget.spend(1, size_bytes(row[name]))
+            return row[name]
+
+        return Expression(evaluate, (name,))
+
+    def sign(self, symbol: str, operand: Expression) -> Expression:
+        return self.binary(_literal(0.0), symbol, operand)
+
+    def binary(self, left: Expression, symbol: str, right: Expression) -> Expression:
+        return _call(OPERATORS[symbol], (left, right))
+
+    def invert(self, operand: Expression) -> Expression:
+        return _call(lambda value: float(not value), (operand,))
+
+    def conjunction(self, *operands: Expression) -> Expression:
+        return _connect(all, operands)
+
+    def disjunction(self, *operands: Expression) -> Expression:
+        return _connect(any, operands)
+
+    def call(self, token: str, *operands: Expression) -> Expression:
+        name = token.lower()
+        if name == "exists":
+            _check_arguments(name, len(operands), 1, 1)
+            value = _or_null(operands[0])
+            return _combine(lambda row, budget: float(value(row, budget) is not None), operands)
+        if name == "case":
+            _check_arguments(name, len(operands), 3, 3)
+            condition, then, otherwise = (operand.evaluate for operand in operands)
+            return _combine(lambda row, budget: (then if condition(row, budget) else otherwise)(row, budget), operands)
+        if name not in FUNCTIONS:
+            raise unsupported(f"The function {name}()")
+        function = FUNCTIONS[name]
+        _check_arguments(name, len(operands), function.arguments_min, function.arguments_max)
+        return _call(function.call, operands)
+
+
+@cache
+def _parser() -> Lark:
+    return Lark(_GRAMMAR, start="disjunction", parser="lalr", lexer="basic", transformer=_Compiler())
+
+
+class ExpressionParser:
+    """Parses the expressions of one request, which share the limits on bytes and tokens."""
+
+    def __init__(self) -> None:
+        self._bytes = 0
+        self._tokens = 0
+
+    def parse(self, text: bytes) -> Expression:
+        self._bytes += len(text)
+        if self._bytes > EXPRESSION_BYTES_MAX:
+            raise exceeded(f"{EXPRESSION_BYTES_MAX} bytes of expressions", "shorten them")
+        parser = _parser().parse_interactive(text.decode("latin-1"))
+        token = None
+        try:
+            for token in parser.iter_parse():  # noqa: B007 - the last token locates an unexpected end
+                self._tokens += 1
+                if self._tokens > EXPRESSION_TOKENS_MAX:
+                    raise exceeded(f"{EXPRESSION_TOKENS_MAX} tokens in expressions", "shorten them")
+            expression: Expression = parser.feed_eof(token)
+        except UnexpectedInput as error:
+            offset = error.pos_in_stream or 0
+            near = printable(text[offset : offset + 20])
+            raise errors.generic(f"Syntax error in an expression at offset {offset} near '{near}'") from None
+        return expression

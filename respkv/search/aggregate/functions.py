@@ -1,0 +1,163 @@
+"""The operators and functions of expressions. Arithmetic follows IEEE 754, so it yields infinity or NaN, not errors."""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from respkv import errors
+from respkv.printable import printable
+from respkv.search.aggregate.limits import ROWS_MAX, STRING_BYTES_MAX, exceeded
+from respkv.search.aggregate.values import Value, rank_of, to_number, to_text
+
+_FORMAT_ARGUMENTS_MAX: Final = 32
+
+
+def _number(value: Value) -> float:
+    number = to_number(value)
+    if number is None:
+        raise errors.generic(f"Could not convert '{printable(to_text(value)[:64])}' to a number")
+    return number
+
+
+def _check_length(size_bytes: int) -> None:
+    if size_bytes > STRING_BYTES_MAX:
+        raise exceeded(f"{STRING_BYTES_MAX} bytes for a string in a function", "shorten it with substr()")
+
+
+def _string(value: Value) -> bytes:
+    if not isinstance(value, bytes):
+        raise errors.generic("Invalid type for a function's argument: expected a string")
+    return value
+
+
+def _divide(left: float, right: float) -> float:
+    return left / right if right else left * math.copysign(math.inf, right)
+
+
+def _remainder(left: float, right: float) -> float:
+    return math.fmod(left, right) if right and math.isfinite(left) else math.nan
+
+
+def _power(base: float, exponent: float) -> float:
+    try:
+        return math.pow(base, exponent)
+    except OverflowError:
+        return -math.inf if base < 0 and exponent % 2 == 1 else math.inf
+    except ValueError:
+        return math.inf if base == 0 else math.nan
+
+
+def _calculate(operation: Callable[[float, float], float], left: Value, right: Value) -> float:
+    return operation(_number(left), _number(right))
+
+
+def _equal(left: Value, right: Value) -> bool:
+    if isinstance(left, float) or isinstance(right, float):
+        return to_number(left) == to_number(right)
+    return left == right
+
+
+def _compare(holds: Callable[..., bool], left: Value, right: Value) -> float:
+    """Compares as numbers if either side is one. Null is less than any other value."""
+    if left is None or right is None:
+        return float(holds(left is not None, right is not None))
+    if isinstance(left, float) or isinstance(right, float):
+        return float(holds(_number(left), _number(right)))
+    return float(holds(rank_of(left), rank_of(right)))
+
+
+OPERATORS: Final[dict[str, Callable[[Value, Value], Value]]] = {
+    "+": partial(_calculate, operator.add),
+    "-": partial(_calculate, operator.sub),
+    "*": partial(_calculate, operator.mul),
+    "/": partial(_calculate, _divide),
+    "%": partial(_calculate, _remainder),
+    "^": partial(_calculate, _power),
+    "==": lambda left, right: float(_equal(left, right)),
+    "!=": lambda left, right: float(not _equal(left, right)),
+    "<": partial(_compare, operator.lt),
+    "<=": partial(_compare, operator.le),
+    ">": partial(_compare, operator.gt),
+    ">=": partial(_compare, operator.ge),
+}
+
+
+def _mathematical(function: Callable[[float], float], value: Value) -> float:
+    number = to_number(value)
+    if number is None:
+        return math.nan
+    try:
+        return float(function(number))
+    except OverflowError:  # exp() of a large number, or rounding an infinity
+        return math.copysign(math.inf, number)
+    except ValueError:  # outside the domain, which for a logarithm includes zero
+        return -math.inf if number == 0 else math.nan
+
+
+def _change_case(change: Callable[[str], str], value: Value) -> Value:
+    if not isinstance(value, bytes):
+        return None
+    _check_length(len(value))
+    return change(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+
+
+def _substr(value: Value, offset: Value, count: Value) -> bytes:
+    """A negative `offset` counts from the end. A negative `count` ends that far before it, where -1 omits nothing."""
+    text = _string(value)
+    start, length = (int(max(-len(text) - 1, min(len(text), _number(each)))) for each in (offset, count))
+    rest = text[start:]
+    return rest[: length if length >= 0 else max(0, len(rest) + length + 1)]
+
+
+def _split(value: Value, separators: Value = b",", padding: Value = b" ") -> Value:
+    """Splits at each byte of `separators`, strips the bytes of `padding`, and drops empty parts."""
+    text, cuts, strip = _string(value), bytes(set(_string(separators))), bytes(set(_string(padding)))
+    _check_length(len(text))
+    parts = text.translate(bytes.maketrans(cuts, cuts[:1] * len(cuts))).split(cuts[:1], ROWS_MAX) if cuts else [text]
+    if len(parts) > ROWS_MAX:
+        raise exceeded(f"{ROWS_MAX} parts in split()", "shorten the string with substr()")
+    return tuple(filter(None, (part.strip(strip) for part in parts)))
+
+
+def _format(template: Value, *values: Value) -> bytes:
+    text = _string(template)
+    texts = [b"(null)" if value is None else to_text(value) for value in values]
+    _check_length(len(text) + sum(map(len, texts)))
+    specifiers = text.replace(b"%%", b"")
+    if re.search(rb"%(?!s)", specifiers):
+        raise errors.generic("Unknown format specifier in format(): only %s and %% are valid")
+    if (count := specifiers.count(b"%s")) > len(texts):
+        raise errors.generic("Not enough arguments for format()")
+    return text % tuple(texts[:count])
+
+
+class Function(NamedTuple):
+    call: Callable[..., Value]
+    arguments_min: int = 1
+    arguments_max: int = 1
+
+
+FUNCTIONS: Final = {
+    "abs": Function(partial(_mathematical, abs)),
+    "ceil": Function(partial(_mathematical, math.ceil)),
+    "exp": Function(partial(_mathematical, math.exp)),
+    "floor": Function(partial(_mathematical, math.floor)),
+    "log": Function(partial(_mathematical, math.log)),
+    "log2": Function(partial(_mathematical, math.log2)),
+    "sqrt": Function(partial(_mathematical, math.sqrt)),
+    "contains": Function(lambda text, part: float(_string(text).count(_string(part))), 2, 2),
+    "format": Function(_format, 1, _FORMAT_ARGUMENTS_MAX),
+    "lower": Function(partial(_change_case, str.lower)),
+    "split": Function(_split, 1, 3),
+    "startswith": Function(lambda text, prefix: float(_string(text).startswith(_string(prefix))), 2, 2),
+    "strlen": Function(lambda text: float(len(_string(text)))),
+    "substr": Function(_substr, 3, 3),
+    "to_number": Function(_number),
+    "to_str": Function(to_text),
+    "upper": Function(partial(_change_case, str.upper)),
+}

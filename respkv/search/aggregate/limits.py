@@ -1,0 +1,70 @@
+"""The limits of an aggregation, and the accounting that enforces them.
+
+The merging node cannot suspend a command, so it refuses one that needs too many operations. An *operation* is about a
+microsecond of work, such as evaluating one operator for one row.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from respkv import errors
+from respkv.reply import RespError
+
+if TYPE_CHECKING:
+    from respkv.keyspace.suspension import Check
+
+ARGUMENTS_MAX: Final = 2000
+NAME_BYTES_MAX: Final = 1024
+EXPRESSION_BYTES_MAX: Final = 64 << 10
+EXPRESSION_TOKENS_MAX: Final = 4000  # of all expressions of a request
+EXPRESSION_DEPTH_MAX: Final = 64
+STRING_BYTES_MAX: Final = 1 << 20  # of a function's argument or result
+ROWS_MAX: Final = 10_000
+VALUES_MAX: Final = 200_000  # the properties of rows, and the values that reducers collect
+RESULT_BYTES_MAX: Final = 32 << 20
+MERGE_OPERATIONS_MAX: Final = 300_000
+
+_BYTES_PER_OPERATION: Final = 64
+_OPERATIONS_PER_CHECK: Final = 500
+
+
+def exceeded(limit: str, remedy: str) -> RespError:
+    return errors.generic(f"The aggregation exceeds the limit of {limit}; {remedy}")
+
+
+def check_rows(count: int) -> None:
+    if count > ROWS_MAX:
+        raise exceeded(f"{ROWS_MAX} rows or groups", "narrow the query, or add a LIMIT if the rows are not groups")
+
+
+class Budget:
+    """Accounts for the work and memory of one request on a shard, or without a `check` on the merging node."""
+
+    def __init__(self, check: Check | None = None) -> None:
+        self._check = check
+        self._operations_left = MERGE_OPERATIONS_MAX if check is None else _OPERATIONS_PER_CHECK
+        self._values = 0
+        self._bytes = 0
+
+    def spend(self, operations: int, size_bytes: int = 0) -> None:
+        """Accounts for `operations`, and for processing `size_bytes`."""
+        self._operations_left -= operations + size_bytes // _BYTES_PER_OPERATION
+        if self._operations_left >= 0:
+            return
+        if self._check is None:
+            raise exceeded(
+                f"{MERGE_OPERATIONS_MAX} operations to merge the results of the shards",
+                "use fewer groups, reducers or steps after the first GROUPBY, SORTBY or LIMIT",
+            )
+        self._operations_left = _OPERATIONS_PER_CHECK
+        self._check()
+
+    def hold(self, size_bytes: int, values: int = 0) -> None:
+        """Accounts for memory and values that are kept. Negative amounts release them."""
+        self._bytes += size_bytes
+        self._values += values
+        if self._bytes > RESULT_BYTES_MAX:
+            raise exceeded(f"{RESULT_BYTES_MAX} bytes", "narrow the query or load fewer fields")
+        if self._values > VALUES_MAX:
+            raise exceeded(f"{VALUES_MAX} loaded or collected values", "narrow the query")

@@ -1,0 +1,111 @@
+"""Merges the results of the shards, runs the steps from the merge point on, and builds the reply."""
+
+from __future__ import annotations
+
+from heapq import merge
+from itertools import chain, islice
+from operator import attrgetter
+
+from respkv.reply import ByProtocol, Reply, Simple
+from respkv.search.aggregate.groups import Groups
+from respkv.search.aggregate.limits import Budget, check_rows
+from respkv.search.aggregate.request import Request
+from respkv.search.aggregate.shard import ShardResult
+from respkv.search.aggregate.steps import SCORE, Apply, Arrange, Filter, GroupBy, Load, Row, Step, add_missing, rank_by
+from respkv.search.aggregate.values import to_reply
+from respkv.search.index import scoring
+
+
+def reply(request: Request, results: list[ShardResult]) -> Reply:
+    """Takes one result from each shard, and modifies them. Raises RespError like `run`."""
+    table = _Table()
+    step = request.shared_step
+    if isinstance(step, GroupBy):
+        table.merge_groups(step, results)
+    else:
+        table.merge_rows(step, results)
+    for later in request.steps[request.merge_point + (step is not None) :]:
+        table.run(later)
+    return table.reply()
+
+
+class _Table:
+    """The rows between two steps. `_total` also counts those that a SORTBY or LIMIT has left out."""
+
+    def __init__(self) -> None:
+        self._rows: list[Row] = []
+        self._total = 0
+        self._budget = Budget()
+
+    def merge_groups(self, step: GroupBy, results: list[ShardResult]) -> None:
+        groups = Groups(step, self._budget)
+        for result in results:
+            for group in result.groups:
+                groups.merge(group)
+        self._take_groups(groups)
+
+    def merge_rows(self, step: Arrange | None, results: list[ShardResult]) -> None:
+        total = sum(result.total for result in results)
+        start, end = (0, total) if step is None else (min(total, step.offset), min(total, step.offset + step.count))
+        check_rows(end)
+        self._total = end if step is not None and step.is_nearest else total
+        self._rows = list(islice(merge(*(result.rows for result in results), key=attrgetter("rank")), start, end))
+        self._add_scores(results)
+        if step is not None:
+            self._rank_by_position()
+
+    def _add_scores(self, results: list[ShardResult]) -> None:
+        if parts := [result.statistics for result in results if result.statistics is not None]:
+            statistics, kept = scoring.combined(parts), {row.rank for row in self._rows}
+            for result in results:
+                for row, evidence in zip(result.rows, result.evidence, strict=True):
+                    if row.rank in kept:
+                        self._budget.spend(5)
+                        row.properties = {SCORE: scoring.score(evidence, statistics), **row.properties}
+
+    def run(self, step: Step) -> None:
+        rows, budget = self._rows, self._budget
+        budget.spend(len(rows))
+        if isinstance(step, GroupBy):
+            groups = Groups(step, budget)
+            for row in rows:
+                groups.add(row)
+            self._take_groups(groups)
+        elif isinstance(step, Arrange):
+            rows.sort(key=lambda row: rank_by(step.order, row, budget))
+            self._rows = rows[step.offset : step.offset + step.count]
+            self._rank_by_position()
+        elif isinstance(step, Filter):
+            self._rows = [row for row in rows if step.expression.evaluate(row.properties, budget)]
+            self._total -= len(rows) - len(self._rows)
+        elif isinstance(step, Apply):
+            for row in rows:
+                row.properties[step.name] = step.expression.evaluate(row.properties, budget)
+        else:
+            add = dict.update if isinstance(step, Load) else add_missing
+            for row in rows:
+                budget.spend(len(row.loaded[0]) // 4)
+                add(row.properties, row.loaded.pop(0))
+
+    def _take_groups(self, groups: Groups) -> None:
+        self._rows = groups.rows()
+        self._total = len(self._rows)
+
+    def _rank_by_position(self) -> None:
+        for position, row in enumerate(self._rows):
+            row.rank = position.to_bytes(4)
+
+    def reply(self) -> Reply:
+        rows = []
+        for row in self._rows:
+            self._budget.spend(1 + len(row.properties))
+            rows.append({name: to_reply(value) for name, value in row.properties.items()})
+        attributes, values = Simple(b"extra_attributes"), Simple(b"values")
+        resp3 = {
+            Simple(b"attributes"): [],
+            Simple(b"format"): Simple(b"STRING"),
+            Simple(b"results"): [{attributes: row, values: []} for row in rows],
+            Simple(b"total_results"): self._total,
+            Simple(b"warning"): [],
+        }
+        return ByProtocol([self._total, *(list(chain.from_iterable(row.items())) for row in rows)], resp3)

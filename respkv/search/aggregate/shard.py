@@ -1,0 +1,203 @@
+"""Runs the steps of a request up to its merge point on one shard.
+
+Rows are made in two passes. The first loads only the properties that steps read, and decides which rows the shard
+returns. The second loads the rest, for those rows alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from respkv import errors
+from respkv.documents.paths import compile_path
+from respkv.printable import printable
+from respkv.search.aggregate.groups import Groups, PartialGroup
+from respkv.search.aggregate.limits import ROWS_MAX, Budget, check_rows
+from respkv.search.aggregate.reducers import Lowest
+from respkv.search.aggregate.request import Request
+from respkv.search.aggregate.steps import (
+    KEY,
+    Apply,
+    Arrange,
+    Filter,
+    GroupBy,
+    Load,
+    LoadAll,
+    Row,
+    Step,
+    add_missing,
+    rank_by,
+)
+from respkv.search.aggregate.values import Properties, Value, size_bytes, to_number
+from respkv.search.index.scoring import Evidence, Statistics
+from respkv.search.loading import load, load_all
+from respkv.search.schema import NumericField, TagField
+
+if TYPE_CHECKING:
+    from respkv.search.view import View
+
+
+class ShardResult(msgspec.Struct, array_like=True):
+    """Either `groups` or `rows`, which are in order. `total` counts the rows that reached the merge point.
+
+    With ADDSCORES, `evidence` has an item for each row.
+    """
+
+    total: int
+    rows: list[Row] = []
+    groups: list[PartialGroup] = []
+    evidence: list[Evidence] = []
+    statistics: Statistics | None = None
+
+
+def run(request: Request, view: View) -> ShardResult:
+    """Raises RespError if a property is unknown, an expression fails or a limit is exceeded."""
+    aggregation = _Aggregation(request, view)
+    step = request.shared_step
+    return aggregation.groups(step) if isinstance(step, GroupBy) else aggregation.first_rows(step)
+
+
+class _Aggregation:
+    def __init__(self, request: Request, view: View) -> None:
+        self._request = request
+        self._view = view
+        self._definition = view.index.definition
+        self._fields = {field.name: field for field in self._definition.fields}
+        self._budget = Budget(view.check)
+        self._selection = view.index.select(
+            request.query, view.visible, view.check, verbatim=request.verbatim, scorer=request.scorer
+        )
+        self._read = {name for step in request.steps for name in step.reads}
+        self._last_content: tuple[int, Any] = (-1, None)
+        for step in request.steps:
+            if isinstance(step, Load):
+                self._validate(step)
+
+    def groups(self, step: GroupBy) -> ShardResult:
+        groups = Groups(step, self._budget)
+        if not step.reads and not self._request.merge_point:
+            groups.add_count(len(self._selection.numbers))
+        else:
+            for _, row in self._first_pass():
+                groups.add(row)
+        return ShardResult(0, groups=groups.partial_groups())
+
+    def first_rows(self, step: Arrange | None) -> ShardResult:
+        """The rows that `step` could keep, or without one all rows."""
+        count = ROWS_MAX + 1 if step is None else step.offset + step.count
+        first, total = Lowest[int](count, self._budget), 0
+        if not count and not self._request.merge_point:
+            total = len(self._selection.numbers)
+        else:
+            for number, row in self._first_pass():
+                first.offer(rank_by(() if step is None else step.order, row, self._budget), number)
+                check_rows(len(first.items))
+                total += 1
+        result = ShardResult(total, list(map(self._whole_row, first.items, first.ranks)))
+        if self._request.scorer is not None:
+            result.statistics = self._selection.statistics
+            for number in first.items:
+                result.evidence.append(self._selection.evidence(number))
+                self._budget.hold(len(msgspec.msgpack.encode(result.evidence[-1])))
+                self._view.check()
+        return result
+
+    def _validate(self, step: Load) -> None:
+        """Rejects a bad source even if no document matches, so that all shards agree."""
+        for identifier, _ in step.sources:
+            if identifier == KEY or identifier in self._fields or identifier in self._selection.distances:
+                continue
+            if step.is_implicit:
+                raise errors.generic(f"Property `{printable(identifier)}` not loaded nor in schema")
+            if self._definition.on_json and identifier.startswith(b"$"):
+                compile_path(identifier)
+                self._view.check()
+
+    def _first_pass(self) -> Iterator[tuple[int, Row]]:
+        request = self._request
+        read = {name for step in request.steps[: request.merge_point + 1] for name in step.reads}
+        steps = [
+            replace(step, sources=tuple(each for each in step.sources if each.name in read))
+            if isinstance(step, Load)
+            else step
+            for step in request.steps[: request.merge_point]
+            if not isinstance(step, LoadAll)
+        ]
+        for number in self._selection.numbers:
+            if (properties := self._run_steps(steps, number)) is not None:
+                yield number, Row(self._view.index.key_of(number), properties)
+
+    def _whole_row(self, number: int, rank: bytes) -> Row:
+        steps, merge_point = self._request.steps, self._request.merge_point
+        properties = self._run_steps([step for step in steps[:merge_point] if not isinstance(step, Filter)], number)
+        row = Row(rank, self._held(properties or {}))
+        for step in steps[merge_point:]:
+            if isinstance(step, Load | LoadAll):
+                row.loaded.append(self._held(self._load(step, number)))
+        return row
+
+    def _held(self, properties: Properties) -> Properties:
+        size = sum(len(name) + size_bytes(value) for name, value in properties.items())
+        self._budget.hold(size, len(properties))
+        self._budget.spend(1 + len(properties), size)
+        return properties
+
+    def _run_steps(self, steps: Sequence[Step], number: int) -> Properties | None:
+        """The properties of a document after `steps`, or None if a FILTER rejects it."""
+        self._budget.spend(1 + len(steps))
+        properties: Properties = {}
+        for alias, distances in self._selection.distances.items():
+            if number in distances:
+                properties[alias] = distances[number]
+        for step in steps:
+            if isinstance(step, Load):
+                properties.update(self._load(step, number))
+            elif isinstance(step, LoadAll):
+                add_missing(properties, self._load(step, number))
+            elif isinstance(step, Apply):
+                properties[step.name] = step.expression.evaluate(properties, self._budget)
+            elif isinstance(step, Filter) and not step.expression.evaluate(properties, self._budget):
+                return None
+        return properties
+
+    def _load(self, step: Load | LoadAll, number: int) -> Properties:
+        if isinstance(step, LoadAll):
+            return dict(load_all(self._definition, self._content(number), self._request.dialect))
+        properties: Properties = {}
+        for identifier, name in step.sources:
+            # Steps compute with the first value of a JSON path, also in the dialects that return all of them.
+            dialect = 2 if name in self._read else self._request.dialect
+            value = self._value(identifier, number, dialect, from_index=step.is_implicit)
+            if value is not None:
+                properties[name] = value
+            self._budget.spend(2, size_bytes(value))
+        return properties
+
+    def _value(self, identifier: bytes, number: int, dialect: int, *, from_index: bool) -> Value:
+        if identifier == KEY:
+            return self._view.index.key_of(number)
+        if identifier in self._selection.distances:
+            return self._selection.distances[identifier].get(number)
+        field = self._fields.get(identifier)
+        if field is not None and from_index and (isinstance(field, NumericField | TagField) or field.sortable):
+            return self._view.index.sort_value(field, number)
+        content, is_numeric = self._content(number), isinstance(field, NumericField)
+        if self._definition.on_json and field is None and identifier.startswith(b"$"):
+            is_numeric = _is_number_at(identifier, content, self._view)
+        text = load(self._definition, content, identifier, dialect, self._view.check)
+        return as_number if is_numeric and (as_number := to_number(text)) is not None else text
+
+    def _content(self, number: int) -> Any:
+        if self._last_content[0] != number:
+            self._last_content = number, self._view.content(self._view.index.key_of(number))
+            self._view.check()
+        return self._last_content[1]
+
+
+def _is_number_at(path: bytes, document: Any, view: View) -> bool:
+    values = compile_path(path).values(document, view.check)
+    return bool(values) and isinstance(values[0], int | float)
