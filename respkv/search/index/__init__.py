@@ -1,0 +1,32 @@
+"""The in-memory index of one definition on one replica.
+
+- A *value* is what a field is searched by: a tag, a number or a term. A *term* is a word of a TEXT field in lower case.
+- A *posting* is the set of the documents that have one value in one field, and a *record* is one member of a posting.
+- A *column* holds what each document has in one field, by document number. It lets an index remove a document whose
+  content is gone, and serves sorting, phrases and scores.
+- An *entry* is a document's content, analyzed and ready to be added.
+- A *selection* is the result of a query on one index.
+
+`Index` (`core`) has one field index per field (`fields`, `text`, `vectors`), and `evaluation` runs queries on these.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from respkv.search.index.core import Entry, Index
+    from respkv.search.index.extraction import NotIndexable
+    from respkv.search.index.selection import Selection
+
+__all__ = ["Index", "Entry", "NotIndexable", "Selection"]
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        """Imports on first use, so that importing `scoring` or `vectors` loads no third-party library."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from respkv.search.index import core
+
+        return getattr(core, name)

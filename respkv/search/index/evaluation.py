@@ -1,0 +1,226 @@
+"""Evaluates a query's syntax tree on the field indexes.
+
+Each node is evaluated among the documents that can still match, so the cheap operands of an intersection go first.
+Every node is visited even if no document is left, because errors and statistics must not depend on a shard's data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final, TypeVar
+
+from pyroaring import BitMap
+
+from respkv import errors
+from respkv.keyspace.suspension import Check
+from respkv.printable import printable
+from respkv.reply import RespError
+from respkv.search.index.extraction import encode, fold
+from respkv.search.index.fields import FieldIndex, NumericIndex, TagIndex, VectorIndex, expand
+from respkv.search.index.language import Language
+from respkv.search.index.selection import Clause
+from respkv.search.index.text import EMPTY, TextIndex
+from respkv.search.query import tree
+
+EXPANSIONS_MAX: Final = 10_000
+"""The most terms that the prefixes, suffixes and infixes of one query may match in the TEXT fields of one shard."""
+
+F = TypeVar("F", bound=FieldIndex)
+
+_TYPE_NAMES: Final[dict[type, str]] = {
+    TagIndex: "TAG",
+    NumericIndex: "NUMERIC",
+    TextIndex: "TEXT",
+    VectorIndex: "VECTOR",
+}
+_COST_RANKS: Final[dict[type, int]] = {tree.Tags: 0, tree.Missing: 0, tree.Term: 1, tree.Affix: 1, tree.VectorRange: 3}
+_DEFAULT_COST_RANK: Final = 2
+
+
+def find_field(fields: dict[bytes, FieldIndex], name: bytes, kind: type[F]) -> F:
+    """The index of the field with this name. Raises RespError if there is none, or if it has another type."""
+    found = fields.get(name)
+    if found is None:
+        raise errors.generic(f"Unknown field `{printable(name[:128])}`")
+    if not isinstance(found, kind):
+        raise errors.generic(f"Expected a {_TYPE_NAMES[kind]} field `{printable(name[:128])}`")
+    return found
+
+
+def _empty_not_indexed() -> RespError:
+    return errors.generic("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")
+
+
+class Evaluation:
+    """The evaluation of one query. It collects `distances`, and if `is_scored`, `clauses` and `frequencies`."""
+
+    def __init__(
+        self, fields: dict[bytes, FieldIndex], language: Language, check: Check, *, verbatim: bool, is_scored: bool
+    ) -> None:
+        self.distances: dict[bytes, dict[int, float]] = {}
+        self.clauses: list[Clause] = []
+        self.frequencies: dict[bytes, int] = {}
+        self._fields = fields
+        self._language = language
+        self._check = check
+        self._verbatim = verbatim
+        self._is_scored = is_scored
+        self._expansions = 0
+
+    def matches(self, node: tree.Node, among: BitMap) -> BitMap | None:
+        """The documents of `among` that `node` selects, which the caller must not modify.
+
+        Returns None for a node that has only stopwords. Such a node is left out of the expression around it.
+        """
+        self._check()
+        match node:
+            case tree.Everything():
+                return among
+            case tree.And():
+                return self._intersection(node, among)
+            case tree.Or():
+                return _union(self.matches(child, among) for child in node.children)
+            case tree.Not() | tree.Optional() | tree.Weighted():
+                return self._modified(node, among)
+            case tree.Term() | tree.Phrase() | tree.Affix():
+                return self._text(node, among)
+            case tree.Tags():
+                return self._tags(node, among)
+            case tree.Range():
+                numeric = find_field(self._fields, node.field, NumericIndex)
+                return BitMap() if numeric.field.no_index else numeric.matching(node, among, self._check)
+            case tree.Missing():
+                index = find_field(self._fields, node.field, FieldIndex)  # type: ignore[type-abstract]
+                if not index.field.index_missing:
+                    raise errors.generic("'ismissing' requires field to be defined with 'INDEXMISSING'")
+                return index.missing & among
+            case _:
+                assert isinstance(node, tree.Nearest | tree.VectorRange)
+                return self._vectors(node, among)
+
+    def _intersection(self, node: tree.And, among: BitMap) -> BitMap | None:
+        start = len(self.clauses)
+        found = None
+        for child in sorted(node.children, key=lambda child: _COST_RANKS.get(type(child), _DEFAULT_COST_RANK)):
+            if (matches := self.matches(child, among)) is not None:
+                found = among = matches
+        for clause in self.clauses[start:]:
+            clause.numbers = clause.numbers & among
+            self._check()
+        return found
+
+    def _modified(self, node: tree.Not | tree.Optional | tree.Weighted, among: BitMap) -> BitMap | None:
+        start = len(self.clauses)
+        matches = self.matches(node.child, among)
+        if matches is None:
+            return None
+        if isinstance(node, tree.Not):
+            del self.clauses[start:]
+            return among - matches
+        if isinstance(node, tree.Optional):
+            return among
+        for clause in self.clauses[start:]:
+            clause.weight *= node.weight
+        return matches
+
+    def _tags(self, node: tree.Tags, among: BitMap) -> BitMap:
+        tags = find_field(self._fields, node.field, TagIndex)
+        if "" in node.values and not tags.field.index_empty:
+            raise _empty_not_indexed()
+        return BitMap() if tags.field.no_index else tags.matching(node.values, self._check) & among
+
+    def _vectors(self, node: tree.Nearest | tree.VectorRange, among: BitMap) -> BitMap:
+        vectors = find_field(self._fields, node.field, VectorIndex).vectors
+        if isinstance(node, tree.Nearest):
+            among = self.matches(node.filter, among) or BitMap()
+            distances = vectors.nearest(node.vector, node.count, among, self._check, node.ef_runtime)
+        else:
+            distances = vectors.within(node.vector, node.radius, among, self._check, node.epsilon)
+        if node.alias in self.distances:
+            raise errors.generic(f"Property `{printable(node.alias)}` specified more than once")
+        if node.alias is not None:
+            self.distances[node.alias] = distances
+        return BitMap(distances)
+
+    # --- TEXT fields
+
+    def _text(self, node: tree.Term | tree.Phrase | tree.Affix, among: BitMap) -> BitMap | None:
+        if node.fields:
+            fields = [find_field(self._fields, name, TextIndex) for name in dict.fromkeys(node.fields)]
+        else:
+            fields = [index for index in self._fields.values() if isinstance(index, TextIndex)]
+        text = fold(encode(node.text))
+        if isinstance(node, tree.Affix):
+            return self._affix(fields, text, node.kind, among)
+        if not text:
+            if fields and not any(index.field.index_empty for index in fields):
+                raise _empty_not_indexed()
+            return self._phrase(fields, [EMPTY], among)
+        # The tree does not say which punctuation was escaped, so it may be part of a term or separate two terms.
+        separated = self._language.terms(text.replace(b"\\", b"\\\\"), self._check)
+        words = text.split() if isinstance(node, tree.Phrase) else [text]
+        joined = [word for word in words if word not in self._language.stopwords]
+        readings = [terms for terms in ([joined] if joined == separated else [joined, separated]) if terms]
+        is_stemmed = isinstance(node, tree.Term) and not self._verbatim
+        return _union(
+            self._word(fields, terms[0], among) if is_stemmed and len(terms) == 1 else self._phrase(fields, terms, among)
+            for terms in readings
+        )
+
+    def _word(self, fields: list[TextIndex], term: bytes, among: BitMap) -> BitMap:
+        """As in Redis, the term, its stem and the stem's inflections each add to the score."""
+        found = self._any(fields, {term: b"=" + term}, among)
+        if stemmed := [index for index in fields if not index.field.no_stem]:
+            stem = self._language.stem(term)
+            names = {each: b"+" + stem for index in stemmed for each in index.inflections(stem, self._check)}
+            if stem != term:
+                names[stem] = b"=" + stem
+            found = found | self._any(stemmed, names, among)
+        return found
+
+    def _affix(self, fields: list[TextIndex], text: bytes, kind: str, among: BitMap) -> BitMap:
+        names: dict[bytes, bytes] = {}
+        for index in fields:
+            for term, _ in islice(expand(index.postings, text, kind, self._check), EXPANSIONS_MAX + 1):
+                names[term] = b"=" + term
+            if self._expansions + len(names) > EXPANSIONS_MAX:
+                raise errors.generic(
+                    f"The query's prefixes, suffixes and infixes match more than {EXPANSIONS_MAX} terms; use longer ones"
+                )
+        self._expansions += len(names)
+        return self._any(fields, names, among)
+
+    def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> BitMap:
+        found = self._with_any(fields, list(names)) & among
+        self._add_clause(fields, names, found)
+        return found
+
+    def _phrase(self, fields: list[TextIndex], terms: list[bytes], among: BitMap) -> BitMap:
+        found = _union(index.with_phrase(terms, among, self._check) for index in fields) or BitMap()
+        self._add_clause(fields, {term: b"=" + term for term in terms}, found)
+        return found
+
+    def _with_any(self, fields: list[TextIndex], terms: list[bytes]) -> BitMap:
+        return _union(index.with_any(terms, self._check) for index in fields) or BitMap()
+
+    def _add_clause(self, fields: list[TextIndex], names: dict[bytes, bytes], numbers: BitMap) -> None:
+        if not self._is_scored:
+            return
+        # A term is counted in the searched fields only, so its name includes them.
+        scope = b"%x" % sum(1 << at for at, index in enumerate(self._fields.values()) if index in fields)
+        names = {term: scope + name for term, name in names.items()}
+        terms_by_name: dict[bytes, list[bytes]] = {}
+        for term, name in names.items():
+            terms_by_name.setdefault(name, []).append(term)
+        for name, terms in terms_by_name.items():
+            self.frequencies[name] = len(self._with_any(fields, terms))
+        self.clauses.append(Clause(fields, names, 1.0, numbers))
+
+
+def _union(parts: Iterable[BitMap | None]) -> BitMap | None:
+    found = None
+    for part in parts:
+        if part is not None:
+            found = part if found is None else found | part
+    return found

@@ -1,0 +1,91 @@
+"""Computes a document's score from its evidence and the statistics of the index.
+
+The *evidence* is what the score needs to know about one document, and the *statistics* are what it needs to know about
+all documents. The statistics of several shards can be combined, so a score does not depend on where documents live.
+
+The formula is Okapi BM25 (Robertson and Zaragoza, "The Probabilistic Relevance Framework: BM25 and Beyond", 2009,
+section 3.4) with the parameters and the inverse document frequency of Redis's BM25STD.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import Final
+
+import msgspec
+
+from respkv.search.words import unsupported
+
+_K1: Final = 1.2
+_B: Final = 0.75
+_USES_TERMS: Final = {"BM25STD": True, "BM25": True, "DOCSCORE": False}
+
+
+class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a document has of a query's terms. Lengths and frequencies are multiplied by the weights of the fields.
+
+    Attributes:
+        length: the number of the document's terms.
+        hits: for each query term that counts, its name in the statistics, its weight and its frequency.
+    """
+
+    length: float = 0.0
+    hits: tuple[tuple[bytes, float, float], ...] = ()
+
+
+class Statistics(msgspec.Struct, frozen=True, array_like=True):
+    """The counts that scores depend on. They are integers, so that their sums do not depend on the order of shards.
+
+    Attributes:
+        document_score: the definition's SCORE.
+        has_terms: whether the score depends on terms. If not, it is `document_score` for all documents.
+        documents: the number of documents in the index.
+        lengths: for each TEXT field, its weight and its number of terms in all documents.
+        frequencies: for each query term, the number of documents that have it.
+    """
+
+    document_score: float = 1.0
+    has_terms: bool = False
+    documents: int = 0
+    lengths: tuple[tuple[float, int], ...] = ()
+    frequencies: dict[bytes, int] = {}
+
+
+def uses_terms(scorer: str) -> bool:
+    """Whether a scorer depends on a query's terms. Raises RespError if it is not supported."""
+    if scorer.upper() not in _USES_TERMS:
+        raise unsupported(f"SCORER {scorer[:64]}")
+    return _USES_TERMS[scorer.upper()]
+
+
+def combined(parts: list[Statistics]) -> Statistics:
+    """The statistics of all shards together."""
+    if len(parts) <= 1:
+        return parts[0] if parts else Statistics()
+    frequencies: Counter[bytes] = Counter()
+    for part in parts:
+        frequencies.update(part.frequencies)
+    by_field = zip(*[part.lengths for part in parts], strict=False)  # FT.ALTER may have reached only some shards
+    return Statistics(
+        parts[0].document_score,
+        any(part.has_terms for part in parts),
+        sum(part.documents for part in parts),
+        tuple((field[0][0], sum(length for _, length in field)) for field in by_field),
+        dict(frequencies),
+    )
+
+
+def score(evidence: Evidence, statistics: Statistics) -> float:
+    if not statistics.has_terms:
+        return statistics.document_score
+    documents = statistics.documents
+    total_length = sum([weight * length for weight, length in statistics.lengths])
+    saturation = _K1 * (1 - _B + (_B * evidence.length * documents / total_length if total_length else 0))
+    total = 0.0
+    for name, weight, frequency in evidence.hits:
+        having = statistics.frequencies[name]
+        rarity = math.log(1 + (documents - having + 0.5) / (having + 0.5))
+        total += weight * rarity * frequency * (_K1 + 1) / (frequency + saturation)
+    total *= statistics.document_score
+    return 0.0 if math.isnan(total) else total  # huge weights can overflow

@@ -1,0 +1,72 @@
+"""The documents that a query selects, and their order by score."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from pyroaring import BitMap
+
+from respkv.keyspace.suspension import Check
+from respkv.search.index.keys import Keys
+from respkv.search.index.scoring import Evidence, Statistics, score
+from respkv.search.index.text import TextIndex
+
+
+@dataclass(slots=True)
+class Clause:
+    """A part of a query that adds to the score.
+
+    Attributes:
+        names: the name in the statistics of each term to count. Terms with one name count as one term.
+        numbers: the documents for which the clause counts.
+    """
+
+    fields: list[TextIndex]
+    names: dict[bytes, bytes]
+    weight: float
+    numbers: BitMap
+
+
+@dataclass(slots=True)
+class Selection:
+    """A selection, which is valid until its index changes.
+
+    Attributes:
+        distances: by alias, the distances that vector queries yield.
+    """
+
+    numbers: BitMap
+    distances: dict[bytes, dict[int, float]]
+    statistics: Statistics
+    _keys: Keys
+    _texts: list[TextIndex]
+    _clauses: list[Clause] = field(default_factory=list)
+
+    def evidence(self, number: int) -> Evidence:
+        if not self._clauses:
+            return Evidence()
+        terms = {text: text.terms_of(number) for text in self._texts}
+        hits = []
+        for clause in self._clauses:
+            if number not in clause.numbers:
+                continue
+            frequencies: dict[bytes, float] = {}
+            for text in clause.fields:
+                for name in filter(None, map(clause.names.get, terms[text])):
+                    frequencies[name] = frequencies.get(name, 0.0) + text.field.weight
+            hits += [(name, clause.weight, frequency) for name, frequency in frequencies.items()]
+        return Evidence(sum([text.field.weight * text.length_of(number) for text in self._texts], 0.0), tuple(hits))
+
+    def best(self, count: int, check: Check, statistics: Statistics | None = None) -> list[int]:
+        """The `count` documents with the highest scores, ties by key. `statistics` default to those of this index."""
+        if count <= 0:
+            return []
+        if not self._clauses:
+            return self._keys.first(self.numbers, count, check)
+        used = statistics or self.statistics
+
+        def score_of(number: int) -> float:
+            check()  # the cost depends on the length of the document
+            return score(self.evidence(number), used)
+
+        return self._keys.first_by(self.numbers, score_of, count, check, descending=True)

@@ -1,0 +1,29 @@
+"""What a command sees of an index."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pyroaring import BitMap
+
+    from respkv.keyspace.suspension import Check
+    from respkv.search.index import Index
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """An index that holds every write before the command, and does not change until the command ends.
+
+    Attributes:
+        visible: the numbers of the documents that the shard owns and that have not expired. Do not modify it.
+        content: returns the content of the visible document with the given key. Do not modify it.
+        check: suspends a slow command, and raises once it has exceeded its time limit.
+    """
+
+    index: Index
+    visible: BitMap
+    content: Callable[[bytes], Any]
+    check: Check
