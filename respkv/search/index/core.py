@@ -79,7 +79,9 @@ class Index:
         indexes = self._fields.values()
         return Counts(
             terms=sum(index.postings.values for index in self._texts),
-            records=sum(each.postings.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)),
+            records=sum(
+                each.postings.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)
+            ),
             key_bytes=self._keys.memory_bytes,
             text_bytes=bytes_of(TextIndex),
             tag_bytes=bytes_of(TagIndex),
@@ -149,9 +151,8 @@ class Index:
 
     def release(self) -> Iterator[None]:
         """Frees the memory in small steps. The index must not be used once this has begun."""
-        self._vectors.clear()
-        while self._fields:
-            yield from self._fields.popitem()[1].release()
+        for index in self._fields.values():
+            yield from index.release()
         yield from self._keys.release()
 
     # --- queries
@@ -164,7 +165,7 @@ class Index:
         `verbatim` turns stemming off. Without a `scorer`, all documents have the same score.
         """
         is_scored = scorer is not None and scoring.uses_terms(scorer)
-        evaluation = Evaluation(self._fields, self._language, check, verbatim=verbatim, is_scored=is_scored)
+        evaluation = Evaluation(self._fields, self._keys, self._language, check, verbatim=verbatim, is_scored=is_scored)
         numbers = BitMap(evaluation.matches(query, among) or (), optimize=False)
         statistics = scoring.Statistics(
             self.definition.score,

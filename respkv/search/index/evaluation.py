@@ -18,6 +18,7 @@ from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.index.extraction import encode, fold
 from respkv.search.index.fields import FieldIndex, NumericIndex, TagIndex, VectorIndex, expand
+from respkv.search.index.keys import Keys
 from respkv.search.index.language import Language
 from respkv.search.index.selection import Clause
 from respkv.search.index.text import EMPTY, TextIndex
@@ -56,12 +57,20 @@ class Evaluation:
     """The evaluation of one query. It collects `distances`, and if `is_scored`, `clauses` and `frequencies`."""
 
     def __init__(
-        self, fields: dict[bytes, FieldIndex], language: Language, check: Check, *, verbatim: bool, is_scored: bool
+        self,
+        fields: dict[bytes, FieldIndex],
+        keys: Keys,
+        language: Language,
+        check: Check,
+        *,
+        verbatim: bool,
+        is_scored: bool,
     ) -> None:
         self.distances: dict[bytes, dict[int, float]] = {}
         self.clauses: list[Clause] = []
         self.frequencies: dict[bytes, int] = {}
         self._fields = fields
+        self._key_of = keys.by_number.__getitem__
         self._language = language
         self._check = check
         self._verbatim = verbatim
@@ -134,7 +143,7 @@ class Evaluation:
         vectors = find_field(self._fields, node.field, VectorIndex).vectors
         if isinstance(node, tree.Nearest):
             among = self.matches(node.filter, among) or BitMap()
-            distances = vectors.nearest(node.vector, node.count, among, self._check, node.ef_runtime)
+            distances = vectors.nearest(node.vector, node.count, among, self._check, node.ef_runtime, self._key_of)
         else:
             distances = vectors.within(node.vector, node.radius, among, self._check, node.epsilon)
         if node.alias in self.distances:
@@ -157,16 +166,12 @@ class Evaluation:
             if fields and not any(index.field.index_empty for index in fields):
                 raise _empty_not_indexed()
             return self._phrase(fields, [EMPTY], among)
-        # The tree does not say which punctuation was escaped, so it may be part of a term or separate two terms.
-        separated = self._language.terms(text.replace(b"\\", b"\\\\"), self._check)
-        words = text.split() if isinstance(node, tree.Phrase) else [text]
-        joined = [word for word in words if word not in self._language.stopwords]
-        readings = [terms for terms in ([joined] if joined == separated else [joined, separated]) if terms]
-        is_stemmed = isinstance(node, tree.Term) and not self._verbatim
-        return _union(
-            self._word(fields, terms[0], among) if is_stemmed and len(terms) == 1 else self._phrase(fields, terms, among)
-            for terms in readings
-        )
+        if isinstance(node, tree.Phrase):
+            terms = self._language.terms(text, self._check)
+            return self._phrase(fields, terms, among) if terms else None
+        if text in self._language.stopwords:
+            return None
+        return self._phrase(fields, [text], among) if self._verbatim else self._word(fields, text, among)
 
     def _word(self, fields: list[TextIndex], term: bytes, among: BitMap) -> BitMap:
         """As in Redis, the term, its stem and the stem's inflections each add to the score."""

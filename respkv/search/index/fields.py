@@ -13,6 +13,7 @@ from respkv.keyspace.suspension import Check, in_chunks
 from respkv.search.index import extraction
 from respkv.search.index.extraction import NotIndexable, encode, fold
 from respkv.search.index.postings import Column, Posting, Postings, V, size_of, unite
+from respkv.search.index.vectors import open_vectors
 from respkv.search.query.tree import Affix, Range
 from respkv.search.schema import AnyField, NumericField, TagField, VectorField
 
@@ -47,8 +48,8 @@ class FieldIndex(ABC):
     def sort_value(self, number: int) -> float | bytes | None:
         return None
 
-    def release(self) -> Iterator[None]:
-        yield
+    @abstractmethod
+    def release(self) -> Iterator[None]: ...
 
 
 class _ValueIndex(FieldIndex, Generic[V]):
@@ -188,8 +189,6 @@ class NumericIndex(_ValueIndex[float]):
 
 class VectorIndex(FieldIndex):
     def __init__(self, field: VectorField) -> None:
-        from respkv.search.index.vectors import open_vectors
-
         super().__init__(field)
         self.vectors = open_vectors(field)
 
@@ -208,10 +207,10 @@ class VectorIndex(FieldIndex):
         return None, parsed
 
     def put(self, number: int, analyzed: Analyzed) -> None:
-        if analyzed[1]:
-            self.vectors.put(number, list(analyzed[1]))
-        else:
-            self.vectors.remove(number)
+        self.vectors.put(number, list(analyzed[1]))
+
+    def release(self) -> Iterator[None]:
+        return self.vectors.release()
 
 
 def after_prefix(prefix: bytes) -> bytes | None:

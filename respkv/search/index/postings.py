@@ -1,7 +1,8 @@
 """The two containers of an index: an ordered map from values to postings, and a column.
 
 Both change in small steps and create no object per document that the garbage collector tracks for long. Their
-`memory_bytes` are estimates for 64-bit CPython.
+`memory_bytes` are estimates for 64-bit CPython. They leave out free space that new documents fill first, so that
+eviction sees its effect.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ _RELEASED_TOGETHER: Final = 20_000
 _pack: Final = Struct("I").pack
 
 _DICT_ENTRY_BYTES: Final = 38
+_SLOT_BYTES: Final = 9
 _RECORD_BYTES: Final = 3
 _SUMMARY_RECORD_BYTES: Final = 4
 _OVERHEAD_BYTES: Final[dict[type, int]] = {int: 0, bytes: 48, BitMap: 900}
@@ -221,18 +223,19 @@ class Column(Generic[T]):
         self.items: list[Any] = []
         self.object_bytes = 0
         """The memory of the items that the column does not share. Its owner keeps this current."""
+        self._used = 0
 
     @property
     def memory_bytes(self) -> int:
-        return 9 * len(self.items) + self.object_bytes
+        return self._used * _SLOT_BYTES + self.object_bytes
 
     def replace(self, number: int, item: T | None) -> T | None:
         """Sets a document's item and returns the previous one. Numbers must first appear in ascending order."""
         if number == len(self.items):
-            self.items.append(item)
-            return None
+            self.items.append(None)
         previous: T | None = self.items[number]
         self.items[number] = item
+        self._used += (item is not None) - (previous is not None)
         return previous
 
     def release(self) -> Iterator[None]:
