@@ -112,7 +112,10 @@ class Vectors:
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory in use. It leaves out free rows, which new vectors fill first."""
+        """An estimate of the memory that the stored vectors need once there is no upkeep.
+
+        It leaves out the rows of removed vectors, which are reused, so that each eviction lowers it at once.
+        """
         return 0
 
     @property

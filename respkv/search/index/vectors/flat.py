@@ -16,6 +16,7 @@ from respkv.search.index.vectors.rows import Array, Rows, take
 from respkv.search.schema import VectorField
 
 _NUMBERS_TOGETHER: Final = 1 << 16
+_ROW_OVERHEAD_BYTES: Final = 16  # the owner, the norm, and the document's reference to the row
 
 
 class FlatVectors(Vectors):
@@ -35,7 +36,7 @@ class FlatVectors(Vectors):
 
     @property
     def memory_bytes(self) -> int:
-        return self._rows.memory_bytes
+        return len(self) * (self._layout.size + _ROW_OVERHEAD_BYTES)
 
     def release(self) -> Iterator[None]:
         return self._rows.release()

@@ -18,7 +18,7 @@ from typing import Final
 
 from pyroaring import BitMap
 
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import Check, map_in_chunks
 from respkv.search.index.vectors.base import Vector
 from respkv.search.index.vectors.flat import FlatVectors
 from respkv.search.index.vectors.graph import Graph
@@ -30,13 +30,16 @@ ROWS_MIN: Final = 1000
 GRAPH_ROWS_MAX: Final = 250_000
 """Further rows go into a new graph, because usearch rehashes all nodes in one step when a graph grows."""
 
+_WIDTH_MIN: Final = 10
 _DEFAULT_WIDTH: Final = 128
 _SCANNED_ROWS_PER_WIDTH: Final = 20  # a search costs as much as a scan of this many rows for each unit of its width
 # The cost of a search or an insertion is estimated as width * M * (dimensions + _VISIT_COST).
 _VISIT_COST: Final = 128
-_STEP_COST: Final = 4_000_000
-_SEARCH_COST_MAX: Final = 16_000_000
+_STEP_COST: Final = 3_000_000
+_SEARCH_COST_MAX: Final = 8_000_000
 _FREED_TOGETHER: Final = 1000
+_LINK_BYTES: Final = 4
+_NODE_OVERHEAD_BYTES: Final = 80
 # Outside this range of norms, usearch's single-precision distances overflow or vanish.
 _NORM_MIN: Final = 1e-15
 _NORM_MAX: Final = 1e15
@@ -63,7 +66,7 @@ class HnswVectors(FlatVectors):
 
     @property
     def memory_bytes(self) -> int:
-        return super().memory_bytes + sum(graph.memory_bytes for graph in self._all_graphs())
+        return super().memory_bytes + len(self) * (2 * self.field.m * _LINK_BYTES + _NODE_OVERHEAD_BYTES)
 
     def release(self) -> Iterator[None]:
         for graphs in (self._retired, self._graphs):
@@ -121,11 +124,11 @@ class HnswVectors(FlatVectors):
         while numbers and budget:
             number = numbers.min()
             if not self._graphs or self._is_full(self._graphs[-1], number):
-                self._graphs.append(Graph(self.field, self._ef_construction))
+                self._graphs.append(Graph(self.field, self._rows, self._ef_construction))
             graph = self._graphs[-1]
             missing = BitMap(self._rows_of(number)) - graph.rows
             for row in missing[:budget]:
-                graph.add(row, self._rows[row])
+                graph.add(row)
             if len(missing) <= budget:
                 numbers.remove(number)
                 graph.numbers.add(number)
@@ -178,7 +181,7 @@ class HnswVectors(FlatVectors):
             if len(wanted) * len(self) >= self._rows_min * len(self._numbers) > 0:
                 # A filter, dead rows and further rows of the same documents all take places in the list.
                 needed = count * len(graph.rows) // len(wanted)
-                numbers -= wanted - self._search(graph, query, wanted, check, max(width, needed), suffices)
+                numbers -= wanted - self._search(graph, query, wanted, check, max(width, needed, _WIDTH_MIN), suffices)
         return numbers
 
     def _search(
@@ -188,10 +191,10 @@ class HnswVectors(FlatVectors):
         wanted_rows = len(wanted) * len(self) // len(self._numbers)
         while width <= min(self._width_max, wanted_rows // _SCANNED_ROWS_PER_WIDTH):
             rows, distances = graph.search(self._rows.components(query), width)
-            found = wanted & BitMap([self._rows.owners[row] for row in rows if row in self._live])
             check()
-            if len(rows) < width:  # the search was trapped in a part of the graph
+            if len(distances) < width:  # the search may have been trapped in a part of the graph
                 break
+            found = wanted & BitMap(map_in_chunks(self._rows.owners.__getitem__, rows & self._live, check))
             if suffices(found, distances):
                 return found
             width *= 3

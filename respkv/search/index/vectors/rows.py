@@ -22,7 +22,6 @@ Array = NDArray[Any]
 
 _BLOCK_COMPONENTS: Final = 1 << 17
 _BLOCK_ROWS_MAX: Final = 2048
-_ROW_OVERHEAD_BYTES: Final = 16  # the owner, the norm, and the document's reference to the row
 
 
 class Rows:
@@ -43,10 +42,9 @@ class Rows:
         view: Array = self._blocks[block][offset]
         return view
 
-    @property
-    def memory_bytes(self) -> int:
-        row_bytes = self._field.dimensions * self._type.itemsize + _ROW_OVERHEAD_BYTES
-        return (len(self.owners) - len(self._free)) * row_bytes
+    def __len__(self) -> int:
+        """The number of rows that are not free."""
+        return len(self.owners) - len(self._free)
 
     def allocate(self, number: int, vector: Vector) -> int:
         """Stores a vector in the lowest free row, and returns that row."""
