@@ -16,6 +16,7 @@ from enum import Enum
 from respkv.reply import RespError
 
 _QUOTED_BYTES_MAX = 128
+_INDEX_BUILDING = "TRYAGAIN index "
 
 
 def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
@@ -360,6 +361,15 @@ def cluster_down(reason: str = "no leader for the shard of this key") -> RespErr
 def held_too_long(seconds: float) -> RespError:
     """The error for a cross-shard transaction that was aborted because other writes had to wait too long for it."""
     return cluster_down(f"the transaction held several shards for {seconds:.0f} s (split it, or use a hash tag)")
+
+
+def index_building(name: str, progress: float) -> RespError:
+    """A search index cannot answer yet. `progress` is the part of its build that is done."""
+    return RespError(f"{_INDEX_BUILDING}{name} is being built ({progress:.0%} done on one shard); retry later")
+
+
+def is_index_building(reply: object) -> bool:
+    return isinstance(reply, RespError) and reply.text.startswith(_INDEX_BUILDING)
 
 
 def try_again(reason: str) -> RespError:

@@ -74,6 +74,13 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     orphan_scan_collections_max: int = 100_000
     """The number of removed collections whose pages one scan on disk looks for."""
 
+    # --- search indexes
+
+    index_step_keys: int = 500
+    """The keys that an index takes in one step of its background work, unless its time slice ends first."""
+    index_pending_keys_max: int = 2000
+    """Writes wait while more keys are pending in an index. A query finishes a build that has at most this many left."""
+
     # --- replies
 
     reply_bytes_max: int = 513 << 20

@@ -26,6 +26,7 @@ _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
 _PREFIX_PATTERN: Final = re.compile(rb"([^*?\[\\]+)\*")
+_OPEN_ENDED: Final = re.compile(rb"(?:[^\[\\]|\\.|\[[^\]\\]+\])*\*", re.DOTALL)  # ends with the wildcard `*`
 _ALSO_REQUIRES: Final = dict.fromkeys(LIKE_BACKUP_BEGIN, "backup|begin")
 """Commands that give the same access as another command, and therefore need permission for that one too."""
 
@@ -417,6 +418,12 @@ class Selector:
             if granted & required == required and matches_pattern(key):
                 return True
         return False
+
+    def allows_prefix(self, prefix: bytes, writes: bool) -> bool:
+        """Whether one pattern allows reading, and with `writes` also writing, every key that starts with `prefix`."""
+        required = READ | WRITE if writes else READ
+        patterns = (pattern for pattern, granted in self.keys.items() if granted & required == required)
+        return self.every_key or any(_OPEN_ENDED.fullmatch(each) and matches(each, prefix) for each in patterns)
 
     @property
     def reads_every_key(self) -> bool:

@@ -173,6 +173,10 @@ class User:
         """Whether a selector allows this command and also allows reading every key."""
         return any(each.reads_every_key and each.check(spec, args, database) is None for each in self.selectors)
 
+    def allows_prefix(self, spec: Spec, args: Sequence[bytes], prefix: bytes, writes: bool) -> bool:
+        """Whether a selector allows this command in database 0, and `Selector.allows_prefix`."""
+        return any(each.allows_prefix(prefix, writes) and each.check(spec, args, 0) is None for each in self.selectors)
+
     def allows_channel(self, channel: bytes, is_pattern: bool) -> bool:
         return any(selector.allows_channel(channel, is_pattern) for selector in self.selectors)
 

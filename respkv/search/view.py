@@ -27,3 +27,21 @@ class View:
     visible: BitMap
     content: Callable[[bytes], Any]
     check: Check
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The state of an index on one replica.
+
+    Attributes:
+        documents: the number of visible documents, or during a build, of those indexed so far.
+        progress: the part of the build that is done. It is 1 only after its end.
+        failures: the number of documents that cannot be indexed.
+        last_failure: the key of the latest such document, and the reason.
+    """
+
+    index: Index
+    documents: int
+    progress: float
+    failures: int
+    last_failure: tuple[bytes, str] | None

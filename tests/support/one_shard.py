@@ -12,8 +12,12 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.table import resolve
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
+from respkv.keyspace.system import RECORDS_BUCKET
 from respkv.reply import RespError
+from respkv.shard.state.indexes import IndexAccess, Indexes
+from respkv.shard.state.script_calls import NoServer, ScriptHost
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from tests.support.clock import stopped_clock
 from tests.support.engines import open_test_engine
 from tests.support.fault_disk import FaultDisk
 
@@ -21,14 +25,19 @@ NOW_MS = 1_700_000_000_000
 
 
 @contextmanager
-def writing(db: Db) -> Iterator[None]:
+def writing(db: Db, indexes: Indexes | None = None) -> Iterator[None]:
     """Applies the writes made inside the `with` block as one batch."""
     db.begin()
     try:
         yield
     finally:
         changes = db.end()
-        db.append(db.engine.applied + 1, 1, db.now_ms, changes.batch.columns(), changes)
+        columns = changes.batch.columns()
+        db.append(db.engine.applied + 1, 1, db.now_ms, columns, changes)
+        if indexes is not None:
+            if RECORDS_BUCKET in columns.buckets:
+                indexes.load_definitions()
+            indexes.note(columns)
 
 
 class OneShard:
@@ -41,6 +50,10 @@ class OneShard:
         self.db = Db(self.engine)
         self.db.now_ms = NOW_MS
         self.context = Context(seed=1)
+        # Nothing is indexed in the background, so a query has to finish every build.
+        self.indexes = Indexes(self.db, lambda: 0.0, lambda: None)
+        host = ScriptHost(lambda args, _db: self(args), self.db, stopped_clock())
+        self.context.indexes = IndexAccess(self.indexes, host, NoServer())
 
     def __call__(self, line: str | bytes | list[bytes]) -> Any:
         """Runs a command, given as words or as arguments; an error is returned, not raised."""
@@ -56,7 +69,7 @@ class OneShard:
             return error
 
     def batch(self) -> AbstractContextManager[None]:
-        return writing(self.db)
+        return writing(self.db, self.indexes)
 
     def put_other_type(self, key: bytes, expire_ms: int = 0) -> None:
         """Stores a list at `key`, for tests that need a value that is not a string."""

@@ -1,13 +1,16 @@
-"""The `ctx` argument of the commands that run on a shard: size limits, randomness and the script runner."""
+"""The `ctx` argument of the commands that run on a shard: size limits, randomness, scripts and search indexes."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
 from respkv.keyspace.db import Db
 from respkv.reply import Reply
+from respkv.search.schema import Definition
+from respkv.search.view import Status, View
 
 
 class Libraries(Protocol):
@@ -70,6 +73,16 @@ class Scripts(Protocol):
     def call(self, db: Db, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply: ...
 
 
+class Indexes(Protocol):
+    """A replica's search indexes, for the FT commands. `respkv.shard.state.indexes` implements this."""
+
+    def authorize(self, definition: Definition, args: list[bytes], *, writes: bool = False) -> None: ...
+
+    def status(self, db: Db, definition: Definition) -> Status: ...
+
+    def open(self, db: Db, definition: Definition, timeout_ms: int | None = None) -> AbstractContextManager[View]: ...
+
+
 VALUE_BYTES_MAX: Final = 512 << 20
 
 
@@ -86,7 +99,8 @@ class Context:
     groups `json` and `search` that can create a document, such as RESTORE, needs to call it.
     """
 
-    __slots__ = ("may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
+    __slots__ = ("indexes", "may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
+    indexes: Indexes
     scripts: Scripts
 
     def __init__(

@@ -296,6 +296,18 @@ class Access:
         self.denials.add(entry, self._live.config.acllog_max_len)
         return errors.generic(f"The user executing the script {_SCRIPT_REASONS[denial.reason]}")
 
+    def prefix_denial(
+        self, name: bytes, spec: Spec, args: Sequence[bytes], prefixes: Sequence[bytes], writes: bool
+    ) -> RespError | None:
+        """Logs a denial and returns its error if user `name` may not access all keys of a search index."""
+        user = self.users.get(name)
+        for prefix in prefixes:
+            if user is None or not user.allows_prefix(spec, args, prefix, writes):
+                entry = Entry(KEY, TOPLEVEL, prefix + b"*", name, b"", self._clock.unix_s())
+                self.denials.add(entry, self._live.config.acllog_max_len)
+                return RespError("NOPERM User does not have the required permissions to query the index")
+        return None
+
     def _log_denial(
         self, connection: Connection, denial: Denial, context: bytes, command: str, object: bytes, user: bytes
     ) -> None:

@@ -88,6 +88,11 @@ class ScriptBridge:
             return denial
         return sort_pattern_error(self._access.users[user], spec, args, database)
 
+    def prefix_denial(
+        self, user: bytes, spec: Spec, args: list[bytes], prefixes: Sequence[bytes], writes: bool
+    ) -> RespError | None:
+        return self._access.prefix_denial(user, spec, args, prefixes, writes)
+
     def permits(self, spec: Spec, args: list[bytes]) -> bool:
         return self._debug_flags.scripts_may_debug and spec.name == "debug" and args[1].upper() in _DEBUG_SUBCOMMANDS
 

@@ -39,6 +39,7 @@ from respkv.shard.pipeline.leader_hint import LeaderChangeLog
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import GarbageCollector
+from respkv.shard.replica.indexing import IndexingTask
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.loading import EngineLoader
 from respkv.shard.replica.maintenance import ReplicaMaintenance
@@ -106,6 +107,7 @@ class Replica:
         known = prepare_start(journal.logs[shard.id], identity, shard.replicas if epoch == 1 else None, invitation)
         self.store = store = self._make_store(disk, known.configuration.voters.keys() == {node})
         self.engine = store.open()
+        self.indexing = IndexingTask(handle, worker, fatal)
         machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
         self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
         store.is_only_replica = not group.is_replicated
@@ -150,6 +152,7 @@ class Replica:
             on_system=self._on_system,
             on_lock_change=handle.state.refresh,
             on_slot_epoch=handle.state.follow_slot_epoch,
+            on_index_work=self.indexing.start,
             restriction=lambda: handle.resource_restriction,
             script_server=hooks.script_server,
             cross_shard=hooks.cross_shard,
@@ -265,6 +268,7 @@ class Replica:
         if self._loader is not None:
             self.receiver.report_install(is_done=False)
         self.machine.tick()
+        self.indexing.start()
         self.group.tick()
         self.voter_recovery.tick()
         self.membership.tick()
@@ -401,6 +405,7 @@ class Replica:
 
     def _close_engine(self, *, discard: bool = False) -> None:
         self.leader_role.abandon_execution()
+        self.indexing.stop()
         self.handle.applier.abort()  # no descriptor may be closed while it is written to
         with self.maintenance.files:
             if discard:

@@ -42,6 +42,7 @@ from respkv.shard.protocol.operations import (
 from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, TENTATIVE, LargePut, Ops, Puts, Run, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
+from respkv.shard.state.indexes import IndexAccess, Indexes
 from respkv.shard.state.migration import MigrationOps
 from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.reply_budget import Admit, bounded, replies_or_size
@@ -108,12 +109,14 @@ class Executor:
         db: Db,
         wait_queues: WaitQueues,
         watches: Watches,
+        indexes: Indexes,
         settings: MachineSettings,
         lookups: LookupCounts,
         clock: Clock,
     ) -> None:
         self.context = Context(seed=random.getrandbits(63), may_split_slots=settings.may_split_slots)
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
+        self.context.indexes = IndexAccess(indexes, self.scripts.host, settings.script_server)
         self.migration = MigrationOps(db, self.scripts, settings)
         self.watches = watches
         self.recent_writes = RecentWrites(db.engine.applied)
@@ -399,11 +402,12 @@ class Executor:
         return reply
 
     def _run_as(self, args: list[bytes], db: Db) -> Reply:
-        self.scripts.host.user = args[1]
+        host = self.scripts.host
+        outer, host.user = host.user, args[1]
         try:
             return self.run_command(args[2:], db)
         finally:
-            self.scripts.host.user = None
+            host.user = outer
 
     def _exec(self, args: list[bytes], _db: Db) -> Reply:
         transaction = transaction_of(args)

@@ -18,7 +18,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.page_cache import SLICE_BYTES
 from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
-from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, name_of, prefix_of
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, index_key, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.reply import Pairs, Reply, RespError
 from respkv.reply_limit import SCALARS, check_size, size_of
@@ -30,6 +30,7 @@ from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.executor import Executor, Result
+from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.wait_queues import WaitQueues
@@ -65,12 +66,14 @@ class Machine:
         settings: MachineSettings | None = None,
         lookups: LookupCounts | None = None,
         db: Db | None = None,
+        indexes: Indexes | None = None,
     ) -> None:
         self.clock = clock
         self.settings = settings or MachineSettings.offline()
         self.lookups = lookups or LookupCounts()
         self.engine = engine
         self.db = db or Db(engine, clock.now)
+        self.indexes = indexes or Indexes(self.db, clock.now, self.settings.on_index_work)
         self.suspender = self.db.suspender
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
@@ -85,7 +88,7 @@ class Machine:
         self._reader: Machine | None = None
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
         self._executor = executor = Executor(
-            self.db, self.wait_queues, self.watches, self.settings, self.lookups, clock
+            self.db, self.wait_queues, self.watches, self.indexes, self.settings, self.lookups, clock
         )
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
@@ -100,6 +103,7 @@ class Machine:
         machine = type(self)(engine, self._unix_ms, self.clock, self.settings, self.lookups)
         machine.time = self.time.for_engine(engine)
         machine._advance_clock()
+        machine.indexes.succeed(self.indexes)
         return machine
 
     def reader(self) -> Machine:
@@ -109,7 +113,8 @@ class Machine:
         """
         reader = self._reader
         if reader is None:
-            reader = type(self)(self.engine, self._unix_ms, self.clock, self.settings, self.lookups, self.db.reader())
+            db = self.db.reader()
+            reader = type(self)(self.engine, self._unix_ms, self.clock, self.settings, self.lookups, db, self.indexes)
             reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
             reader.watches = reader._executor.watches = self.watches
             reader._executor.recent_writes = self._executor.recent_writes
@@ -218,16 +223,20 @@ class Machine:
             self.migration.copy.note(columns)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
             self._internal_records_applied(columns, result)
+        if self.indexes.indexers:
+            self.indexes.note(columns)
         if self.db.observer is not None:
             self.db.observer.committed(term)
 
     def _internal_records_applied(self, columns: Columns, result: Result | None) -> None:
         """Refreshes in-memory state after an entry has written internal keys.
 
-        Those keys hold scripts, function libraries, cluster-wide state, prepared cross-shard transactions and the
-        slot record.
+        Those keys hold scripts, function libraries, index definitions, cluster-wide state, prepared cross-shard
+        transactions and the slot record.
         """
         keys = [key for bucket, key in zip(columns.buckets, columns.keys, strict=True) if bucket == RECORDS_BUCKET]
+        if any(key.startswith(index_key(b"")) for key in keys):
+            self.indexes.load_definitions()
         if SLOT_RECORD_KEY in keys:
             self._slot_record_applied()
         if not all(key.startswith((INTENT_KEY, SLOT_RECORD_KEY)) for key in keys):
@@ -246,6 +255,7 @@ class Machine:
         if (record.epoch, record.importing, record.dropping) == (before.epoch, before.importing, before.dropping):
             return  # only the progress of an import has changed
         self._reader = None
+        self.indexes.on_slots_changed()
         if record.importing != before.importing:
             self.migration.discard_chunks()
             self._forget_names()  # staged collections are not among the new names

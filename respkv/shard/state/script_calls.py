@@ -42,6 +42,11 @@ class ScriptServer(Protocol):
     def denial(self, user: bytes | None, spec: Spec, args: list[bytes], database: int) -> RespError | None:
         """Returns the error if `user` may not call this command from a script. None is an unrestricted user."""
 
+    def prefix_denial(
+        self, user: bytes, spec: Spec, args: list[bytes], prefixes: Sequence[bytes], writes: bool
+    ) -> RespError | None:
+        """Returns the error if this command of `user` may not read, or write, every key that has one of `prefixes`."""
+
     def permits(self, spec: Spec, args: list[bytes]) -> bool:
         """Whether scripts may call this command although it has the `noscript` flag."""
 
@@ -81,6 +86,11 @@ class NoServer:
         return True
 
     def denial(self, user: bytes | None, spec: Spec, args: list[bytes], database: int) -> RespError | None:
+        return None
+
+    def prefix_denial(
+        self, user: bytes, spec: Spec, args: list[bytes], prefixes: Sequence[bytes], writes: bool
+    ) -> RespError | None:
         return None
 
     def permits(self, spec: Spec, args: list[bytes]) -> bool:

@@ -28,6 +28,8 @@ class MachineSettings:
     """Called after a log entry has stored or removed an intent."""
     on_slot_epoch: Callable[[], None]
     """Called after a log entry has changed the slot epoch."""
+    on_index_work: Callable[[], None]
+    """Called when the search indexes may have background work."""
     restriction: Callable[[], Restriction | None]
     """Returns the rule that rejects the writes of scripts while memory or disk space is short, or None."""
     script_server: ScriptServer
@@ -53,6 +55,7 @@ class MachineSettings:
             on_system=lambda _name, _record: None,
             on_lock_change=lambda: None,
             on_slot_epoch=lambda: None,
+            on_index_work=lambda: None,
             restriction=lambda: None,
             script_server=NoServer(),
             cross_shard=None,

@@ -1,0 +1,80 @@
+"""Reads the contents of documents from a shard's keyspace."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from respkv.keyspace.collections.applied import Applied
+from respkv.keyspace.collections.documents import DocumentValue
+from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.collections.pages import earliest
+from respkv.keyspace.collections.values import Collection, Mapping
+from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import Check, in_chunks
+from respkv.search.schema import Definition
+from respkv.storage.engine import Reader
+
+
+class Indexable(NamedTuple):
+    """The part of a document that an index needs. It is valid until the time `due_ms`, or forever if that is 0."""
+
+    content: Any
+    due_ms: int
+
+
+class Contents:
+    """Reads the applied state, or if `db` is given, that state with the changes of its open write transaction.
+
+    Applied documents bypass the page cache, so that reading millions of them evicts nothing.
+    """
+
+    def __init__(self, engine: Reader, db: Db | None = None) -> None:
+        self._engine = engine
+        self._applied = Applied(engine)
+        self._db = db
+
+    @property
+    def now_ms(self) -> int:
+        """The time by which keys and hash fields expire."""
+        return self._engine.clock_ms if self._db is None else self._db.now_ms
+
+    def _find(self, key: bytes) -> tuple[Collection | None, int]:
+        """Returns the unexpired collection under `key`, and its expiry."""
+        db = self._db
+        if db is not None and db.batch is not None and (key in db.batch.changes or db.batch.cleared):
+            return db.any_collection(key, whole=False), db.expire_at_ms(key)
+        expire_ms = self._engine.expiry(key) or 0
+        return None if 0 < expire_ms <= self.now_ms else self._applied.find(key), expire_ms
+
+    def indexable(self, definition: Definition, key: bytes) -> Indexable | None:
+        """Returns None if `key` is not a document of the definition's type."""
+        value, expire_ms = self._find(key)
+        if definition.on_json:
+            return Indexable(value.content(), expire_ms) if isinstance(value, DocumentValue) else None
+        if not isinstance(value, HashValue):
+            return None
+        names = [field.identifier for field in definition.fields]
+        content = {name: text for name in names if (text := Mapping.get(value, name)) is not None}
+        if not value.root.due_ms:
+            return Indexable(content, expire_ms)
+        now_ms, expiries = self.now_ms, dict(value.expiries())
+        remaining = [at_ms for at_ms in expiries.values() if at_ms > now_ms]
+        if len(expiries) - len(remaining) == len(value):
+            return None
+        content = {name: text for name, text in content.items() if not 0 < expiries.get(name, 0) <= now_ms}
+        return Indexable(content, earliest([expire_ms, *remaining]))
+
+    def whole(self, key: bytes, check: Check) -> Any:
+        """Returns the content of the document `key`, which must exist."""
+        value, _ = self._find(key)
+        if isinstance(value, DocumentValue):
+            return value.content()
+        assert isinstance(value, HashValue)
+        content: dict[bytes, bytes] = {}
+        for chunk in in_chunks(value.items(), check):
+            content.update(chunk)
+        if value.root.due_ms:
+            for name, at_ms in value.expiries():
+                if at_ms <= self.now_ms:
+                    del content[name]
+        return content

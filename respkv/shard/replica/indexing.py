@@ -1,0 +1,50 @@
+"""Runs the background work of a replica's search indexes (`respkv.shard.state.indexes`), one time slice at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from respkv.storage.errors import Damaged
+from respkv.system.threads import Worker
+
+if TYPE_CHECKING:
+    from respkv.shard.handle import ShardHandle
+
+
+class IndexingTask:
+    """Indexes the keys of the replica behind `handle`. `fatal` is called with any unexpected error."""
+
+    def __init__(self, handle: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
+        self._task: asyncio.Task[None] | None = None
+        self._handle = handle
+        self._worker = worker
+        self._fatal = fatal
+
+    def start(self) -> None:
+        """Starts the task if there is work and it is not running."""
+        machine = self._handle.state.writer
+        if (self._task is None or self._task.done()) and machine is not None and machine.indexes.has_work:
+            self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        if self._handle.state.writer is not None:
+            self._handle.state.writer.indexes.stop()
+
+    async def _run(self) -> None:
+        assert self._handle.state.writer is not None
+        indexes = self._handle.state.writer.indexes
+        try:
+            with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
+                while indexes.has_work:
+                    await self._worker.pause()
+                    indexes.advance()
+                    if self._handle.leader_role is not None and self._handle.leader_role.has_waiting_writes:
+                        self._handle.wake()
+        except Exception as error:  # noqa: BLE001 - nothing awaits this task
+            self._fatal(error)
