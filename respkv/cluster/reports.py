@@ -61,6 +61,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         shortages: the resources that `no_room` is about: "disk", "memory" or "files". Earlier releases omit them.
         is_disk_critical: less than half of its `disk-headroom-bytes` is free.
         handover_problem: why it has postponed the running migration's handover as shard 0's leader, if it has.
+        building: the shards whose search indexes it is building, so that it could not answer queries as their leader.
     """
 
     is_marked: bool = False
@@ -79,6 +80,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     shortages: tuple[str, ...] = ()
     is_disk_critical: bool = False
     handover_problem: str = ""
+    building: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,7 @@ def _sections(*, cluster_view: bool) -> dict[str, Callable[[MetricSources], Fiel
         "replication": sections.replication,
         "cpu": sections.cpu,
         "modules": lambda _: {},
+        "search": sections.search,
         "commandstats": sections.commandstats,
         "errorstats": sections.errorstats,
         "latencystats": sections.latencystats,

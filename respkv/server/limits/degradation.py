@@ -80,7 +80,7 @@ class Degradation:
         return self._node in self._episodes
 
     def extend_report(self, report: Report) -> Report:
-        """Adds this node's current shortages to its report."""
+        """Adds this node's current shortages, and the shards whose search indexes it is building, to its report."""
         is_short = {
             "disk": self._disk.is_low,
             "memory": self._evictor.is_full,
@@ -88,7 +88,9 @@ class Degradation:
         }
         shortages = tuple(resource for resource in CAUSES if is_short[resource])
         cause = " and ".join(CAUSES[resource] for resource in shortages)
-        return replace(report, no_room=cause, shortages=shortages, is_disk_critical=self._disk.is_critical)
+        building = tuple(shard for shard, replica in self._replicas.items() if replica.machine.indexes.is_building)
+        is_critical = self._disk.is_critical
+        return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical, building=building)
 
     def tick(self, view: ReportView) -> None:
         """Applies the rules to the latest reports. Call it about ten times per second."""
@@ -100,6 +102,7 @@ class Degradation:
         for replica in self._replicas.values():
             group, handle = replica.group, replica.handle
             group.degraded = degraded
+            replica.transfers.building = {node for node, each in view.reports.items() if group.shard in each.building}
             has_substitute = self._node in degraded and _has_healthy_voter(group, view)
             group.elections.campaigns_last = has_substitute
             is_waived = has_substitute and self._node in confirmed

@@ -1,9 +1,9 @@
 """Enforces `maxmemory` and `max-data-bytes` by evicting keys or refusing writes.
 
 `maxmemory` covers the keys of all replicas on this node: each key, its location on disk and its expiry
-(`respkv.keyspace.victims.keys_bytes`). Values are on disk and do not count. The read cache, the Raft log and client
-buffers have their own limits. `max-data-bytes` covers the same replicas' live records, values included. Usage is polled
-ten times per second, so it can exceed a limit by the writes of one interval.
+(`respkv.keyspace.victims.keys_bytes`), and their search indexes. Values are on disk and do not count. The read cache,
+the Raft log and client buffers have their own limits. `max-data-bytes` covers the same replicas' live records, values
+included. Usage is polled ten times per second, so it can exceed a limit by the writes of one interval.
 
 In-memory collections (the cached elements of hashes, lists and similar types) get the part of `maxmemory` that keys do
 not use, up to `collection-memory`, shared between the shards.
@@ -180,6 +180,12 @@ class Evictor(Service):
     def key_bytes(self) -> int:
         return sum(keys_bytes(replica.machine.db, self._rng) for replica in self._replicas)
 
+    def index_bytes(self) -> int:
+        return sum(replica.machine.indexes.memory_bytes for replica in self._replicas)
+
+    def _held_bytes(self, replica: Replica) -> int:
+        return keys_bytes(replica.machine.db, self._rng) + replica.machine.indexes.memory_bytes
+
     def data_bytes(self) -> int:
         """Returns the size of the live records. Without `max-data-bytes` it is an estimate, which may be too high."""
         engines: list[Statistics] = [replica.engine for replica in self._replicas]
@@ -194,7 +200,7 @@ class Evictor(Service):
         self._update_usage_tracking()
         memory, data, budget_bytes = self._memory, self._data, self._collection_bytes
         if memory.limit_bytes:
-            memory.update({replica.shard.id: keys_bytes(replica.machine.db, self._rng) for replica in self._replicas})
+            memory.update({replica.shard.id: self._held_bytes(replica) for replica in self._replicas})
             budget_bytes = min(budget_bytes, memory.limit_bytes - memory.used_bytes)
         if data.limit_bytes:
             data.update({replica.shard.id: replica.engine.measure_data() for replica in self._replicas})

@@ -88,13 +88,13 @@ def memory(sources: MetricSources) -> Fields:
     """Returns the memory section.
 
     `used_memory` is the resident size without mapped files, whose pages the kernel can reclaim. `maxmemory` applies to
-    the memory of keys and of the cached elements of hashes, lists and similar types, which is `used_memory` minus
+    the memory of keys, search indexes and the cached elements of collections, which is `used_memory` minus
     `mem_not_counted_for_evict`.
     """
     found, config = process_memory(), sources.config.config
     resident, used, peak = found.resident, found.used, found.peak
     total, keys_bytes = usable_bytes(), sources.evictor.key_bytes()
-    collection_bytes = sources.evictor.collection_bytes()
+    collection_bytes, index_bytes = sources.evictor.collection_bytes(), sources.evictor.index_bytes()
     log_bytes = sum(replica.group.log.bytes for replica in sources.replicas)
     clients_bytes = sum(each.total for each in sources.clients.buffers())
     links_bytes = sum(link.waiting_bytes for link in sources.peers.links.values())
@@ -116,6 +116,7 @@ def memory(sources: MetricSources) -> Fields:
         "used_memory_mapped_files": found.mapped,
         "used_memory_keys": keys_bytes,
         "used_memory_collections": collection_bytes,
+        "used_memory_indexes": index_bytes,
         "allocator_allocated": used,
         "allocator_active": resident,
         "allocator_resident": resident,
@@ -147,7 +148,7 @@ def memory(sources: MetricSources) -> Fields:
         "rss_overhead_bytes": 0,
         "mem_fragmentation_ratio": f"{resident / max(1, used):.2f}",
         "mem_fragmentation_bytes": found.mapped,
-        "mem_not_counted_for_evict": max(0, used - keys_bytes - collection_bytes),
+        "mem_not_counted_for_evict": max(0, used - keys_bytes - collection_bytes - index_bytes),
         "mem_replication_backlog": log_bytes,
         "mem_total_replication_buffers": log_bytes,
         "mem_clients_slaves": 0,
@@ -344,6 +345,21 @@ def latencystats(sources: MetricSources) -> Fields:
         )
         for spec, found in sources.stats.commands_called().items()
         if found.times.count
+    }
+
+
+def search(sources: MetricSources) -> Fields:
+    """Returns the search section. Its figures cover this node's replicas, including followers."""
+    replicas = [replica.machine.indexes for replica in sources.replicas]
+    indexers = [indexer for indexes in replicas for indexer in indexes.started]
+    return {
+        "search_number_of_indexes": max((len(indexes.indexers) for indexes in replicas), default=0),
+        "search_used_memory_indexes": sources.evictor.index_bytes(),
+        "search_documents": sum(len(indexer.index) for indexer in indexers),
+        "search_indexing_failures": sum(len(indexer.failures) for indexer in indexers),
+        "search_indexing": int(any(indexes.is_building for indexes in replicas)),
+        "search_pending_keys": sum(len(indexer.pending) for indexer in indexers),
+        "search_upkeep_pending": int(any(indexer.index.has_upkeep for indexer in indexers)),
     }
 
 

@@ -25,10 +25,15 @@ PLACEMENT_LAG_ENTRIES: Final = 1000  # a follower that lags by this much is not 
 
 
 class LeaderTransfers:
-    """Decides when a replica that leads transfers its leadership, and to which node."""
+    """Decides when a replica that leads transfers its leadership, and to which node.
+
+    Attributes:
+        building: the nodes that are building the shard's search indexes, for example after a restart.
+    """
 
     def __init__(self, shard: Shard, node: str, group: Group, handle: ShardHandle, role: LeaderRole) -> None:
         self.placement = Placement(shard.replicas, handle.tunables)
+        self.building: set[str] = set()
         self._shard = shard
         self._node = node
         self._group = group
@@ -51,8 +56,9 @@ class LeaderTransfers:
     def place_leader(self, *, follow_clients: bool) -> None:
         """Transfers leadership to the node that `Placement` chooses.
 
-        The transfer waits until that node has caught up, this replica has led for `placement_tenure_min_s`, and no
-        slow command is still executing here. Without `follow_clients`, the shard's first replica is always chosen.
+        The transfer waits until that node has caught up and built its indexes, this replica has led for
+        `placement_tenure_min_s`, and no slow command is still executing here. Without `follow_clients`, the shard's
+        first replica is always chosen.
         """
         group, placement, now = self._group, self.placement, self._now()
         if not group.leader or group.transferring is not None or self._role.is_suspended:
@@ -64,7 +70,7 @@ class LeaderTransfers:
         target = placement.target
         if now - self._elected_at < self._handle.tunables.placement_tenure_min_s or placement.is_backing_off(now):
             return
-        if self._is_fit(target):
+        if self._is_fit(target) and target not in self.building:
             event = "leadership_returned" if target == self._shard.replicas[0] else "leadership_follows_clients"
             log.info(event, shard=self._shard.id, to=target)
             placement.note_transfer(now)
