@@ -52,13 +52,14 @@ class ClusterScripts:
         return hash(args[1]) not in self._cross_shard.spanning_scripts.local or not spec_keys(request.spec, args)
 
     def takes_transaction(self, session: Session, requests: Sequence[Request]) -> bool:
-        """Whether a transaction needs the cross-shard route for its scripts.
+        """Whether a transaction needs the cross-shard route for its scripts or FT commands.
 
         One with a command such as FLUSHALL never takes it, because that would apply to the shards of all nodes.
         """
-        if not any(self.may_span(session, request) for request in requests):
+        is_sharded = self._cross_shard.router.only_handle is None
+        if not any(self.may_span(session, each) or (is_sharded and each.spec.group == "search") for each in requests):
             return False
-        return not any(request.is_keyless_fan_out for request in requests)
+        return not any(each.is_keyless_fan_out and each.spec.group != "search" for each in requests)
 
     def checked(self, request: Request, reply: Reply) -> Reply:
         """Returns the client's reply to a script that was tried on the shard of its declared keys."""

@@ -38,6 +38,11 @@ _POSITIONS: Final = 1 << 42  # `respkv.keyspace.cursor` uses the lower bits of a
 _TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaScript number
 
 
+def _covers_all_shards(spec: Spec) -> bool:
+    """Whether a cluster client sends the command to only one node, as it does with all FT commands."""
+    return spec.name in _ON_ALL_SHARDS or spec.group == "search"
+
+
 class ViewRouter:
     """Remembers which shards this node has been the master of, and routes keyless commands accordingly.
 
@@ -126,7 +131,7 @@ class ViewRouter:
     def check(self, session: Session, request: Request) -> None:
         """Raises READONLY or CLUSTERDOWN if this node cannot do what a client means by a keyless command."""
         router, spec = self._router, request.spec
-        if not session.cluster_view or spec.name in _ON_ALL_SHARDS or spec.name == "swapdb":  # SWAPDB always fails
+        if not session.cluster_view or _covers_all_shards(spec) or spec.name == "swapdb":  # SWAPDB always fails
             return
         if spec.name in FLUSHES and router.master_of(router.node) is not None:
             raise RespError("READONLY You can't write against a read only replica.")
@@ -166,7 +171,7 @@ class ViewRouter:
         """
         router, spec, args, strategy = self._router, request.spec, request.args, request.spec.fan_out
         assert strategy is not None
-        is_partial = session.cluster_view and spec.name not in _ON_ALL_SHARDS
+        is_partial = session.cluster_view and not _covers_all_shards(spec)
         shards = self._shards_for(session, spec) if is_partial else list(router.ownership.owning)
         if is_partial and strategy is SCAN:
             return self._split_scan(args, shards)

@@ -94,6 +94,8 @@ class CrossShardRoute:
         spec = request.spec
         if spec.first == spec.last > 0 and spec.keys_of is None and spec.name not in SORTS:  # it uses exactly one key
             return False
+        if spec.group == "search":  # also in the cluster view, so that all shards have the same definitions
+            return spec.is_write
         is_keyless_read = spec.fan_out is not None and not spec.key_specs and not changes_data(spec)
         if is_keyless_read and not (spec.name == "keys" and self.is_upgraded()):
             return False

@@ -1,39 +1,45 @@
-"""Collects the replies of a command that runs on several shards, such as MGET or DBSIZE."""
+"""Executes a command whose parts run independently on several shards, such as DBSIZE or FT.SEARCH."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from respkv import errors
 from respkv.commands.core.fanout import FanOut, Part
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.dispatch.call import Call
+from respkv.server.clients.gate import Gate
+from respkv.server.dispatch.call import Call, internal_error
+from respkv.server.dispatch.hooks import for_shard
+from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.events.flushes import FLUSHES, flush_logger
+from respkv.server.routing import SlotRouter
 from respkv.shard.pipeline.callers import Caller, finish
-from respkv.tunables import Tunables
+
+RETRY_S: Final = 0.05
 
 
 class FanOutCall(Caller):
-    """Merges the replies to the per-shard parts of one command, as `strategy` prescribes.
+    """Submits the per-shard parts of one command, and merges their replies as `strategy` prescribes.
 
-    Each of `parts` is a shard ID and the command for that shard. A shard delivers its reply with `put(token, reply)`,
-    where the token is the index in `parts`.
+    A shard delivers its reply with `put(token, reply)`, where the token is the index of its part.
     """
 
-    __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_strategy", "_values")
+    __slots__ = ("_call", "_holds", "_log", "_meter", "_parts", "_router", "_strategy", "_values")
 
-    def __init__(self, call: Call, strategy: FanOut, parts: list[Part], tunables: Tunables) -> None:
-        super().__init__(call.batch.size // max(1, len(parts)))
+    def __init__(self, call: Call, strategy: FanOut, router: SlotRouter) -> None:
+        super().__init__()
         self.handles = call.batch.handles
-        self.pending = 1  # released by `all_submitted`
         call.batch.pending += 1
         self._call = call
         self._strategy = strategy
-        self._parts = parts
-        self._values: list[Reply] = [None] * len(parts)
+        self._router = router
         self._holds = False
-        self._meter = Meter(tunables)
         name = call.spec.name
         self._log = flush_logger(call.session, name, call.session.database) if name in FLUSHES else None
 
@@ -41,28 +47,70 @@ class FanOutCall(Caller):
     def client(self) -> Connection:
         return self._call.connection
 
+    def submit(self, parts: list[Part]) -> None:
+        """Sends each of `parts`, a shard ID and the command for that shard.
+
+        If the command iterates over the keyspace, as KEYS does, the client's next commands wait for its reply.
+        """
+        call, handles = self._call, self._router.handles
+        self.size = call.batch.size // len(parts)
+        self.pending = 1  # until all are submitted
+        self._parts = parts
+        self._values: list[Reply] = [None] * len(parts)
+        self._meter = Meter(handles[parts[0][0]].tunables)
+        for token, (shard, args) in enumerate(parts):
+            handle = handles[shard]
+            handle.command_counts[call.session.cluster_view] += 1
+            if call.spec.is_write or has_writes_in_flight(call.connection, call.batch, handle):
+                handle.write(self, token, for_shard(call.session, args))
+            else:
+                handle.read(self, token, for_shard(call.session, args))
+        if self._strategy.iterates_keyspace and self.pending > 1:
+            self._hold_client()
+        finish(self)
+
+    def _hold_client(self) -> None:
+        self._holds = True
+        self.client.flow.pause(HELD)
+
     def put(self, token: int, value: Reply) -> None:
         try:
             self._values[token] = self._meter.add(value)
         except RespError as oversize:  # only reads have large replies, so no write is misreported
             self._values = [oversize.with_traceback(None)] * len(self._values)
 
-    def all_submitted(self) -> None:
-        """Records that every part has been submitted.
-
-        If the command iterates over the keyspace, as KEYS does, the client's next commands wait for its reply.
-        """
-        if self._strategy.iterates_keyspace and self.pending > 1:
-            self._holds = True
-            self.client.flow.pause(HELD)
-        finish(self)
-
     def done(self) -> None:
         if self._holds:
             self.client.flow.clear(HELD)
         call = self._call
-        reply = self._strategy.merge(call.args, self._parts, self._values, slot_of)
+        try:
+            reply = self._strategy.merge(call.args, self._parts, self._values, slot_of)
+        except Exception as fault:  # noqa: BLE001 - no exception may escape into the shard's apply loop
+            reply = internal_error(call.connection, call.args, fault)
         if self._log is not None:
             self._log(reply)
         call.batch.put(call.token, reply)
         finish(call.batch)
+
+
+class IndexQueryCall(FanOutCall):
+    """A read of a search index. While a shard is building that, it is repeated until the request timeout."""
+
+    __slots__ = ("_deadline", "_gate", "_now")
+
+    def __init__(self, call: Call, strategy: FanOut, router: SlotRouter, gate: Gate, now: Callable[[], float]) -> None:
+        super().__init__(call, strategy, router)
+        self._gate = gate
+        self._now = now
+        self._deadline = now() + router.handles[0].timeout_s
+
+    def done(self) -> None:
+        is_building = any(map(errors.is_index_building, self._values))
+        if is_building and self._now() < self._deadline and not self.client.closing:
+            self._hold_client()
+            asyncio.get_running_loop().call_later(RETRY_S, self._gate.run, self._retry)
+        else:
+            super().done()
+
+    def _retry(self) -> None:
+        self.submit(self._router.split(self._strategy, self._call.args, self._router.owning_handles))

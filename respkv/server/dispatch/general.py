@@ -42,7 +42,7 @@ from respkv.server.dispatch.cluster_scripts import ClusterScripts
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.cross_shard_wait import CrossShardWait
-from respkv.server.dispatch.fanout import FanOutCall
+from respkv.server.dispatch.fanout import FanOutCall, IndexQueryCall
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
     Hooks,
@@ -162,7 +162,8 @@ class GeneralRoute:
         if transaction is None:
             if call.spec.kind != "data":
                 return call.spec.name == "backup|cut"
-            return (self._scripts if session.cluster_view else self._cross_shard).takes_command(session, call)
+            is_script = session.cluster_view and call.spec.group == "scripting"
+            return (self._scripts if is_script else self._cross_shard).takes_command(session, call)
         if call.spec.name != "exec":
             return False
         if session.cluster_view:
@@ -398,22 +399,17 @@ class GeneralRoute:
 
     def _fan_out(self, call: Call, strategy: FanOut, parts: list[Part]) -> Reply | Later:
         """Submits the parts of a command that `strategy` has split among shards."""
-        connection, spec = call.connection, call.spec
+        spec, router = call.spec, self._router
         if not parts:  # the client knows that this node has no slots
             return strategy.merge(call.args, parts, [], slot_of)
-        targets = [self._router.handles[shard] for shard, _ in parts]
         if spec.is_write:
-            for handle in targets:
-                check_admission(handle, spec, call.args)
+            for shard, _ in parts:
+                check_admission(router.handles[shard], spec, call.args)
         self._timekeeper.is_remote = True
-        fan_out = FanOutCall(call, strategy, parts, targets[0].tunables)
-        for token, (handle, (_, args)) in enumerate(zip(targets, parts, strict=True)):
-            handle.command_counts[connection.session.cluster_view] += 1
-            if spec.is_write or has_writes_in_flight(connection, call.batch, handle):
-                handle.write(fan_out, token, for_shard(connection.session, args))
-            else:
-                handle.read(fan_out, token, for_shard(connection.session, args))
-        fan_out.all_submitted()
+        if spec.group == "search" and spec.is_readonly:
+            IndexQueryCall(call, strategy, router, self._gate, self._now).submit(parts)
+        else:
+            FanOutCall(call, strategy, router).submit(parts)
         return LATER
 
 

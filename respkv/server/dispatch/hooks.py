@@ -16,6 +16,7 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.limits.pause import Pause
 from respkv.server.session.request import Request
 from respkv.server.session.session import REPLY_OFF, Session
+from respkv.shard.protocol.operations import uses_indexes
 from respkv.shard.protocol.runs import AS_OP, CLUSTERED, sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.scripts import Scripts, runs_scripts
@@ -142,13 +143,13 @@ def for_shard(session: Session, args: list[bytes], database: int | None = None, 
     """Wraps a command with the client state that its shard needs.
 
     That is the database (by default the selected one) and, with CLIENT TRACKING NOLOOP, the tag that identifies the
-    client's writes. A command that runs scripts also carries the name of a user with ACL restrictions, and whether
+    client's writes. Scripts and FT commands also carry the name of a user with ACL restrictions, and scripts whether
     Redis Cluster's rules apply because the client uses `cluster-port`. `flags` is 0, or `TENTATIVE` to have the command
     rolled back if one of its scripts needs another shard.
     """
     user = session.user
     has_scripts = (session.cluster_view or not user.everything) and runs_scripts(args)
-    if has_scripts and not user.everything:
+    if not user.everything and (has_scripts or uses_indexes(args)):
         args = [AS_OP, user.name, *args]
     mark = b"" if session.tracker is None else noloop_mark(session)
     if has_scripts and session.cluster_view:

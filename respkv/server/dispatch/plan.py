@@ -48,7 +48,7 @@ class ShardWork:
 
     def add(self, spec: Spec, args: list[bytes]) -> int:
         """Adds a command and returns the index of its reply in the shard's result."""
-        self.is_write = self.is_write or spec.is_write or spec.group == "scripting"
+        self.is_write = self.is_write or spec.is_write or spec.group in ("scripting", "search")
         self.commands.append(args)
         return len(self.commands) - 1
 

@@ -22,7 +22,8 @@ from respkv.shard.cross_shard.ownership import Ownership, changes_data
 from respkv.shard.cross_shard.round import Deferred, TransactionState
 from respkv.shard.cross_shard.steps import StreamStart, metered, step_of
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, STEP_OP
-from respkv.shard.protocol.runs import BY_OP, command_of, sent_by
+from respkv.shard.protocol.operations import uses_indexes
+from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of, sent_by
 from respkv.shard.protocol.transaction import Transaction, Watched, exec_args
 from respkv.shard.state.cross_shard_hooks import LocalShard
 from respkv.shard.state.scripts import runs_scripts
@@ -38,6 +39,7 @@ class CrossShardTransaction:
 
     Attributes:
         used: the shards that have been given a command. A script counts only through the commands that it calls.
+        user: the client's user if it has ACL restrictions that the shards must check.
     """
 
     def __init__(
@@ -47,6 +49,7 @@ class CrossShardTransaction:
         self.suspender = local.db.suspender
         self.tunables = local.db.tunables
         self.used: set[int] = set()
+        self.user = local.script_host.user
         self._local = local
         self._coordinator = coordinator
         self._position = position
@@ -181,6 +184,9 @@ class _ClientShards:
         return replace(self, database=number)
 
     def submit(self, shard: int, args: list[bytes]) -> Deferred:
+        user = self.transaction.user
+        if user is not None and uses_indexes(args):
+            args = [AS_OP, user, *args]
         return self.transaction.submit(shard, sent_by(self.database, self.mark, args))
 
     def wait(self) -> None:

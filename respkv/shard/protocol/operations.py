@@ -90,6 +90,7 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
     BY_OP: Operation(is_valid=lambda _args: False, keys=_keys_in_database, growth=lambda args: growth_of(args[2:])),
     AS_OP: Operation(
         is_valid=lambda args: len(args) > 2 and args[2] != AS_OP and can_run(args[2:]),
+        is_read=lambda args: len(args) > 2 and args[2] in COMMANDS and uses_indexes(args[2:]) and can_read(args[2:]),
         growth=lambda args: growth_of(args[2:]),
     ),
     EXEC_OP: Operation(
@@ -205,6 +206,15 @@ def uses_only_named_keys(args: list[bytes]) -> bool:
     except RespError:  # the command will be rejected
         return True
     return bool(spec.key_specs) and spec.group != "scripting" and indirect_key_option(spec.name, args) is None
+
+
+def uses_indexes(args: list[bytes]) -> bool:
+    """Whether a command is an FT command, or a transaction with one. Only its shard knows which keys it accesses."""
+    args = command_of(args)[1]
+    if args[0] in TRANSACTIONS:
+        return any(map(uses_indexes, transaction_of(args).commands))
+    spec = COMMANDS.get(args[0])
+    return spec is not None and spec.group == "search"
 
 
 @cache

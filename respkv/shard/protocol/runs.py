@@ -67,7 +67,7 @@ def wrap_like(sent: list[bytes], args: list[bytes]) -> list[bytes]:
 
 
 AS_OP: Final = b"\0as"
-"""`AS_OP, user, command...` wraps a script, or a transaction with scripts, of a user with ACL restrictions."""
+"""`AS_OP, user, command...` wraps a script or FT command, or a transaction with one, of a restricted ACL user."""
 
 
 class Puts(msgspec.Struct, array_like=True, tag=0, gc=False):

@@ -46,9 +46,11 @@ def runs_scripts(args: list[bytes]) -> bool:
     """
     if args[0] == BY_OP:
         args = args[2:]
+    if args[0] == AS_OP:
+        args = args[2:]
     if args[0] in TRANSACTIONS:
         return any(map(runs_scripts, transaction_of(args).commands))
-    return args[0] == AS_OP or args[0].upper() in _NAMES
+    return args[0].upper() in _NAMES
 
 
 def _flags(body: bytes) -> frozenset[bytes] | None:

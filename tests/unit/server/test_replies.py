@@ -21,7 +21,6 @@ from respkv.server.dispatch.exec_call import MultiStepCall
 from respkv.server.dispatch.fanout import FanOutCall
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.session.session import REPLY_OFF
-from respkv.tunables import DEFAULT_TUNABLES
 
 OK = bytes(bytearray(b"+OK\r\n"))
 
@@ -108,7 +107,7 @@ def test_later_reads_wait_for_a_log_entry_of_a_fan_out_or_multi_step_command(wri
     client, unused = connect(writer), cast("Any", None)
     idle_steps = type("Idle", (MultiStepCall,), {"run": lambda self: iter(())})
     for start in (
-        lambda call: FanOutCall(call, unused, [(0, []), (1, [])], DEFAULT_TUNABLES),
+        lambda call: FanOutCall(call, unused, unused),
         lambda call: idle_steps(call, call.batch),
     ):
         batch, handle = PipelineBatch(client, 0, [b""], [[b"MGET"]]), cast("Any", object())
