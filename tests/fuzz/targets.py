@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from tests.fuzz import aof, clients, definitions, files, peers, rdb, replication
+from tests.fuzz import aggregation, aof, clients, definitions, files, peers, rdb, replication
 
 Target = Callable[[Random], None]
 
@@ -35,6 +35,8 @@ TARGETS: Final[dict[str, Target]] = {
         aof.append_only_files,
         aof.manifests,
         replication.replication_streams,
+        aggregation.aggregate_arguments,
+        aggregation.aggregate_expressions,
     )
 }
 
