@@ -110,9 +110,10 @@ a node that is down, or with --rollback, that step is rolled back. Slots that ar
 still being copied stay on their shard, and a new shard without slots is removed.
 """
 
-UPGRADE = """Raises the cluster version, which enables membership changes and cross-shard transactions.
+UPGRADE = """Raises the cluster version, which enables the features that older releases lack.
 
-It also makes commands, transactions and scripts atomic across shards.
+Version 2 enables membership changes, and makes commands, transactions and
+scripts atomic across shards. Version 3 enables JSON documents and search.
 
 Run it after every node has been restarted with this release. It cannot be
 undone: older releases can then neither open the data directories nor connect.

@@ -67,13 +67,13 @@ class MapStore:
     Args:
         stored: the map to start with.
         configured: the topology that the node's configuration describes.
-        mark: marks the directory so that releases that know only cluster version 1 refuse to open it. Raises OSError.
+        mark: marks the directory so that releases without the given cluster version refuse it. Raises OSError.
         node: this node's id.
 
     Attributes:
         current: the map in effect.
         is_new: this release created the data directory, and no peer seen so far has one from an earlier release.
-        is_marked: `mark` has succeeded since the node started.
+        marked_version: the highest version for which `mark` has succeeded since the node started, or 0.
     """
 
     def __init__(
@@ -82,12 +82,12 @@ class MapStore:
         stored: StoredMap,
         configured: Topology,
         disk: Disk,
-        mark: Callable[[], None],
+        mark: Callable[[int], None],
         node: str = "",
     ) -> None:
         self.current = effective(stored.map, configured)
         self.is_new = stored.is_new
-        self.is_marked = False
+        self.marked_version = 0
         self._directory = directory
         self._configured = configured
         self._disk = disk
@@ -96,7 +96,7 @@ class MapStore:
         self._before_removal = stored.before_removal
         self._watchers: list[Callable[[ClusterMap], None]] = []
         if self.current.version > FIRST_VERSION:
-            self.mark()
+            self.mark(self.current.version)
         elif self.is_new:
             self._store(stored)
 
@@ -115,7 +115,8 @@ class MapStore:
         cluster_map = effective(cluster_map, self._configured)
         if self._node in cluster_map.removed:
             self._before_removal = self._before_removal or self.current
-        if not (self.mark() and self._store(StoredMap(map=cluster_map, before_removal=self._before_removal))):
+        stored = StoredMap(map=cluster_map, before_removal=self._before_removal)
+        if not (self.mark(cluster_map.version) and self._store(stored)):
             return False
         self.current, self.is_new = cluster_map, False
         log.info("map_adopted", revision=cluster_map.revision, epoch=cluster_map.topology.epoch)
@@ -127,14 +128,17 @@ class MapStore:
         """Stores a map that takes effect at the next start. Returns false if the disk is full. Raises OSError."""
         return self._store(StoredMap(map=cluster_map))
 
-    def mark(self) -> bool:
-        """Marks the data directory so that releases that know only cluster version 1 refuse to open it.
+    def mark(self, version: int) -> bool:
+        """Marks the data directory so that releases that do not support the cluster version `version` refuse it.
 
         Returns false if the disk is full. Raises OSError.
         """
-        if not self.is_marked and self._try_write(self._mark):
-            self.is_marked = self._store(StoredMap(map=self.current, is_new=self.is_new))
-        return self.is_marked
+        if self.marked_version < version:
+            stored = StoredMap(map=self.current, is_new=self.is_new)
+            if not (self._try_write(lambda: self._mark(version)) and self._store(stored)):
+                return False
+            self.marked_version = version
+        return True
 
     def note_older_directory(self) -> None:
         """Clears `is_new` because a peer's data directory is from an earlier release.

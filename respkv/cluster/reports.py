@@ -8,6 +8,8 @@ from functools import cached_property
 
 import msgspec
 
+from respkv.cluster.map import MEMBERSHIP_VERSION
+
 
 class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
     """A shard's Raft membership and its part in a slot migration, as reported by its leader.
@@ -48,6 +50,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         is_marked: its data directory is marked so that releases that know only cluster version 1 refuse it.
+        marked_version: the cluster version for which it is marked, or 0. Releases with only version 2 omit it.
         is_new: this release created its data directory, and no peer seen so far has one from an earlier release.
         zone: the node's `zone` option; may be empty.
         has_moved: its configured address differs from the one in its map.
@@ -65,6 +68,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     is_marked: bool = False
+    marked_version: int = 0
     is_new: bool = False
     has_cluster_id: bool = False
     zone: str = ""
@@ -81,6 +85,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     is_disk_critical: bool = False
     handover_problem: str = ""
     building: tuple[int, ...] = ()
+
+    def is_marked_for(self, version: int) -> bool:
+        """Returns whether releases that do not support the cluster version `version` refuse the node's directory."""
+        return self.is_marked if version == MEMBERSHIP_VERSION else self.marked_version >= version
 
 
 @dataclass(frozen=True)

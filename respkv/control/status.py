@@ -105,8 +105,9 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_upgrade_due(self) -> bool:
-        """Whether all nodes are up and support a later cluster version."""
-        return all((node.version or 0) > self.version for node in self.nodes)
+        """Whether all nodes are up and support the same, later cluster version."""
+        supported = {node.version or 0 for node in self.nodes}
+        return len(supported) == 1 and supported.pop() > self.version
 
     def voters_up(self, shard: ShardStatus) -> int:
         return sum(node.is_alive and node.id in shard.voters for node in self.nodes)

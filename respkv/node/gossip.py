@@ -21,7 +21,8 @@ the status and the map, which are control messages.
 
 The map *admits* a link if the peer is a member of this cluster and supports its cluster version
 (`respkv.peers.admission`). Any other link is closed, after `GRACE_S` at the latest. That delay leaves time for the map
-to arrive, and for a removed node to complete its requests in flight. This module does no network I/O.
+to arrive, and for a removed node to complete its requests in flight. A peer whose release is too old for the map gets
+no delay. This module does no network I/O.
 """
 
 from __future__ import annotations
@@ -317,7 +318,7 @@ class MapGossip:
         if peer.refused_since is None:
             peer.refused_since = self._now()
         involves_map = status is not None and (status.revision or current.revision)
-        if not involves_map or self._now() - peer.refused_since >= GRACE_S:
+        if not involves_map or peer.version < current.version or self._now() - peer.refused_since >= GRACE_S:
             self._links.close(name, reason)
 
     def _rejection_reason(self, name: str, peer: _Peer) -> str | None:

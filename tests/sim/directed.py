@@ -71,7 +71,9 @@ class Stage:
         world.change_step = lambda _node, _kind: None
 
     def _check_marks(self, _node: object, _kind: str) -> None:
-        if unmarked := [name for name, node in self.world.nodes.items() if not node.core.maps.is_marked]:
+        if unmarked := [
+            name for name, node in self.world.nodes.items() if node.core.maps.marked_version < NEWEST_VERSION
+        ]:
             raise Broken(f"the version is being raised, but an older release could still open {unmarked}")
 
     def replica(self, name: str) -> SimReplica:

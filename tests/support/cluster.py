@@ -354,10 +354,10 @@ class TestCluster:
             wait_until(self._has_final_version, "the new cluster has raised its version", timeout_s)
 
     def _has_final_version(self) -> bool:
-        """Whether all nodes have cluster version 2, or one runs a release that has no cluster versions."""
+        """Whether all nodes have raised the cluster version, or one runs a release that has no cluster versions."""
         infos = [parse_info(node.call("INFO", "membership").decode()) for node in self.nodes]
         versions = {info.get("cluster_version") for info in infos}
-        return versions == {"2"} or None in versions
+        return (len(versions) == 1 and versions != {"1"}) or None in versions
 
     def add_node(self, name: str, through: NodeProcess | None = None, **options: str) -> NodeProcess:
         """Configures a node that joins through a member when it is started, and adds it to `nodes`."""

@@ -56,7 +56,7 @@ def respkv(directory: Path, *options: str, tunables: Tunables = DEFAULT_TUNABLES
 
 def _is_ready(node: NodeProcess) -> bool:
     """Whether both views accept clients, each shard has a leader, and the new cluster has raised its version."""
-    has_version = b"cluster_version:2\r\n" in node.call("INFO", "membership")
+    has_version = b"cluster_version:1\r\n" not in node.call("INFO", "membership")
     node.connect(cluster_view=True).close()
     return has_version and b"cluster_state:ok\r\n" in node.call("CLUSTER", "INFO")
 

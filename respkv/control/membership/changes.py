@@ -19,13 +19,13 @@ import structlog
 from msgspec.structs import replace
 
 from respkv import errors
-from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, ClusterMap
+from respkv.cluster.map import FIRST_VERSION, MEMBERSHIP_VERSION, NEWEST_VERSION, ClusterMap
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ReportView, ShardReport
 from respkv.cluster.topology import Node
 from respkv.config import Config
 from respkv.control.membership.record import Conflict, MapRecord, WriteOutcome
-from respkv.control.membership.reports import MarkRequest, ReportMessage, Reports
+from respkv.control.membership.reports import MarkRequest, ReportMessage, Reports, VersionedMarkRequest
 from respkv.control.planning import migration, planner, steps
 from respkv.control.planning.planner import Decision, Plan, Refused, Request
 from respkv.control.status import ClusterStatus, status_of
@@ -60,6 +60,7 @@ class _Job:
         is_dry_run: the job ends with the plan, and writes nothing.
         trusts_map: the job may conclude from this node's map, without asking shard 0, that the request is already done.
         revision: the job continues once this node's map has reached this revision.
+        raises_version: the job also waits for the connected members, so that all accept the new commands when it ends.
         committed: the plan, once its map is committed.
         waiting_for: what the job last waited for; the error message includes it if `deadline` passes.
     """
@@ -72,6 +73,7 @@ class _Job:
     trusts_map: bool = False
     revision: int = 0
     is_in_flight: bool = False
+    raises_version: bool = False
     committed: Plan | None = None
     waiting_for: str = _UNPUBLISHED
 
@@ -88,7 +90,7 @@ class MembershipChanges(Service):
         on_progress: called after an event that the next `tick` would act on.
     """
 
-    messages = (ReportMessage, MarkRequest)
+    messages = (ReportMessage, MarkRequest, VersionedMarkRequest)
 
     def __init__(
         self,
@@ -200,13 +202,22 @@ class MembershipChanges(Service):
 
     def _advance(self, job: _Job) -> None:
         current = self._maps.current
-        if current.revision >= job.revision and job.committed is not None:
+        if current.revision >= job.revision and job.committed is not None and not self._waits_for_peers(job):
             self._end(job, Decision(job.committed, current))
         elif self._now() >= job.deadline:
             is_unknown = (job.is_in_flight and not job.is_dry_run) or job.committed is not None
             self._end(job, errors.timeout(job.waiting_for) if is_unknown else errors.cluster_down(job.waiting_for))
-        elif current.revision >= job.revision and not job.is_in_flight:
+        elif current.revision >= job.revision and not job.is_in_flight and job.committed is None:
             self._attempt(job)
+
+    def _waits_for_peers(self, job: _Job) -> bool:
+        """Returns whether the job has raised the cluster version, and a connected member has not adopted it yet."""
+        if not job.raises_version:
+            return False
+        reports, members = self._reports.view().reports, self._maps.current.node_ids
+        behind = [node for node in members if node in reports and reports[node].revision < job.revision]
+        job.waiting_for = f"the version is raised, but {', '.join(behind)} must still adopt it; check the disk space"
+        return bool(behind)
 
     def _attempt(self, job: _Job) -> None:
         current, view = self._state()
@@ -229,6 +240,7 @@ class MembershipChanges(Service):
             job.waiting_for = reason
         else:
             job.is_in_flight, job.waiting_for = True, _UNPUBLISHED
+            job.raises_version = changed.version > current.version
             changed = replace(changed, cluster=self._record.cluster or self._new_id())
             is_synced = self._handles[0].leads and migration.is_durable_once_committed(current, view)
             self._record.write(changed, partial(self._written, job, plan, is_synced=is_synced))
@@ -246,9 +258,10 @@ class MembershipChanges(Service):
             return "the nodes have not agreed on a cluster id yet"
         if changed.version == current.version:
             return ""
-        unmarked = [node for node in view.versions if not view.reports.get(node, Report()).is_marked]
+        version = changed.version
+        unmarked = [node for node in view.versions if not view.reports.get(node, Report()).is_marked_for(version)]
         for node in unmarked:
-            self._send(node, MarkRequest(0))
+            self._send(node, MarkRequest(0) if version == MEMBERSHIP_VERSION else VersionedMarkRequest(0, version))
         return f"{', '.join(unmarked)} must record the new version on disk; check the disk space" if unmarked else ""
 
     def _confirmed(self, job: _Job, outcome: int | RespError) -> None:
@@ -283,11 +296,11 @@ class MembershipChanges(Service):
     def link_down(self, peer: str) -> None:
         self._reports.link_changed(peer)
 
-    def receive(self, sender: str, message: ReportMessage | MarkRequest) -> None:
-        if isinstance(message, MarkRequest):
-            self._maps.mark()
-        else:
+    def receive(self, sender: str, message: ReportMessage | MarkRequest | VersionedMarkRequest) -> None:
+        if isinstance(message, ReportMessage):
             self._reports.receive(sender, message)
+        else:
+            self._maps.mark(message.version)
         if self._handles[0].leads:
             self._on_progress()
 
@@ -312,7 +325,8 @@ class MembershipChanges(Service):
         maps = self._maps
         own = [node for node in maps.current.topology.nodes if node.id == self._config.node]  # none once removed
         return Report(
-            is_marked=maps.is_marked,
+            is_marked=maps.marked_version >= MEMBERSHIP_VERSION,
+            marked_version=maps.marked_version,
             is_new=maps.is_new,
             has_cluster_id=bool(self._record.cluster),
             zone=self._config.zone,
@@ -350,7 +364,7 @@ class MembershipChanges(Service):
             return
         if current.version < MEMBERSHIP_VERSION:
             if all(view.reports.get(node, Report()).is_new for node in current.node_ids):
-                self._submit_own(planner.upgrade)
+                self._submit_own(_found)
         elif len(current.node_ids) > 1 and steps.with_reported_zones(current, view) is not current:
             self._submit_own(_record_zones)
         elif current.change is not None:
@@ -403,6 +417,12 @@ def _copied_percent(member: MemberProgress) -> int:
     if member.total_bytes:
         return 100 * member.copied_bytes // member.total_bytes
     return 100 * member.copied_entries // max(member.total_entries, 1)
+
+
+def _found(cluster_map: ClusterMap, view: ReportView) -> Decision:
+    """Plans a new cluster's first map, which has the highest cluster version that all of its nodes support."""
+    supported = min(view.versions.get(node, NEWEST_VERSION) for node in cluster_map.node_ids)
+    return planner.upgrade(cluster_map, view, version=max(supported, MEMBERSHIP_VERSION))
 
 
 def _record_zones(cluster_map: ClusterMap, _view: ReportView) -> Decision:

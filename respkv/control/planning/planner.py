@@ -229,21 +229,23 @@ def cancel(cluster_map: ClusterMap, _view: ReportView, *, rolls_back: bool) -> D
     return Decision(plan, replace(cluster_map, change=replace(change, is_cancelled=True, rolls_back=rolls_back)))
 
 
-def upgrade(cluster_map: ClusterMap, view: ReportView, *, dead: Collection[str] = ()) -> Decision:
-    """Raises the cluster version.
+def upgrade(
+    cluster_map: ClusterMap, view: ReportView, *, dead: Collection[str] = (), version: int = NEWEST_VERSION
+) -> Decision:
+    """Raises the cluster version to `version`.
 
     Before that is committed, all nodes except those that the operator has declared `dead` must mark their data
     directories, so that older releases refuse to open them.
     """
     title = "change upgrade"
-    if cluster_map.version >= NEWEST_VERSION:
+    if cluster_map.version >= version:
         return already_done(cluster_map, title, f"the cluster already has version {cluster_map.version}")
     for node in dead:
         _require_member(cluster_map, node)
         if view.is_alive(node):
             raise Refused(f"node {node} is running, so it cannot be declared dead")
     nodes = [node for node in cluster_map.node_ids if node not in dead]
-    if older := [node for node in nodes if view.versions.get(node, NEWEST_VERSION) < NEWEST_VERSION]:
+    if older := [node for node in nodes if view.versions.get(node, version) < version]:
         raise Refused(f"an older release of respkv runs on {', '.join(older)}; restart every node with this release")
     if down := [node for node in nodes if not view.is_alive(node)]:
         flags = " ".join(f"--dead {node}" for node in down)
@@ -251,10 +253,10 @@ def upgrade(cluster_map: ClusterMap, view: ReportView, *, dead: Collection[str] 
     require_coordinator(cluster_map, view)
     lines = [
         f"mark the data directories of {', '.join(nodes)}",
-        f"raise the cluster version from {cluster_map.version} to {NEWEST_VERSION}",
+        f"raise the cluster version from {cluster_map.version} to {version}",
     ]
     warnings = ["this cannot be undone: older releases can then neither open these directories nor join the cluster"]
-    return decide(cluster_map, replace(cluster_map, version=NEWEST_VERSION), title, lines, warnings)
+    return decide(cluster_map, replace(cluster_map, version=version), title, lines, warnings)
 
 
 def zone_warnings(cluster_map: ClusterMap, placement: Placement) -> list[str]:

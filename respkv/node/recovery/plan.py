@@ -72,7 +72,7 @@ def make_plan(survivors: Sequence[Survivor]) -> RecoveryPlan:
     topology, slots = _assign(topology, kept, survivors)
     cluster_map = ClusterMap(
         revision=before.revision + 1,
-        version=max(before.version, MEMBERSHIP_VERSION),
+        version=max(before.version, MEMBERSHIP_VERSION, *(each.marked_version for each in survivors)),
         cluster=hashlib.sha256(" ".join(each.nonce for each in survivors).encode()).hexdigest()[:24],
         former_clusters=(*before.former_clusters, max(each.cluster for each in survivors)),
         founding=before.founding,

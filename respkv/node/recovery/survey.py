@@ -66,6 +66,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
         met: the journal ids that it has recorded for its peers, by node.
         committed: by shard, the highest index that any peer has reported as committed.
         is_fenced: an earlier `respkv recover` has rebuilt the cluster without this directory.
+        marked_version: the cluster version that its data may need, even if `map` is older or had to be rebuilt.
     """
 
     node: str
@@ -78,6 +79,7 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     committed: dict[int, int] = {}
     has_users_file: bool = False
     is_fenced: bool = False
+    marked_version: int = 0
 
 
 def survey(directory: Path, config: Config) -> Survivor:
@@ -108,6 +110,7 @@ def survey(directory: Path, config: Config) -> Survivor:
         committed=committed,
         has_users_file=has_stored_users(directory / "users"),
         is_fenced=stored is not None and stored.fenced,
+        marked_version=shard_count.marked_version(directory),
     )
 
 

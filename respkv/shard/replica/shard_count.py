@@ -10,7 +10,8 @@ Once the topology has been changed online, the stored cluster map has the shards
 
 The file (`respkv.fileio.checkedfile`) holds `{"shards": 3, "agreed": true}`; `agreed` is false while the number is
 unconfirmed. Before the cluster upgrades to a newer protocol and format version, the directory is *marked*: `{"shards":
-0, "agreed": true, "count": 3, "version": 2}`. A `shards` of 0 stops earlier versions at startup. They would otherwise
+0, "agreed": true, "count": 3, "version": 3}`. A release that does not support that cluster version then refuses to
+start, and the `shards` of 0 stops those that know no cluster versions. They would otherwise misread the data, or
 quarantine as corrupt a journal that they do not understand.
 
 In a cluster of several nodes, the default of 1 shard is a *guess*: the cluster may already exist with another number,
@@ -59,12 +60,19 @@ def refuse_newer(directory: Path) -> None:
         raise NewerFormat(directory / NAME, str(content.version or "unknown"), str(NEWEST_VERSION))
 
 
-def mark(directory: Path, shards: int, disk: Disk) -> None:
-    """Makes builds that do not support `NEWEST_VERSION` of the protocol and file formats refuse the directory.
+def marked_version(directory: Path) -> int:
+    """Returns the cluster version for which the directory is marked, or 0."""
+    content = checkedfile.read(directory / NAME, _Content)
+    return 0 if content is None else content.version
 
+
+def mark(directory: Path, shards: int, disk: Disk, version: int) -> None:
+    """Makes releases that do not support the cluster version `version` refuse the directory.
+
+    A mark for a later version is kept, because that version may be committed without this node knowing it yet.
     `shards` is the number of shards, which the file keeps. Raises OSError.
     """
-    content = _Content(0, agreed=True, count=shards, version=NEWEST_VERSION)
+    content = _Content(0, agreed=True, count=shards, version=max(version, marked_version(directory)))
     if checkedfile.read(directory / NAME, _Content) != content:
         checkedfile.write(directory / NAME, content, disk)
 
@@ -161,6 +169,6 @@ class ShardCountGuess:
     def _store(self, shards: int) -> None:
         stored = checkedfile.read(self._file, _Content)
         if stored is not None and stored.version:
-            mark(self._file.parent, shards, self._disk)
+            mark(self._file.parent, shards, self._disk, stored.version)
         else:
             checkedfile.write(self._file, _Content(shards, agreed=True), self._disk)

@@ -33,7 +33,7 @@ class Leader:
     def __init__(self, directory: Path, stored: SystemRecord) -> None:
         (directory / "journal").mkdir()
         self.shard = Shard(stored)
-        self.maps = MapStore(directory, StoredMap(map=MAP), TOPOLOGY, Disk(), lambda: None)
+        self.maps = MapStore(directory, StoredMap(map=MAP), TOPOLOGY, Disk(), lambda _version: None)
         self.journal = SimpleNamespace(sequence=7, synced=6)
         self.group = SimpleNamespace(applied=10, log=SimpleNamespace(durable=10))
         this: Any = self

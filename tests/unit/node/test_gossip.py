@@ -56,7 +56,7 @@ class Member:
         found = manifest.inspect(self.directory, cluster_map, name)
         (self.directory / "journal").mkdir(parents=True, exist_ok=True)
         stored = StoredMap(map=cluster_map, is_new=is_new)
-        self.maps = MapStore(self.directory, stored, FOUNDED.topology, self.disk, lambda: None)
+        self.maps = MapStore(self.directory, stored, FOUNDED.topology, self.disk, lambda _version: None)
         journal: Any = SimpleNamespace(sequence=0, synced=0)
         self.vetting = Vetting(
             self.directory,

@@ -66,7 +66,7 @@ def test_an_unreachable_address_is_logged(tmp_path: Path, recorded: str, flags: 
 
 def test_a_new_address_in_the_map_is_logged_once(tmp_path: Path) -> None:
     first = store_member(tmp_path, "n3", {"n3": "10.0.0.3"})
-    maps = MapStore(tmp_path, StoredMap(map=first), first.topology, Disk(), lambda: None)
+    maps = MapStore(tmp_path, StoredMap(map=first), first.topology, Disk(), lambda _version: None)
     moved = first.topology.with_nodes([replace(first.topology.node("n3"), host="10.0.0.7")])
     with capture_logs() as logs:
         startup.watch_address(configured(tmp_path, node="n3", host="10.0.0.3"), maps)
