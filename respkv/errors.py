@@ -43,6 +43,19 @@ def unknown_command(args: Sequence[bytes]) -> RespError:
     return RespError(f"ERR unknown command '{quoted(args[0])}', with args beginning with: {shown}")
 
 
+def unsupported_command(name: bytes) -> RespError:
+    """The error for a command of the JSON or FT family that respkv lacks."""
+    return generic(f"{quoted(name).upper()} is not supported by respkv")
+
+
+def needs_documents(*, is_new: bool) -> RespError:
+    """The error for JSON and search below cluster version 3. A cluster that `is_new` raises its version by itself."""
+    remedy = "upgrade every node, then run `respkv change upgrade` (or send CLUSTER CHANGE UPGRADE)"
+    if is_new:
+        remedy = "a new cluster adopts it once all nodes are connected; if one is lost, run `respkv change upgrade`"
+    return generic(f"JSON and search need cluster version 3; {remedy}")
+
+
 def unknown_subcommand(command: bytes, subcommand: bytes) -> RespError:
     return RespError(f"ERR unknown subcommand '{quoted(subcommand)}'. Try {quoted(command).upper()} HELP.")
 
@@ -501,5 +514,9 @@ def is_admission_error(reply: object) -> bool:
 
 
 def is_unknown_command(error: RespError) -> bool:
-    """Whether `error` is an `unknown_command` or an `unknown_subcommand`."""
-    return error.text.startswith(("ERR unknown command '", "ERR unknown subcommand '"))
+    """Whether `error` is an `unknown_command`, an `unknown_subcommand` or an `unsupported_command`."""
+    return is_unsupported_command(error) or error.text.startswith(("ERR unknown command '", "ERR unknown subcommand '"))
+
+
+def is_unsupported_command(error: RespError) -> bool:
+    return error.text.endswith(" is not supported by respkv")

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv import errors
+from respkv.cluster.map import DOCUMENTS_VERSION, MEMBERSHIP_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 
 
 class Capabilities(Service):
-    """Says which of the features that need cluster version 2 a command may use."""
+    """Says which of the features that need a later cluster version a command may use."""
 
     def __init__(self, maps: MapStore, messenger: Messenger) -> None:
         self._maps = maps
@@ -38,6 +39,22 @@ class Capabilities(Service):
         if self._maps.current.version >= MEMBERSHIP_VERSION:
             return True
         return all(self._versions.get(peer, 0) >= MEMBERSHIP_VERSION for peer in self._others())
+
+    def has_documents(self) -> bool:
+        """Returns whether JSON documents and search indexes are allowed."""
+        return self._maps.current.version >= DOCUMENTS_VERSION
+
+    def expects_documents(self) -> bool:
+        """Returns whether the cluster is new, and as far as is known will allow documents once all nodes connect."""
+        return self._maps.is_new and all(version >= DOCUMENTS_VERSION for version in self._versions.values())
+
+    def require_documents(self) -> None:
+        """Raises RespError unless JSON documents and search indexes are allowed.
+
+        A node sends a new map on a link before anything else, so a leader allows whatever its peers forward.
+        """
+        if not self.has_documents():
+            raise errors.needs_documents(is_new=self.expects_documents())
 
     def _others(self) -> list[str]:
         return [node for node in self._maps.current.node_ids if node != self._messenger.node]

@@ -37,6 +37,7 @@ from respkv.server.dispatch.batched_transactions import BatchedTransactions
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
+from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
@@ -321,8 +322,10 @@ class ServerComponents:
             readiness=self.readiness,
             renamed=self.renamed,
             handlers=self.handlers,
+            documents=DocumentsCheck(self.capabilities, self.handles[0].timeout_s, self.clock),
         )
         batched = BatchedRoute(self.router, self.cross_shard_route, self.hooks, self.timekeeper, self.renamed)
+        self.maps.watch(batched.follow)
         transactions = BatchedTransactions(batched, self.router, self.hooks, self.timekeeper, self.renamed)
         return CommandRunner(batched, transactions, general, self.writer, self.shares, self.timekeeper, self._on_fault)
 

@@ -126,6 +126,7 @@ class Server(ServerComponents):
             script_server=script_server,
             cross_shard=self.cross_shard.hooks[shard],
             may_split_slots=self.capabilities.may_split_slots,
+            require_documents=self.capabilities.require_documents,
         )
 
     def _step_down_recipients(self) -> list[str]:

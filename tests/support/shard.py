@@ -30,6 +30,7 @@ NO_SERVER = ServerHooks(
     script_server=NoServer(),
     cross_shard=SimpleNamespace(is_enabled=False, discard_execution=_ignore),
     may_split_slots=lambda: True,
+    require_documents=lambda: None,
 )
 
 

@@ -40,6 +40,9 @@ FLAGS: Final = (
     "skip_monitor", "skip_slowlog", "asking", "fast", "no_auth", "no_mandatory_keys", "no_async_loading", "no_multi",
     "movablekeys", "allow_busy",
 )  # fmt: skip
+DOCUMENT_GROUPS: Final = ("json", "search")
+"""The groups, and ACL categories, of the commands that Redis has in its JSON and search modules."""
+_DOCUMENT_PREFIXES: Final = (b"json.", b"ft.", b"_ft.")
 
 # The ACL category that Redis's command files give the commands of a group.
 _GROUP_CATEGORY: Final = {
@@ -138,6 +141,7 @@ class Spec:
         key_slice: the same positions as a slice of the arguments.
         keys_of: locates keys that are not at fixed positions. It returns none if the declared key count is wrong.
         fan_out: how to split the command across shards and merge the replies, if its keys are independent.
+        needs_documents: it is refused below cluster version 3, like every command of the groups `json` and `search`.
         categories: the ACL categories, without `@`.
         syntax: the arguments, in the notation of `respkv.commands.core.syntax`.
         history: the changes to the command, as (version, text) pairs.
@@ -165,6 +169,7 @@ class Spec:
     fan_out: FanOut | None
     is_write: bool
     is_readonly: bool
+    needs_documents: bool
     growth: Growth
     syntax: str
     history: tuple[tuple[str, str], ...]
@@ -254,6 +259,7 @@ def command(
             fan_out=fan_out,
             is_write="write" in words or (is_about_scripts and not words & {"readonly", "allow_busy"}),
             is_readonly="readonly" in words or (is_about_scripts and "allow_busy" in words),
+            needs_documents=group in DOCUMENT_GROUPS,
             growth=Growth.REWRITES if rewrites else _growth(words, key_specs),
             syntax=syntax,
             history=tuple((since, text) for since, _, text in (entry.partition(" ") for entry in history)),
@@ -338,6 +344,8 @@ def resolve(args: Sequence[bytes]) -> Spec:
     name = args[0]
     spec = COMMANDS.get(name) or COMMANDS.get(name.lower())
     if spec is None:
+        if name[:5].lower().startswith(_DOCUMENT_PREFIXES):  # MODULE LIST makes clients expect all of them
+            raise errors.unsupported_command(name)
         raise errors.unknown_command(args)
     if spec.subcommands and len(args) > 1:
         child = spec.subcommands.get(args[1]) or spec.subcommands.get(args[1].lower())

@@ -22,6 +22,7 @@ from itertools import chain, repeat
 from operator import itemgetter
 from typing import Any, Final, Literal, cast
 
+from respkv.cluster.map import DOCUMENTS_VERSION, ClusterMap
 from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import DATABASES_MAX, UNRESERVED, bucket_of, prefix_of
@@ -76,7 +77,9 @@ class BatchedRoute:
         timekeeper: Timekeeper,
         renamed: Container[bytes],
     ) -> None:
-        self.commands = keyed_commands(renamed)
+        self.commands = keyed_commands(renamed, has_documents=False)
+        self._renamed = renamed
+        self._has_documents = False
         self._router = router
         self._cross_shard = cross_shard
         self._hooks = hooks
@@ -84,6 +87,12 @@ class BatchedRoute:
         self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
         self._large_bytes = router.handles[0].tunables.large_value_bytes
+
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Adds the commands that the map's cluster version allows."""
+        if cluster_map.version >= DOCUMENTS_VERSION and not self._has_documents:
+            self._has_documents = True
+            self.commands.update(keyed_commands(self._renamed, has_documents=True))
 
     def resolve(self, commands: list[list[bytes]]) -> list[KeyedCommand | None]:
         """Returns the `KeyedCommand` for each command, or None for one that this route does not handle."""

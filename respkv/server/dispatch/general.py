@@ -42,6 +42,7 @@ from respkv.server.dispatch.cluster_scripts import ClusterScripts
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.cross_shard_wait import CrossShardWait
+from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.fanout import FanOutCall, IndexQueryCall
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
@@ -101,6 +102,7 @@ class GeneralRoute:
         readiness: Readiness,
         renamed: Mapping[bytes, bytes],
         handlers: Handlers,
+        documents: DocumentsCheck,
     ) -> None:
         self._config = config
         self._router = router
@@ -115,6 +117,7 @@ class GeneralRoute:
         self._readiness = readiness
         self._renamed = renamed
         self._handlers = handlers
+        self._documents = documents
 
     def dispatch(self, batch: PipelineBatch, args: list[bytes]) -> bool:
         """Executes one command. Its reply is stored at the next index of `batch.replies`, immediately or later.
@@ -144,6 +147,10 @@ class GeneralRoute:
                 return False
             if self._router.only_handle is None and self._cross_shard.hold_if_stale(call):
                 return False
+            if call.spec.needs_documents:
+                if self._documents.hold_if_founding(call):
+                    return False
+                call = self._documents.checked(call)
         if session.reply_mode == REPLY_SKIP:
             session.reply_mode = REPLY_ON
             self._execute(batch, call, args)
@@ -242,6 +249,8 @@ class GeneralRoute:
             if spec is None or spec.kind != "data" or spec.subcommands or "blocking" in spec.flags:
                 break
             if not spec.arity_ok(len(args)) or connection.closing:
+                break
+            if spec.needs_documents and not self._documents.is_allowed():
                 break
             try:
                 if not connection.session.user.everything:

@@ -38,10 +38,11 @@ class KeyedCommand:
         return not self.is_script and self.args_min <= count <= self.args_max and not has_more_keys
 
 
-def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
+def keyed_commands(renamed: Container[bytes], *, has_documents: bool) -> dict[bytes, KeyedCommand]:
     """Returns the batched route's commands by lower- and upper-case name.
 
-    `renamed` holds the lower-case names that `rename-command` affects, which are left out.
+    `renamed` holds the lower-case names that `rename-command` affects, which are left out. So are the JSON commands
+    until the cluster version allows them (`has_documents`), which the general route then refuses.
     """
     scripts = {
         name: KeyedCommand(COMMANDS[name], name.upper(), 4, _UNLIMITED, 0, key_index=3, is_script=True)
@@ -59,5 +60,5 @@ def keyed_commands(renamed: Container[bytes]) -> dict[bytes, KeyedCommand]:
         for name, spec in COMMANDS.items()
         if spec.kind == "data" and spec.fn is not None and spec.first == 1 and spec.last in (1, -1)
         if "movablekeys" not in spec.flags and not spec.subcommands and spec.name not in CROSS_DATABASE
-        if name.lower() not in renamed
+        if name.lower() not in renamed and (has_documents or not spec.needs_documents)
     }

@@ -114,7 +114,11 @@ class Executor:
         lookups: LookupCounts,
         clock: Clock,
     ) -> None:
-        self.context = Context(seed=random.getrandbits(63), may_split_slots=settings.may_split_slots)
+        self.context = Context(
+            seed=random.getrandbits(63),
+            may_split_slots=settings.may_split_slots,
+            require_documents=settings.require_documents,
+        )
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
         self.context.indexes = IndexAccess(indexes, self.scripts.host, settings.script_server)
         self.migration = MigrationOps(db, self.scripts, settings)

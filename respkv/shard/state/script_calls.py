@@ -180,6 +180,7 @@ class ScriptHost:
     run_command: Callable[[list[bytes], Db], Reply]
     db: Db  # database 0
     clock: Clock
+    require_documents: Callable[[], None]  # raises RespError below cluster version 3
     user: bytes | None = None  # whose ACL rules apply; None for an unrestricted user
     clustered: bool = False  # whether the client uses `cluster-port`, so that the rules of Redis Cluster apply
     is_tentative: bool = False  # whether a script that needs another shard is aborted, to be resubmitted
@@ -289,6 +290,8 @@ class Script(msgspec.Struct, eq=False):
             raise _unresolved(words, error) from None
         if "noscript" in spec.flags and not self.server.permits(spec, words):
             raise _not_allowed()
+        if spec.needs_documents:
+            self.host.require_documents()
         if "blocking" in spec.flags and _has_block_option(words):
             raise errors.generic(f"{spec.name} command is not allowed with BLOCK option from scripts")
         if self.reads or self.restriction is not None or self.host.user is not None or spec.name in SORTS:
@@ -349,6 +352,8 @@ def _has_block_option(words: list[bytes]) -> bool:
 
 def _unresolved(words: list[bytes], error: RespError) -> RespError:
     """Converts the error that a client gets for an unknown command or a wrong arity to the one that a script gets."""
+    if errors.is_unsupported_command(error):
+        return error
     if errors.is_unknown_command(error):
         return errors.generic("Unknown Redis command called from script")
     return errors.generic("Wrong number of args calling Redis command from script")

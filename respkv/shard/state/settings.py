@@ -42,6 +42,8 @@ class MachineSettings:
     That requires every node to be newer than build `bf34db6`, which ends a SCAN at any cursor that is not a slot
     number.
     """
+    require_documents: Callable[[], None]
+    """Raises RespError unless the cluster version allows JSON documents and search indexes."""
     slow_s: float = math.inf
     """Commands that take at least this long are reported for the slow log."""
     busy_s: float = 0.0
@@ -60,6 +62,7 @@ class MachineSettings:
             script_server=NoServer(),
             cross_shard=None,
             may_split_slots=lambda: True,
+            require_documents=lambda: None,
         )
 
 
