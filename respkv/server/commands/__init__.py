@@ -26,6 +26,7 @@ from respkv.server.commands import (  # noqa: F401 - importing them registers th
     info,
     latency,
     memory,
+    modules,
     pubsub,
     role,
     sync,

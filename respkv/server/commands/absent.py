@@ -1,7 +1,7 @@
 """Commands for Redis features that respkv does not have.
 
 Each either replies as Redis does when the feature is unused, or returns an error that names the alternative. This is
-enough for tools that only probe, for example with MODULE LIST or REPLICAOF NO ONE.
+enough for tools that only probe, for example with REPLICAOF NO ONE.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from functools import partial
 from respkv import errors
 from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, RespError, Verbatim
-from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.routing import SlotRouter
 from respkv.version import REDIS_VERSION
@@ -116,55 +115,6 @@ def migrate(call: Call) -> Reply:
         "MIGRATE is not supported: nodes connect only to each other; read the key here with DUMP and PTTL, write "
         "it to the target with RESTORE, and delete it here"
     )
-
-
-# --- modules ---
-
-
-container("MODULE", group="server", since="4.0.0", summary="Inspect modules, which respkv does not support")
-
-_module = partial(command, kind="server", group="server", since="4.0.0")
-
-
-@_module(
-    "MODULE|LIST",
-    arity=2,
-    flags="admin noscript",
-    tips="nondeterministic_output_order",
-    summary="List the loaded modules (always empty)",
-    complexity="O(N) for N modules",
-)
-def module_list(call: Call) -> Reply:
-    return []
-
-
-@_module(
-    "MODULE|LOAD",
-    arity=-3,
-    flags="admin noscript no_async_loading",
-    summary="Refused: there are no modules",
-    syntax="path [arg...]",
-)
-@_module(
-    "MODULE|LOADEX",
-    arity=-3,
-    flags="admin noscript no_async_loading",
-    since="7.0.0",
-    summary="Refused: there are no modules",
-    syntax="path [CONFIG (configs: name value)]... [ARGS (args: arg)...]",
-)
-@_module(
-    "MODULE|UNLOAD",
-    arity=3,
-    flags="admin noscript no_async_loading",
-    summary="Refused: there are no modules",
-    syntax="name",
-)
-def module_load(call: Call) -> Reply:
-    raise errors.generic(f"MODULE {_name(call.args[1])} is not supported: respkv cannot load Redis modules")
-
-
-declare_help("MODULE", "5.0.0", ("LIST", "List the loaded modules (always empty)."))
 
 
 # --- the script debugger ---

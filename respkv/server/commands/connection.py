@@ -12,9 +12,11 @@ from respkv.acl.user import DEFAULT
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.config.live import Live
+from respkv.peers.capabilities import Capabilities
 from respkv.reply import OK, PONG, Encoded, Reply, RespError, Simple
 from respkv.resp.encoder import encode
 from respkv.server.auth.access import Access
+from respkv.server.commands.modules import listed_modules
 from respkv.server.commands.role import master_of_this_node
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.scope import parse_database
@@ -57,7 +59,7 @@ def echo(call: Call) -> Reply:
     syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
     history=("6.2.0 May be called without arguments, which changes nothing",),
 )
-def hello(call: Call, access: Access, outbox: Outbox, router: SlotRouter) -> Reply:
+def hello(call: Call, access: Access, outbox: Outbox, router: SlotRouter, capabilities: Capabilities) -> Reply:
     args, session = call.args, call.session
     protocol = parse_protocol(args[1]) if len(args) > 1 else session.protocol
     at = 2
@@ -77,10 +79,10 @@ def hello(call: Call, access: Access, outbox: Outbox, router: SlotRouter) -> Rep
     messages = b"" if call.in_transaction else outbox.take(call.connection)
     session.protocol = protocol
     call.connection.update_slow_path()
-    return Encoded(messages + encode(_greeting(session, router), protocol))
+    return Encoded(messages + encode(_greeting(session, router, capabilities), protocol))
 
 
-def _greeting(session: Session, router: SlotRouter) -> Reply:
+def _greeting(session: Session, router: SlotRouter, capabilities: Capabilities) -> Reply:
     return {
         b"server": b"redis",  # clients check for this value
         b"version": REDIS_VERSION.encode(),
@@ -88,7 +90,7 @@ def _greeting(session: Session, router: SlotRouter) -> Reply:
         b"id": session.id,
         b"mode": b"cluster" if session.cluster_view else b"standalone",
         b"role": b"master" if master_of_this_node(session, router) is None else b"replica",
-        b"modules": [],
+        b"modules": listed_modules(capabilities),
     }
 
 

@@ -13,7 +13,9 @@ from functools import partial
 from typing import Any
 
 from respkv.commands.core.table import command
+from respkv.peers.capabilities import Capabilities
 from respkv.reply import Reply, Verbatim
+from respkv.server.commands import modules
 from respkv.server.commands.role import role_fields
 from respkv.server.dispatch.call import Call
 from respkv.server.host.endpoints import Endpoints
@@ -63,7 +65,7 @@ _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
     syntax="[section...]",
     history=("7.0.0 Takes several sections",),
 )
-def info(call: Call, sources: MetricSources, endpoints: Endpoints) -> Reply:
+def info(call: Call, sources: MetricSources, endpoints: Endpoints, capabilities: Capabilities) -> Reply:
     requested = _requested_sections([arg.decode(errors="replace").lower() for arg in call.args[1:]])
     parts = []
     for name, section in _sections(cluster_view=call.session.cluster_view).items():
@@ -71,6 +73,7 @@ def info(call: Call, sources: MetricSources, endpoints: Endpoints) -> Reply:
             lines = ["# " + ("CPU" if name == "cpu" else name.capitalize())]
             role = role_fields(call.session, sources.router, endpoints) if name == "replication" else {}
             lines += [f"{field}:{value}" for field, value in (role | section(sources)).items()]
+            lines += modules.info_lines(capabilities) if name == "modules" else []
             parts.append("\r\n".join(lines) + "\r\n")
     return Verbatim("\r\n".join(parts).encode(errors="surrogateescape"))
 
