@@ -75,8 +75,12 @@ def _foreign() -> dict[str, frozenset[str]]:
     return found
 
 
+def _is_baseline(spec: Spec) -> bool:
+    """Whether Redis 7.0 has the command. The `since` of a JSON or search command is the version of its module."""
+    return not spec.needs_documents and tuple(map(int, spec.since.split("."))) < (7, 1)
+
+
 @cache
 def catalog() -> Catalog:
     """Returns the cached catalog. All commands must be registered in the command table before the first call."""
-    newer = [spec.name for spec in known_specs() if tuple(map(int, spec.since.split("."))) >= (7, 1)]
-    return Catalog(_foreign() | _known(), newer)
+    return Catalog(_foreign() | _known(), [spec.name for spec in known_specs() if not _is_baseline(spec)])

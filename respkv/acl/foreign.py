@@ -10,6 +10,8 @@ dropped, because it can neither allow nor deny a command of respkv.
 
 from typing import Final
 
+from respkv.commands.core.table import find
+
 FOREIGN: Final = """
 admin connection dangerous slow: client|pause client|unblock client|unpause
 admin dangerous fast: lastsave
@@ -65,9 +67,7 @@ slow stream write: xgroup|create xgroup|createconsumer xgroup|delconsumer xgroup
 slow transaction: exec
 """
 
-_NEWER_CATEGORIES: Final = frozenset(
-    ("array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk")
-)
+_NEWER_CATEGORIES: Final = frozenset(("array", "bloom", "cms", "cuckoo", "tdigest", "timeseries", "topk"))
 _NEWER_MODULES: Final = (
     "bf.",
     "cf.",
@@ -98,4 +98,8 @@ def is_unimplemented(name: str) -> bool:
     """
     if name.startswith("@"):
         return name[1:] in _NEWER_CATEGORIES
-    return name in _NEWER_COMMANDS or name.partition("|")[0] in _NEWER_COMMANDS or name.startswith(_NEWER_MODULES)
+    command = name.partition("|")[0]
+    if name.startswith(_NEWER_MODULES):
+        spec = find(command.encode())
+        return spec is None or (bool(spec.subcommands) and find(name.encode()) is None)
+    return name in _NEWER_COMMANDS or command in _NEWER_COMMANDS

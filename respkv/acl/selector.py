@@ -18,7 +18,7 @@ from respkv.acl.foreign import is_unimplemented
 from respkv.commands.access import NOT_KEY, Access, channels_of, keys_and_access
 from respkv.commands.core.args import INT32_MAX
 from respkv.commands.core.glob import Matcher, matcher, matches
-from respkv.commands.core.table import CATEGORIES, Spec
+from respkv.commands.core.table import CATEGORIES, DOCUMENT_GROUPS, Spec
 from respkv.quoting import UnbalancedQuotesError, split_words
 
 READ, WRITE = 1, 2
@@ -318,6 +318,13 @@ class Selector:
         for category in self._fitting_categories(left, add):
             rules.append(("+@" if add else "-@") + category)
             reached = reached | known.reach[category] if add else reached & ~known.reach[category]
+        for category in DOCUMENT_GROUPS:  # outside the baseline, so the summary above has not considered them
+            members = known.members[category]
+            is_allowed = 2 * (self.commands & members).bit_count() > members.bit_count()
+            summarized = reached | members if is_allowed else reached & ~members
+            if (summarized ^ self.commands).bit_count() + 1 < (reached ^ self.commands).bit_count():
+                rules.append(("+@" if is_allowed else "-@") + category)
+                reached = summarized
         for name, bit in known.bits.items():
             allowed = self.commands >> bit & 1
             if allowed != reached >> bit & 1:

@@ -18,7 +18,7 @@ def described(rules: str) -> bytes:
 
 @pytest.mark.parametrize("base", ["+@all", "-@all +get"])
 @pytest.mark.parametrize(
-    "rule", ["alldbs", "+@array", "-@json", "+VADD", "-hotkeys|get", "+cluster|migration", "+ft.info"]
+    "rule", ["alldbs", "+@array", "-@topk", "+VADD", "-hotkeys|get", "+cluster|migration", "+ft.sugadd"]
 )
 def test_rules_about_missing_features_change_nothing(base: str, rule: str) -> None:
     assert described(f"{base} {rule} ({base} {rule})") == described(f"{base} ({base})")
