@@ -21,12 +21,14 @@ class View:
         visible: the numbers of the documents that the shard owns and that have not expired. Do not modify it.
         content: returns the content of the visible document with the given key. Do not modify it.
         check: suspends a slow command, and raises once it has exceeded its time limit.
+        is_only_shard: whether the reply is built from this shard's result alone.
     """
 
     index: Index
     visible: BitMap
     content: Callable[[bytes], Any]
     check: Check
+    is_only_shard: bool = False
 
 
 @dataclass(frozen=True, slots=True)

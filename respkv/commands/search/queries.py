@@ -7,6 +7,7 @@ replies with its encoded shard result, and not with the final reply.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from typing import Any, Final
@@ -41,7 +42,7 @@ class _Query(FanOut):
         definition = catalog.find(db, request.index)
         ctx.indexes.authorize(definition, args)
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
-            result = module.run(request, view)
+            result = module.run(request, replace(view, is_only_shard=not is_part))
         reply: Reply = msgspec.msgpack.encode(result) if is_part else module.reply(request, [result])
         return reply
 

@@ -27,7 +27,8 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         length: the number of the document's terms.
-        hits: for each query term that counts, its name in the statistics, its weight and its frequency.
+        hits: for each query term that counts, its name in the statistics, its weight and its frequency. They are
+            in the order of their distinct names, and no weight or frequency is 0, so equal evidence has one form.
     """
 
     length: float = 0.0

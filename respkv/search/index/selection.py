@@ -46,7 +46,7 @@ class Selection:
         if not self._clauses:
             return Evidence()
         terms = {text: text.terms_of(number) for text in self._texts}
-        hits = []
+        hits: dict[bytes, tuple[bytes, float, float]] = {}
         for clause in self._clauses:
             if number not in clause.numbers:
                 continue
@@ -54,8 +54,13 @@ class Selection:
             for text in clause.fields:
                 for name in filter(None, map(clause.names.get, terms[text])):
                     frequencies[name] = frequencies.get(name, 0.0) + text.field.weight
-            hits += [(name, clause.weight, frequency) for name, frequency in frequencies.items()]
-        return Evidence(sum([text.field.weight * text.length_of(number) for text in self._texts], 0.0), tuple(hits))
+            for name, frequency in frequencies.items():
+                if clause.weight and frequency:
+                    hits[name] = name, clause.weight + (hits[name][1] if name in hits else 0.0), frequency
+        if not hits:
+            return Evidence()
+        length = sum([text.field.weight * text.length_of(number) for text in self._texts], 0.0)
+        return Evidence(length, tuple(sorted(hits.values())))
 
     def best(self, count: int, check: Check, statistics: Statistics | None = None) -> list[int]:
         """The `count` documents with the highest scores, ties by key. `statistics` default to those of this index."""

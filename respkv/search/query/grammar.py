@@ -97,11 +97,12 @@ def _parser(is_dialect_1: bool) -> Lark:
 def _parse(text: str, is_dialect_1: bool) -> Tree[Token]:
     parser = _parser(is_dialect_1).parse_interactive(text)
     try:
-        token = None
+        last = None
         for count, token in enumerate(parser.iter_parse()):
             if count == TOKENS_MAX:
                 raise errors.generic(f"query exceeds the maximum of {TOKENS_MAX} words and operators")
-        tree: Tree[Token] = parser.feed_eof(token)
+            last = token
+        tree: Tree[Token] = parser.feed_eof(last)
     except UnexpectedInput as error:
         offset = error.pos_in_stream or 0
         raise syntax_error(offset, text[offset:]) from None

@@ -1,0 +1,15 @@
+"""FT.SEARCH: returns one page of the documents that a query selects.
+
+- A *hit* is a document that a shard returns, with what orders it and the fields to reply with.
+- The *page* is the part of the ordered documents that LIMIT asks for.
+- A *contender* is a document that is among the best of its shard for some statistics (`contenders`).
+
+Each shard returns every hit that could be on the page (`shard`), and the client's node orders these (`merge`). Ties are
+broken by key. A request that exceeds a limit (`limits`) fails; its result is never truncated.
+"""
+
+from respkv.search.searching.merge import reply
+from respkv.search.searching.request import Request, parse
+from respkv.search.searching.shard import ShardResult, run
+
+__all__ = ["Request", "ShardResult", "parse", "reply", "run"]

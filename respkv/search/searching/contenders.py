@@ -1,0 +1,68 @@
+"""Finds the documents of one shard that could have the best scores, without knowing the statistics of all shards.
+
+A document *dominates* another if it is no longer, and has each of the other's terms at least as often and with at least
+the same weight. It then precedes the other for any statistics, unless their evidence is equal and the keys decide. So a
+document that k others dominate is not among the best k. The rest are the k-skyband (Papadias et al., "Progressive
+Skyline Computation in Database Systems", 2005).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from heapq import nsmallest
+
+from pyroaring import BitMap
+
+from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
+from respkv.search.index import Selection
+from respkv.search.index.scoring import Evidence, score
+from respkv.search.view import View
+
+
+def contenders(selection: Selection, count: int, view: View) -> list[int]:
+    """The documents that fewer than `count` others dominate, in the order of their scores on this shard."""
+    equals: defaultdict[Evidence, list[int]] = defaultdict(list)
+    scores: dict[Evidence, float] = {}
+    for number in selection.numbers:
+        view.check()
+        equals[evidence := selection.evidence(number)].append(number)
+        if evidence not in scores:
+            scores[evidence] = score(evidence, selection.statistics)
+    by_score = sorted_in_chunks(list(equals), view.check, scores.__getitem__, descends=True)
+    band, kept = _Band(), {}
+    # In this order, a document comes after all those that dominate it.
+    for evidence in sorted_in_chunks(by_score, view.check, lambda each: each.length if each.hits else math.inf):
+        view.check()
+        if (room := count - band.dominating(evidence)) > 0:
+            numbers = (number for chunk in in_chunks(equals[evidence], view.check) for number in chunk)
+            kept[evidence] = nsmallest(room, numbers, key=view.index.key_of)
+            band.add(evidence, kept[evidence])
+    return [number for chunk in in_chunks(by_score, view.check) for each in chunk for number in kept.get(each, ())]
+
+
+class _Band:
+    """The contenders found so far, by the name of a term and then by its weight and frequency."""
+
+    def __init__(self) -> None:
+        self._all = BitMap()
+        self._having: defaultdict[bytes, defaultdict[tuple[float, float], BitMap]] = defaultdict(
+            lambda: defaultdict(BitMap)
+        )
+
+    def add(self, evidence: Evidence, numbers: list[int]) -> None:
+        self._all.update(numbers)
+        for name, weight, frequency in evidence.hits:
+            self._having[name][weight, frequency].update(numbers)
+
+    def dominating(self, evidence: Evidence) -> int:
+        """How many contenders have at least the terms of `evidence`."""
+        found = self._all
+        for name, weight, frequency in evidence.hits:
+            having = self._having[name].items()
+            found = found & BitMap.union(
+                BitMap(), BitMap(), *[each for (other, times), each in having if other >= weight and times >= frequency]
+            )
+            if not found:
+                break
+        return len(found)

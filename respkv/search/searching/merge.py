@@ -1,0 +1,72 @@
+"""Orders the hits of all shards, and builds the reply."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from respkv.reply import ByProtocol, Reply, Simple
+from respkv.search.index import scoring
+from respkv.search.query.tree import Nearest
+from respkv.search.searching import limits
+from respkv.search.searching.request import Request
+from respkv.search.searching.shard import Hit, ShardResult, SortValue
+
+_decode_fields: Final = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
+_ID, _SCORE, _SORT_KEY, _FIELDS, _VALUES = map(Simple, b"id score sortkey extra_attributes values".split())
+
+
+def reply(request: Request, results: list[ShardResult]) -> Reply:
+    """Takes one result from each shard. Raises RespError if the page exceeds a limit."""
+    total = sum(result.total for result in results)
+    statistics = scoring.combined([result.statistics for result in results])
+    hits = sorted([hit for result in results for hit in result.hits], key=attrgetter("key"))
+    if isinstance(request.query, Nearest):
+        total = min(total, request.query.count)
+        hits = sorted(hits, key=attrgetter("distance"))[:total]
+    limits.check_position(min(total, request.end))
+    page = _ordered(request, hits, statistics)[request.offset : request.end]
+    if sum(hit.size_bytes for hit in page) > limits.RESULT_BYTES_MAX:
+        raise limits.too_large()
+    resp2: list[Reply] = [total]
+    resp3: list[Reply] = []
+    for hit in page:
+        parts: dict[Reply, Reply] = {_ID: hit.key}
+        if request.with_scores:
+            parts[_SCORE] = scoring.score(hit.evidence, statistics)
+        if request.with_sort_keys:
+            parts[_SORT_KEY] = _sort_key(hit.sort_value)
+        resp2 += parts.values()
+        if request.with_content:
+            parts[_FIELDS] = fields = _decode_fields(hit.fields)
+            resp2.append(fields)  # RESP2 flattens a map
+        resp3.append({**parts, _VALUES: []})
+    return ByProtocol(
+        resp2,
+        {
+            Simple(b"attributes"): [],
+            Simple(b"format"): Simple(b"STRING"),
+            Simple(b"results"): resp3,
+            Simple(b"total_results"): total,
+            Simple(b"warning"): [],
+        },
+    )
+
+
+def _ordered(request: Request, hits: list[Hit], statistics: scoring.Statistics) -> list[Hit]:
+    """Sorts stably, so that ties stay in the order of `hits`."""
+    if request.sort_by is not None:
+        present = [hit for hit in hits if hit.sort_value is not None]
+        present.sort(key=attrgetter("sort_value"), reverse=request.descending)
+        return present + [hit for hit in hits if hit.sort_value is None]
+    if not statistics.has_terms:
+        return hits
+    return sorted(hits, key=lambda hit: scoring.score(hit.evidence, statistics), reverse=True)
+
+
+def _sort_key(value: SortValue) -> bytes | None:
+    if value is None:
+        return None
+    return b"$" + value if isinstance(value, bytes) else b"#%.17g" % value

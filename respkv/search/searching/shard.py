@@ -1,0 +1,207 @@
+"""Finds and loads the hits of one shard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from heapq import nsmallest
+from typing import Any
+
+import msgspec
+from pyroaring import BitMap
+
+from respkv import errors
+from respkv.documents.paths import compile_path
+from respkv.keyspace.suspension import in_chunks
+from respkv.search.aggregate.values import rank_of, to_text
+from respkv.search.index.scoring import Evidence, Statistics
+from respkv.search.loading import load, load_all
+from respkv.search.query.tree import Nearest
+from respkv.search.schema import AnyField, TextField, VectorField
+from respkv.search.searching import limits
+from respkv.search.searching.contenders import contenders
+from respkv.search.searching.request import Request
+from respkv.search.view import View
+from respkv.search.words import unsupported
+
+SortValue = float | bytes | None
+
+
+class Hit(msgspec.Struct, array_like=True, gc=False):
+    """One document of a shard result.
+
+    Attributes:
+        distance: from the vector of a KNN query, and 0 for any other query.
+        fields: a MessagePack map, which stays encoded unless the hit is on the page.
+        size_bytes: what the hit counts toward the limit on the size of a result.
+    """
+
+    key: bytes
+    sort_value: SortValue
+    distance: float
+    evidence: Evidence
+    fields: bytes
+    size_bytes: int
+
+
+class ShardResult(msgspec.Struct, array_like=True):
+    """`total` counts the shard's matching documents. `hits` are in no particular order."""
+
+    total: int
+    hits: list[Hit]
+    statistics: Statistics
+
+
+def run(request: Request, view: View) -> ShardResult:
+    """Raises RespError if the request does not fit the index or exceeds a limit."""
+    _validate(request, view)
+    return _Search(request, view).result()
+
+
+def _validate(request: Request, view: View) -> None:
+    """Rejects a bad option even if no document matches, so that all shards agree."""
+    definition = view.index.definition
+    if request.language not in (None, definition.language.encode()):
+        raise unsupported("a LANGUAGE other than that of the index")
+    for source in request.returned.values():
+        if definition.on_json and source.startswith(b"$") and definition.field_named(source) is None:
+            compile_path(source)
+            view.check()
+
+
+def _eligible(request: Request, view: View) -> BitMap:
+    """The documents that INKEYS and FILTER admit."""
+    among = view.visible
+    if request.keys is not None:
+        numbers = (view.index.number_of(key) for chunk in in_chunks(request.keys, view.check) for key in chunk)
+        among = among & BitMap([number for number in numbers if number is not None])
+    for bounds in request.filters:
+        among = view.index.select(bounds, among, view.check).numbers
+    return among
+
+
+class _Search:
+    def __init__(self, request: Request, view: View) -> None:
+        self._request = request
+        self._view = view
+        self._definition = view.index.definition
+        needs_scores = request.count > 0 and (request.with_scores or request.sort_by is None)
+        self._selection = view.index.select(
+            request.query,
+            _eligible(request, view),
+            view.check,
+            verbatim=request.verbatim,
+            scorer=request.scorer if needs_scores else None,
+        )
+        self._distances = self._selection.distances
+        self._nearest = self._distances[request.query.alias] if isinstance(request.query, Nearest) else None
+        self._sort_field = self._find_sort_field()
+
+    def _find_sort_field(self) -> AnyField | None:
+        """None without SORTBY, and if it names a distance."""
+        name = self._request.sort_by
+        if name is None or name in self._distances:
+            return None
+        field = self._definition.field_named(name)
+        if field is None:
+            raise errors.generic(f"Property `{errors.quoted(name)}` not loaded nor in schema")
+        if isinstance(field, VectorField):
+            raise unsupported("SORTBY on a VECTOR field")
+        return field
+
+    def result(self) -> ShardResult:
+        selection = self._selection
+        count = min(self._request.end, len(selection.numbers))
+        limits.check_position(count)
+        required, surplus = self._candidates(count) if count else ([], [])
+        hits: list[Hit] = []
+        size_bytes = 0
+        for hit in map(self._hit, required + surplus):
+            size_bytes += hit.size_bytes
+            if size_bytes > limits.RESULT_BYTES_MAX:
+                if len(hits) < len(required):
+                    raise limits.too_large()
+                break
+            hits.append(hit)
+        return ShardResult(len(selection.numbers), hits, selection.statistics)
+
+    # --- order
+
+    def _candidates(self, count: int) -> tuple[list[int], list[int]]:
+        """The documents that must be returned, and further contenders that are returned if they fit."""
+        request, selection, view = self._request, self._selection, self._view
+        depends_on_terms = selection.statistics.has_terms and selection.statistics.document_score > 0
+        if self._nearest is not None:
+            assert isinstance(request.query, Nearest)
+            by_distance = request.sort_by == request.query.alias and not request.descending
+            if by_distance or (request.sort_by is None and not depends_on_terms):
+                return self._first(self._nearest.get, count, descending=False), []
+            # Any of these may be displaced by a nearer document of another shard.
+            return list(selection.numbers), []
+        if request.sort_by is None:
+            if view.is_only_shard or not depends_on_terms or count == len(selection.numbers):
+                return selection.best(count, view.check), []
+            found = contenders(selection, count, view)
+            return found[:count], found[count : count + limits.SURPLUS_MAX]
+        if self._sort_field is None or _is_loaded_to_sort(self._sort_field):
+            return self._first(self._sort_value, count, descending=request.descending), []
+        return view.index.first(selection.numbers, self._sort_field, count, request.descending, view.check), []
+
+    def _first(self, value_of: Callable[[int], SortValue], count: int, *, descending: bool) -> list[int]:
+        def ranked() -> Iterator[tuple[bytes, bytes, int]]:
+            for number in self._selection.numbers:
+                self._view.check()
+                yield rank_of(value_of(number), descending=descending), self._view.index.key_of(number), number
+
+        return [number for _, _, number in nsmallest(count, ranked())]
+
+    def _sort_value(self, number: int) -> SortValue:
+        field, view = self._sort_field, self._view
+        if field is None:
+            return None if self._request.sort_by is None else self._distances[self._request.sort_by].get(number)
+        if not _is_loaded_to_sort(field):
+            return view.index.sort_value(field, number)
+        text = load(self._definition, view.content(view.index.key_of(number)), field.name, 2, view.check)
+        return text and text[: limits.SORTED_TEXT_BYTES_MAX]
+
+    # --- loading
+
+    def _hit(self, number: int) -> Hit:
+        self._view.check()
+        key, sort_value, evidence = self._view.index.key_of(number), self._sort_value(number), Evidence()
+        if self._selection.statistics.has_terms:
+            evidence = self._selection.evidence(number)
+        fields: dict[bytes, bytes] = {}
+        size_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
+        size_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
+        for name, value in self._fields(number, key) if self._request.with_content else ():
+            if value is not None and name not in fields:
+                fields[name] = value
+                size_bytes += len(name) + len(value) + limits.FIELD_OVERHEAD_BYTES
+                if size_bytes > limits.RESULT_BYTES_MAX:
+                    raise limits.too_large()
+        distance = 0.0 if self._nearest is None else self._nearest[number]
+        return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), size_bytes)
+
+    def _fields(self, number: int, key: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        """As in Redis, the distances and the field of SORTBY precede the content if there is no RETURN."""
+        request, view = self._request, self._view
+        sources = request.returned or {name: name for name in self._distances}
+        content: Any = None
+        if not request.returned or not self._distances.keys() >= set(sources.values()):
+            content = view.content(key)
+        if not request.returned and self._sort_field is not None:
+            sources[self._sort_field.name] = self._sort_field.name
+        for name, source in sources.items():
+            if source in self._distances:
+                distance = self._distances[source].get(number)
+                yield name, None if distance is None else to_text(distance)
+            else:
+                yield name, load(self._definition, content, source, request.dialect, view.check)
+                view.check()
+        if not request.returned:
+            for chunk in in_chunks(load_all(self._definition, content, request.dialect).items(), view.check):
+                yield from chunk
+
+
+def _is_loaded_to_sort(field: AnyField) -> bool:
+    return isinstance(field, TextField) and not field.sortable
