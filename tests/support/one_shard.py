@@ -52,7 +52,7 @@ class OneShard:
         self.context = Context(seed=1)
         # Nothing is indexed in the background, so a query has to finish every build.
         self.indexes = Indexes(self.db, lambda: 0.0, lambda: None)
-        host = ScriptHost(lambda args, _db: self(args), self.db, stopped_clock())
+        host = ScriptHost(lambda args, _db: self(args), self.db, stopped_clock(), lambda: None)
         self.context.indexes = IndexAccess(self.indexes, host, NoServer())
 
     def __call__(self, line: str | bytes | list[bytes]) -> Any:
