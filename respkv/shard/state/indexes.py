@@ -66,10 +66,11 @@ class Indexes:
     # -- applied entries
 
     def load_definitions(self) -> None:
-        """Adopts the stored definitions. Call it after an entry has changed them."""
+        """Adopts the stored definitions, and restarts failed indexes. Call it after an entry has changed those."""
         with suppress(Damaged):  # the engine has reported it to the replica
-            indexers = {each: self.indexers.get(each) for each in catalog.definitions(self._db)}
-            self._release([indexer for indexer in self.started if indexer.definition not in indexers])
+            intact = {indexer.definition: indexer for indexer in self.started if not indexer.is_broken}
+            indexers = {each: intact.get(each) for each in catalog.definitions(self._db)}
+            self._release([each for each in self.started if indexers.get(each.definition) is not each])
             self.indexers = indexers
 
     def note(self, columns: Columns) -> None:

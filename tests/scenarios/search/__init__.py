@@ -1,0 +1,1 @@
+"""Search indexes in a simulated cluster."""
