@@ -13,7 +13,7 @@ for a TTL, and `db.ahead_ms` for a Unix time.
 from respkv.commands import blocking, documents, functions, hyperloglogs, scripts
 from respkv.commands.containers import field_expiry, hashes, lists, sets
 from respkv.commands.keys import introspect, keys, sort, transfer
-from respkv.commands.search import definitions, queries
+from respkv.commands.search import definitions, introspection, queries
 from respkv.commands.streams import stream_claims, stream_deletes, stream_groups, stream_info, streams
 from respkv.commands.strings import bitfield, bits, conditional, increx, ranges, strings
 from respkv.commands.zsets import geo, sorted_ranges, sorted_sets, sorted_unions
@@ -32,6 +32,7 @@ __all__ = [
     "hyperloglogs",
     "increx",
     "introspect",
+    "introspection",
     "keys",
     "lists",
     "queries",

@@ -37,6 +37,10 @@ def aliases(db: Db) -> dict[bytes, bytes]:
     return _records(db, alias_key(b""))
 
 
+def aliases_of(db: Db, definition: Definition) -> list[bytes]:
+    return [alias for alias, name in aliases(db).items() if name == definition.name]
+
+
 def _records(db: Db, prefix: bytes) -> dict[bytes, bytes]:
     _require_database_0(db)
     return {key[len(prefix) :]: db.system_value(key) or b"" for key in sorted(db.system_keys(prefix))}
@@ -56,6 +60,12 @@ def find(db: Db, name: bytes) -> Definition:
     if record is None:
         raise RespError(f"ERR {errors.quoted(name)}: no such index")
     return decode(record)
+
+
+def require_name(definition: Definition, name: bytes) -> None:
+    """Raises RespError if `name`, by which the definition was found, is an alias."""
+    if definition.name != name:
+        raise errors.generic("Unknown index name (or name is an alias itself)")
 
 
 def add(db: Db, definition: Definition) -> None:
@@ -81,9 +91,8 @@ def put(db: Db, definition: Definition) -> None:
 
 def remove(db: Db, definition: Definition) -> None:
     """Removes a definition and its aliases."""
-    for alias, name in aliases(db).items():
-        if name == definition.name:
-            remove_alias(db, alias)
+    for alias in aliases_of(db, definition):
+        remove_alias(db, alias)
     db.written.delete(index_key(definition.name))
 
 

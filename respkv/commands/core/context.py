@@ -80,7 +80,9 @@ class Indexes(Protocol):
 
     def status(self, db: Db, definition: Definition) -> Status: ...
 
-    def open(self, db: Db, definition: Definition, timeout_ms: int | None = None) -> AbstractContextManager[View]: ...
+    def open(
+        self, db: Db, definition: Definition, timeout_ms: int | None = None, unbuilt_keys_max: int = 0
+    ) -> AbstractContextManager[View]: ...
 
 
 VALUE_BYTES_MAX: Final = 512 << 20

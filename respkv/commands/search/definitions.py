@@ -1,24 +1,24 @@
-"""The commands that change and list index definitions and aliases.
+"""The commands that change index definitions and aliases.
 
 Every shard stores all of them. A change is therefore a cross-shard transaction, which commits only if it succeeds on
-every shard.
+every shard. It needs permission to read and write all keys with the index's prefixes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
 
 from respkv import errors
 from respkv.commands.core import fanout
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
 from respkv.keyspace.db import Db
-from respkv.reply import OK, OrderedSet, Reply
+from respkv.keyspace.events import GENERIC
+from respkv.keyspace.suspension import map_in_chunks
+from respkv.reply import OK, Reply
 from respkv.search import catalog
 from respkv.search.declaring import checked_name, parse_alter, parse_create
-from respkv.search.describing import describe_definition
 from respkv.search.schema import Definition, VectorField
 
 
@@ -43,16 +43,6 @@ class _Declaring(fanout.FanOut):
         return super().split(args, slot_of, shard_of_slot, shards)
 
 
-class _Listing(fanout.FanOut):
-    """The strategy for FT._LIST. An index exists only if every shard has it."""
-
-    def join(
-        self, args: list[bytes], parts: Sequence[fanout.Part], replies: Sequence[Any], slot_of: fanout.SlotOf
-    ) -> Reply:
-        return OrderedSet(sorted(set.intersection(*(set(reply.items) for reply in replies))))
-
-
-_read = partial(command, flags="readonly module", group="search", since="8.0.0")
 _change = partial(
     command,
     flags="write denyoom module noscript",
@@ -72,7 +62,9 @@ _change = partial(
     "[SCORE score:double] [STOPWORDS (stopwords: count:integer [stopword...])] SCHEMA field...",
 )
 def ft_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    catalog.add(db, parse_create(args))
+    definition = parse_create(args)
+    ctx.indexes.authorize(definition, args, writes=True)
+    catalog.add(db, definition)
     return OK
 
 
@@ -85,39 +77,44 @@ def ft_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="index SCHEMA (schema: ADD field...)",
 )
 def ft_alter(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    catalog.put(db, parse_alter(args, catalog.find(db, args[1])))
+    catalog.put(db, parse_alter(args, _to_change(db, args[1], args, ctx)))
     return OK
 
 
-@_change("FT.DROPINDEX", arity=-2, flags="write module noscript", summary="Delete a search index", syntax="index")
-def ft_dropindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    if len(args) > 2:
-        raise errors.generic("Unknown argument")
-    catalog.remove(db, catalog.find(db, args[1]))
-    return OK
-
-
-@_read("FT.INFO", arity=2, fan_out=fanout.EVERYWHERE, summary="Describe a search index", syntax="index")
-def ft_info(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    definition = catalog.find(db, args[1])
-    aliases = [alias for alias, name in catalog.aliases(db).items() if name == definition.name]
-    return describe_definition(definition, aliases)
-
-
-@_read(
-    "FT._LIST",
-    arity=1,
-    fan_out=_Listing(),
-    summary="List the search indexes",
-    complexity="O(N) for N indexes",
+@_change(
+    "FT.DROPINDEX",
+    arity=-2,
+    flags="write module noscript",
+    summary="Delete a search index, and optionally its documents",
+    complexity="O(1), or O(N) to delete N documents",
+    syntax="index [DD]",
 )
-def ft_list(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return OrderedSet(definition.name for definition in catalog.definitions(db))
+def ft_dropindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if len(args) > 3 or (len(args) == 3 and args[2].upper() != b"DD"):
+        raise errors.generic("Unknown argument")
+    definition = _to_change(db, args[1], args, ctx)
+    if len(args) == 3:
+        _delete_documents(db, definition, ctx)
+    catalog.remove(db, definition)
+    return OK
+
+
+def _delete_documents(db: Db, definition: Definition, ctx: Context) -> None:
+    """Deletes the indexed documents. As in Redis, those that could not be indexed are kept."""
+    keys_max = db.tunables.index_deleted_keys_max
+    with ctx.indexes.open(db, definition, timeout_ms=0, unbuilt_keys_max=keys_max) as view:
+        if len(view.visible) > keys_max:
+            raise errors.generic(f"DD deletes at most {keys_max} documents per shard; delete some with UNLINK first")
+        keys = map_in_chunks(view.index.key_of, view.visible, view.check)
+    for key in keys:
+        db.delete(key)
+        db.notify(GENERIC, b"del", key)
+        db.suspender.check()
 
 
 @_change("FT.ALIASADD", arity=3, summary="Add an alias for a search index", syntax="alias index")
 def ft_aliasadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    definition = _alias_target(db, args)
+    definition = _alias_target(db, args, ctx)
     if args[1] in catalog.aliases(db):
         raise errors.generic("Alias already exists")
     catalog.put_alias(db, args[1], definition)
@@ -126,7 +123,10 @@ def ft_aliasadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 @_change("FT.ALIASUPDATE", arity=3, summary="Add an alias, or redirect it to another index", syntax="alias index")
 def ft_aliasupdate(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    catalog.put_alias(db, args[1], _alias_target(db, args))
+    definition = _alias_target(db, args, ctx)
+    if args[1] in catalog.aliases(db):
+        _to_change(db, args[1], args, ctx)
+    catalog.put_alias(db, args[1], definition)
     return OK
 
 
@@ -134,13 +134,20 @@ def ft_aliasupdate(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def ft_aliasdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if args[1] not in catalog.aliases(db):
         raise errors.generic("Alias does not exist")
+    _to_change(db, args[1], args, ctx)
     catalog.remove_alias(db, args[1])
     return OK
 
 
-def _alias_target(db: Db, args: list[bytes]) -> Definition:
+def _to_change(db: Db, name: bytes, args: list[bytes], ctx: Context) -> Definition:
+    """The definition with this name or alias. Raises RespError unless the client may change it and its aliases."""
+    definition = catalog.find(db, name)
+    ctx.indexes.authorize(definition, args, writes=True)
+    return definition
+
+
+def _alias_target(db: Db, args: list[bytes], ctx: Context) -> Definition:
     checked_name(args[1], "an alias")
-    definition = catalog.find(db, args[2])
-    if definition.name != args[2]:
-        raise errors.generic("Unknown index name (or name is an alias itself)")
+    definition = _to_change(db, args[2], args, ctx)
+    catalog.require_name(definition, args[2])
     return definition

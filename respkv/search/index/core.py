@@ -35,9 +35,6 @@ class Counts:
     terms: int
     records: int
     key_bytes: int
-    text_bytes: int
-    tag_bytes: int
-    numeric_bytes: int
     vector_bytes: int
 
 
@@ -73,9 +70,6 @@ class Index:
         return self._keys.memory_bytes + sum(index.memory_bytes for index in self._fields.values())
 
     def counts(self) -> Counts:
-        def bytes_of(kind: type[FieldIndex]) -> int:
-            return sum(index.memory_bytes for index in self._fields.values() if isinstance(index, kind))
-
         indexes = self._fields.values()
         return Counts(
             terms=sum(index.postings.values for index in self._texts),
@@ -83,10 +77,7 @@ class Index:
                 each.postings.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)
             ),
             key_bytes=self._keys.memory_bytes,
-            text_bytes=bytes_of(TextIndex),
-            tag_bytes=bytes_of(TagIndex),
-            numeric_bytes=bytes_of(NumericIndex),
-            vector_bytes=bytes_of(VectorIndex),
+            vector_bytes=sum(vectors.memory_bytes for vectors in self._vectors),
         )
 
     def number_of(self, key: bytes) -> int | None:
@@ -203,6 +194,6 @@ class Index:
             found.update(self._keys.first(rest - found, count - len(found), check))
         return found | (numbers & index.multivalued)
 
-    def tag_values(self, field: AnyField, among: BitMap, check: Check) -> list[bytes]:
-        """The distinct tags that the documents of `among` have in a TAG field, in order."""
-        return [tag for tag, _ in find_field(self._fields, field.name, TagIndex).postings.in_order(among, check)]
+    def tag_values(self, name: bytes, among: BitMap, check: Check) -> Iterator[bytes]:
+        """The distinct tags of the documents of `among`, in order. Raises RespError unless `name` is a TAG field."""
+        return (tag for tag, _ in find_field(self._fields, name, TagIndex).postings.in_order(among, check))

@@ -32,6 +32,7 @@ from respkv.shard.cross_shard.steps import (
     Copy,
     CopyOut,
     Drop,
+    DropIndex,
     IndirectKeys,
     Types,
     WithCopies,
@@ -289,7 +290,7 @@ def _drop_partial_indexes(shards: Shards) -> None:
     complete = set.intersection(*names)
     for shard, own in zip(shards.owning, names, strict=True):
         for name in sorted(own - complete):
-            shards.submit(shard, [b"FT.DROPINDEX", name])
+            shards.submit(shard, step_args(DropIndex(name)))
 
 
 # -- streams

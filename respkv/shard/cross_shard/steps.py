@@ -30,6 +30,7 @@ from respkv.keyspace.values import STRING
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
 from respkv.scripting import Ended
+from respkv.search import catalog
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
 from respkv.shard.protocol.cross_shard import STEP_OP
 from respkv.shard.protocol.operations import keys_of
@@ -74,6 +75,12 @@ class Drop(_Step):
     key: bytes
 
 
+class DropIndex(_Step):
+    """Drops a search index that some other shard lacks, whichever permissions the client has."""
+
+    name: bytes
+
+
 class IndirectKeys(_Step):
     """Replies with the keys that the BY and GET patterns of the SORT `command` refer to. It counts no lookups."""
 
@@ -103,7 +110,18 @@ class TakeSnapshot(_Step):
     """Takes a snapshot of the shard for `respkv export`. Replies with this node's id and a token for fetching it."""
 
 
-Step = Types | CopyOut | WithCopies | Drop | IndirectKeys | CheckGroupRead | CheckJsonMset | StreamStart | TakeSnapshot
+Step = (
+    Types
+    | CopyOut
+    | WithCopies
+    | Drop
+    | DropIndex
+    | IndirectKeys
+    | CheckGroupRead
+    | CheckJsonMset
+    | StreamStart
+    | TakeSnapshot
+)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final[Callable[[bytes], Step]] = msgspec.msgpack.Decoder(Step).decode
@@ -172,6 +190,9 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callab
                 return _with_copies(local, db, step, args[2:])
             case Drop():
                 return int(db.delete(step.key))
+            case DropIndex():
+                catalog.remove(db, catalog.find(db, step.name))
+                return None
             case IndirectKeys():
                 return list(indirect_keys(db, step.command))
             case CheckGroupRead():

@@ -185,8 +185,12 @@ class IndexAccess:
             return Status(view.index, len(view.visible), 1.0, *_failures(indexer))
 
     @contextmanager
-    def open(self, db: Db, definition: Definition, timeout_ms: int | None = None) -> Iterator[View]:
+    def open(
+        self, db: Db, definition: Definition, timeout_ms: int | None = None, unbuilt_keys_max: int = 0
+    ) -> Iterator[View]:
         """Brings an index up to date for the command that `db` is executing. A `timeout_ms` of 0 is the maximum.
+
+        A command that is not retried can raise `unbuilt_keys_max`, the size of a build that it finishes itself.
 
         Raises:
             RespError: the index is being built, or has failed.
@@ -194,7 +198,7 @@ class IndexAccess:
         """
         indexer, check = self._indexer(db, definition), db.suspender.check
         indexer.require_intact()
-        if _is_far_from_built(indexer, db):
+        if _is_far_from_built(indexer, db) and indexer.unbuilt_keys > unbuilt_keys_max:
             raise errors.index_building(printable(definition.name), indexer.progress)
         is_current = db.batch is None and indexer.is_current(db.now_ms)
         if indexer.queries and not is_current:  # a suspended execution is using it

@@ -8,6 +8,7 @@ import pytest
 
 from respkv.admin.transfer.declarations import declarations_of
 from respkv.cli import recover
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.storage import files_of
 
@@ -95,6 +96,83 @@ def test_an_index_that_a_cluster_client_has_flushed_on_one_node_can_be_created_a
         assert sim.send("b", "FLUSHALL", cluster_view=True).reply() == b"OK"
         assert sim.call("a", "FT._LIST") == []
         create(sim, "index")
+        assert names(sim) == [b"index"]
+
+
+def test_info_and_tagvals_cover_all_shards() -> None:
+    with Sim(nodes=3, shards=3) as sim:
+        assert sim.call("a", "FT.CREATE index SCHEMA tag TAG n NUMERIC") == b"OK"
+        for shard in range(3):
+            sim.call("a", f"HSET {sim.keys_of_shard(shard)[0]} tag shared,own{shard}")
+        failed = [sim.keys_of_shard(shard, prefix="failed")[0] for shard in (1, 2)]
+        for key in failed:
+            sim.call("a", f"HSET {key} n x")
+        assert sim.call("b", "FT.TAGVALS index tag") == [b"own0", b"own1", b"own2", b"shared"]
+        info = sim.client("b", protocol=3).execute_command("FT.INFO", "index")
+        counted = b"num_docs num_records records_per_doc_avg hash_indexing_failures indexing percent_indexed".split()
+        assert [info[name] for name in counted] == [3, 6, 2.0, 2, 0, 1.0]
+        errors = info[b"Index Errors"]
+        assert (errors[b"indexing failures"], errors[b"last indexing error key"]) == (2, failed[0].encode())
+
+
+def test_dd_deletes_on_all_shards_or_on_none_and_notifies() -> None:
+    with Sim(nodes=3, shards=3, tunables=Tunables(index_deleted_keys_max=2)) as sim:
+        create(sim, "index")
+        keys = [key for shard, count in enumerate((1, 2, 3)) for key in sim.keys_of_shard(shard, count, "doc:")]
+        for key in keys:
+            sim.call("a", f"HSET {key} tag a")
+        assert "at most 2 documents" in str(sim.call("b", "FT.DROPINDEX index DD"))
+        assert (sim.call("a", "DBSIZE"), names(sim)) == (6, [b"index"])
+
+        assert sim.call("a", f"DEL {keys.pop()}") == 1
+        for node in "abc":
+            sim.call(node, "CONFIG SET notify-keyspace-events Eg")
+        subscriber = sim.send("c", "SUBSCRIBE __keyevent@0__:del")
+        subscriber.reply()
+        sim.run(1)
+        assert sim.send("b", "FT.DROPINDEX index DD", cluster_view=True).reply() == b"OK"
+        assert (sim.call("a", "DBSIZE"), names(sim)) == (0, [])
+        assert sorted(subscriber.reply()[2].decode() for _ in keys) == sorted(keys)
+        sim.assert_replicas_equal()
+
+
+def as_user(sim: Sim, command: str) -> str:
+    """Runs a command as the user `app`."""
+    wire = sim.send(sim.running[-1], "AUTH app secret", command)
+    assert wire.reply() == b"OK"
+    return str(wire.reply())
+
+
+@pytest.mark.parametrize(("nodes", "shards"), [(1, 1), (3, 3)])
+def test_a_user_needs_permission_for_the_prefixes_of_an_index(nodes: int, shards: int) -> None:
+    reads = ["FT.INFO {0}", "FT.INFO {0}-alias", "FT.TAGVALS {0} tag", "FT.ALIASLIST {0}"]
+    changes = [
+        "FT.CREATE {0}-new PREFIX 2 own: {0}: SCHEMA tag TAG",
+        "FT.ALTER {0} SCHEMA ADD n NUMERIC",
+        "FT.ALIASADD {0}-added {0}",
+        "FT.ALIASUPDATE {0}-updated {0}",
+        "FT.ALIASUPDATE {0}-alias own",
+        "FT.ALIASDEL {0}-alias",
+        "FT.DROPINDEX {0} DD",
+    ]
+    with Sim(nodes=nodes, shards=shards) as sim:
+        assert sim.call("a", "ACL SETUSER app on >secret +@all ~own:* %R~readable:*") == b"OK"
+        for name in ("other", "readable", "own"):
+            assert sim.call("a", f"FT.CREATE {name} PREFIX 1 {name}: SCHEMA tag TAG") == b"OK"
+            assert sim.call("a", f"FT.ALIASADD {name}-alias {name}") == b"OK"
+        for command in ("FT.CREATE everything SCHEMA tag TAG", "FT.DROPINDEX readable"):
+            assert "NOPERM" in as_user(sim, command)
+        for name, allowed in (("other", []), ("readable", reads), ("own", reads + changes)):
+            assert [each for each in reads + changes if "NOPERM" not in as_user(sim, each.format(name))] == allowed
+        assert names(sim) == [b"other", b"own-new", b"readable", b"other-alias", b"readable-alias"]
+
+
+def test_a_user_without_permission_to_drop_can_create_a_partly_flushed_index_again() -> None:
+    with Sim(nodes=3, shards=3) as sim:
+        assert sim.call("a", "ACL SETUSER app on >secret +ft.create ~doc:*") == b"OK"
+        create(sim, "index")
+        assert sim.send("b", "FLUSHALL", cluster_view=True).reply() == b"OK"
+        assert as_user(sim, "FT.CREATE index PREFIX 1 doc: SCHEMA tag TAG") == "b'OK'"
         assert names(sim) == [b"index"]
 
 

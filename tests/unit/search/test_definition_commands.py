@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from respkv.commands.core.table import resolve
+from respkv.commands.search.introspection import TAG_VALUES_MAX
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
-from respkv.reply import OK, ByProtocol, RespError
+from respkv.reply import OK, ByProtocol, OrderedSet, RespError
 from respkv.search import catalog
 from respkv.storage.conversion import convert
 from respkv.storage.opening import open_engine
+from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 
@@ -44,6 +46,10 @@ def run_in(shard: OneShard, database: int, line: str) -> object:
         ("FT.INFO missing", "missing: no such index"),
         ("FT.DROPINDEX missing", "missing: no such index"),
         ("FT.DROPINDEX index KEEPDOCS", "Unknown argument"),
+        ("FT.DROPINDEX index DD DD", "Unknown argument"),
+        ("FT.TAGVALS index missing", "Unknown field `missing`"),
+        ("FT.TAGVALS index n", "Expected a TAG field `n`"),
+        ("FT.ALIASLIST alias", "name is an alias itself"),
         ("FT.ALIASADD alias index", "Alias already exists"),
         ("FT.ALIASADD other alias", "name is an alias itself"),
         ("FT.ALIASUPDATE index index", "conflicts with an existing index"),
@@ -61,7 +67,7 @@ def test_an_alias_names_its_index_until_it_is_redirected_or_either_is_deleted(sh
     assert shard("FT.INFO alias")[b"index_name"] == b"index"
     assert shard("FT.CREATE other SCHEMA a TAG") == shard("FT.ALIASUPDATE alias other") == OK
     assert shard("FT.ALIASUPDATE second other") == shard("FT.ALIASADD third index") == OK
-    assert shard("FT.INFO other")[b"aliases"] == [b"alias", b"second"]
+    assert shard("FT.INFO other")[b"aliases"] == shard("FT.ALIASLIST other").items == [b"alias", b"second"]
     assert shard("FT.DROPINDEX alias") == shard("FT.ALIASDEL third") == OK
     assert (shard("FT._LIST").items, catalog.aliases(shard.db)) == ([b"index"], {})
 
@@ -77,6 +83,61 @@ def test_info_describes_fields_for_each_protocol(shard: OneShard) -> None:
     assert info[b"attributes"][2] == ByProtocol(
         pairs + flags, dict(zip(pairs[::2], pairs[1::2], strict=True)) | {b"flags": flags}
     )
+
+
+def test_info_counts_documents_and_failures(shard: OneShard) -> None:
+    assert shard("FT.INFO index")[b"Index Errors"][b"last indexing error"] == b"N/A"
+    for line in ("doc:1 tag a,b n 1", "doc:2 tag a", "doc:3 n many", "other tag c"):
+        shard(f"HSET {line}")
+    info = shard("FT.INFO index")
+    names = b"num_docs num_records records_per_doc_avg hash_indexing_failures indexing percent_indexed".split()
+    assert [info[name] for name in names] == [2, 4, 2.0, 1, 0, 1.0]
+    assert info[b"total_index_memory_sz_mb"] == info[b"inverted_sz_mb"] + info[b"key_table_size_mb"] > 0
+    assert info[b"Index Errors"][b"last indexing error key"] == b"doc:3"
+    assert info[b"Index Errors"][b"last indexing error"] == b"Invalid numeric value: 'many' (field `n`)"
+
+
+def test_tagvals_lists_the_tags_of_live_documents(shard: OneShard) -> None:
+    for line in ("HSET doc:1 tag B,a", "HSET doc:2 tag a,c", "HSET doc:3 tag deleted", "DEL doc:3"):
+        shard(line)
+    assert shard("FT.TAGVALS alias tag").items == [b"a", b"b", b"c"]
+
+
+def test_tagvals_is_limited_on_a_shard_and_after_merging(shard: OneShard) -> None:
+    strategy, step = resolve([b"FT.TAGVALS", b"index", b"tag"]).fan_out, TAG_VALUES_MAX // 10
+    for start in range(0, TAG_VALUES_MAX, step):
+        shard(f"HSET doc:{start} tag " + ",".join(map(str, range(start, start + step))))
+    most = shard("FT.TAGVALS index tag")
+    assert len(most.items) == TAG_VALUES_MAX
+    assert "at most 100000 tags" in strategy.merge([], [], [most, OrderedSet([b"more"])], len).text
+    shard("HSET doc:more tag more")
+    assert "at most 100000 tags" in shard("FT.TAGVALS index tag").text
+
+
+@pytest.mark.parametrize(("option", "kept"), [("", 4), ("dd", 3)])
+def test_dd_deletes_only_indexed_documents(shard: OneShard, option: str, kept: int) -> None:
+    for line in ("HSET doc:1 tag a", "HSET doc:failed n x", "SET doc:string a", "HSET other tag a"):
+        shard(line)
+    assert shard(f"FT.DROPINDEX index {option}".strip()) == OK
+    assert (shard("DBSIZE"), shard("EXISTS doc:1"), shard("FT._LIST").items) == (kept, kept - 3, [])
+
+
+def test_dd_finishes_a_build_and_is_limited(tmp_path: Path) -> None:
+    shard = OneShard(tmp_path, tunables=Tunables(index_pending_keys_max=1, index_deleted_keys_max=3))
+    for key in "abc":
+        shard(f"HSET {key} tag a")
+    assert shard("FT.CREATE index SCHEMA tag TAG") == OK
+    info = shard("FT.INFO index")
+    assert (info[b"indexing"], info[b"percent_indexed"]) == (1, 0)
+    assert (shard("FT.DROPINDEX index DD"), shard("DBSIZE")) == (OK, 0)
+
+    assert shard("FT.CREATE index SCHEMA tag TAG") == OK
+    assert shard("FT.INFO index")[b"indexing"] == 0
+    for key in "abcd":
+        shard(f"HSET {key} tag a")
+    assert "at most 3 documents per shard" in shard("FT.DROPINDEX index DD").text
+    assert (shard("DBSIZE"), shard("FT._LIST").items) == (4, [b"index"])
+    shard.engine.close()
 
 
 def test_the_number_of_indexes_is_limited(shard: OneShard) -> None:
