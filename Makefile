@@ -38,7 +38,8 @@ unexport PYTHONDONTWRITEBYTECODE
 LOWEST := unit/shard/test_messages integration/test_cli unit/peers/test_codec \
 	unit/commands/test_conditional unit/config/test_config unit/storage/test_deadlines integration/test_listener \
 	unit/test_metrics_and_log unit/peers/test_peers unit/raft/test_pysyncobj_adapter unit/keyspace/test_rdb \
-	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension contract/test_destination
+	integration/test_replace_file unit/resp/test_parser unit/keyspace/test_suspension contract/test_destination \
+	unit/search/test_hnsw unit/search/test_vectors integration/test_search_extra
 
 # These compatibility tests run a second time, against Redis 8.
 NEWER := command_docs redis_8 import_export

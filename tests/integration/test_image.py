@@ -39,10 +39,10 @@ def test_the_image_accepts_remote_clients_and_warns_if_there_is_no_password() ->
     assert warning(image_config(RESPKV_REQUIREPASS="secret")) is None
 
 
-def test_the_image_has_the_extras_for_rocksdb_and_s3() -> None:
+def test_the_image_has_the_extras_for_rocksdb_s3_and_vector_search() -> None:
     [extras] = re.findall(r"pip install .* '\.\[(.*)\]'", DOCKERFILE)
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert {"rocksdb", "s3"} <= set(extras.split(",")) <= declared.keys()  # pip only warns about an unknown extra
+    assert {"rocksdb", "s3", "search"} <= set(extras.split(",")) <= declared.keys()  # pip ignores an unknown extra
 
 
 def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
