@@ -21,7 +21,7 @@ from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import application_report, catchup, collections, engines, machine, maintenance
+from tests.bench import application_report, catchup, collections, documents, engines, machine, maintenance
 from tests.bench import large as large_values
 from tests.bench.applications import (
     COMPARED_PROFILES,
@@ -603,6 +603,28 @@ def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) 
             for line in collections.measure(directory, name, items):
                 print(line, flush=True)
     return 0
+
+
+@app.command(name="documents")
+def measure_documents(*, scale: PositiveFloat = 1.0, only: str = ",".join(documents.PARTS)) -> int:
+    """Measure JSON commands, and the queries, memory and rebuilds of search indexes: 6 minutes.
+
+    Parameters
+    ----------
+    scale
+        Factor for the numbers of documents and commands. At 1, an index has 100,000 documents, or a million.
+    only
+        Parts, separated by commas: json, tags, vectors, rebuild, writes.
+    """
+    if unknown := set(only.split(",")) - documents.PARTS.keys():
+        raise SystemExit(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(documents.PARTS)}")
+    with _scratch() as directory:
+        facts = machine.describe(directory)
+    for name in only.split(","):
+        with _scratch() as directory:
+            for line in documents.PARTS[name](directory, scale):
+                print(line, flush=True)
+    return _print_tables([], facts, set())
 
 
 @contextmanager

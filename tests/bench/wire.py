@@ -4,6 +4,7 @@ Only scalar replies are converted; an aggregate reply is returned as hiredis bui
 """
 
 import socket
+import time
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
@@ -13,6 +14,8 @@ HOST = "127.0.0.1"
 READ_BYTES = 1 << 16
 KEYS_PER_BATCH = 1000
 COMMANDS_PER_BATCH = 50
+
+Command = Sequence[bytes | str | int | float]
 
 
 class ServerError(Exception):
@@ -48,7 +51,7 @@ def fill_keys(port: int, numbers: Sequence[int], value_bytes: int, prefix: str =
         raise ServerError(f"port {port}: {error}") from error
 
 
-def pipeline(port: int, commands: Iterable[Sequence[bytes | str | int | float]]) -> None:
+def pipeline(port: int, commands: Iterable[Command]) -> None:
     """Sends commands, `COMMANDS_PER_BATCH` at a time, and reads their replies. Raises ServerError."""
     rest = iter(commands)
     try:
@@ -58,6 +61,20 @@ def pipeline(port: int, commands: Iterable[Sequence[bytes | str | int | float]])
                 _read_replies(sock, len(batch))
     except OSError as error:
         raise ServerError(f"port {port}: {error}") from error
+
+
+def round_trips(port: int, commands: Iterable[Command]) -> list[tuple[object, float]]:
+    """Sends commands one at a time, and returns each reply with the seconds that it took. Raises ServerError."""
+    results = []
+    try:
+        with socket.create_connection((HOST, port), timeout=60) as sock:
+            for packed in map(hiredis.pack_command, map(tuple, commands)):
+                sent_at = time.perf_counter()
+                sock.sendall(packed)
+                results.append((_read_reply(sock), time.perf_counter() - sent_at))
+    except OSError as error:
+        raise ServerError(f"port {port}: {error}") from error
+    return results
 
 
 def fields(text: str) -> dict[str, str]:

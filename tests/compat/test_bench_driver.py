@@ -11,7 +11,7 @@ from pathlib import Path
 import hiredis
 import pytest
 
-from tests.bench import etcd
+from tests.bench import documents, etcd
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
@@ -229,3 +229,13 @@ def test_the_backup_benchmark_measures_each_of_its_targets(driver: Driver, tmp_p
     assert "| `--url` |" in bench.restore_table(keys=100)
     assert "| 10 |" in bench.memory_table(mib=10)
     assert bench.problems == set()
+
+
+# ---- the benchmark of documents and search ----
+
+
+@pytest.mark.parametrize(("part", "lines"), {"json": 6, "tags": 2, "vectors": 8, "rebuild": 2, "writes": 4}.items())
+def test_each_part_of_the_documents_benchmark_reports_its_figures(part: str, lines: int, tmp_path: Path) -> None:
+    report = list(documents.PARTS[part](tmp_path, 0.002))
+    assert len(report) == lines
+    assert all("recall 1.000" in line for line in report if "KNN" in line)  # so small an index is scanned

@@ -1,0 +1,274 @@
+"""Benchmarks JSON documents and search indexes: command cost, query cost, recall, memory and the time to rebuild.
+
+Uses one node, one shard and `appendfsync no`. The cost of a command is the node's CPU time, including the indexing that
+it causes. Commands that are compared alternate for `ROUNDS` rounds, and medians are reported. Needs Linux.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from itertools import accumulate
+from pathlib import Path
+from statistics import median, quantiles
+from typing import Any
+
+import numpy as np
+
+from tests.bench.maintenance import ping, private_bytes
+from tests.bench.peers import Target, start_respkv_single
+from tests.bench.processes import cpu_seconds
+from tests.bench.wire import COMMANDS_PER_BATCH, Command, ask, ask_info, pipeline, round_trips
+from tests.support.cluster import wait_until
+from tests.support.vectors import embeddings
+
+DOCUMENTS = 100_000
+COMMANDS = 2000  # of one kind, in each round
+QUERIES = 500
+ROUNDS = 5
+MATCHES = 10  # of a tag query, and of a vector query
+WAIT_S = 3600.0
+
+DIMENSIONS = 384
+EF_RUNTIMES = (None, 16, 32, 64, 256)  # None is the server's default
+FILTER_GROUPS = 10
+
+VOCABULARY = [f"word{rank}" for rank in range(20_000)]
+ZIPF_WEIGHTS = list(accumulate(1 / rank for rank in range(1, len(VOCABULARY) + 1)))
+TEXT_WORDS = 20
+FIELDS = {"owner": "TAG", "state": "TAG", "created": "NUMERIC", "body": "TEXT"}
+
+Document = dict[str, Any]
+
+_start = partial(start_respkv_single, appendfsync="no", JOURNAL_KEEP_BYTES="1mb")
+
+
+def _scaled(count: int, scale: float) -> int:
+    return max(2 * MATCHES, round(count * scale))
+
+
+def _hset(key: str, document: Document) -> Command:
+    return ["HSET", key, *(word for pair in document.items() for word in pair)]
+
+
+def _json_set(key: str, document: Document) -> Command:
+    return ["JSON.SET", key, "$", json.dumps(document, separators=(",", ":"))]
+
+
+def _create_index(node: Target, prefix: str, fields: Iterable[str], on: str = "HASH") -> None:
+    """Creates an index, named as its prefix, of some of `FIELDS`."""
+    schema = " ".join(f"{'$.' if on == 'JSON' else ''}{name} AS {name} {FIELDS[name]}" for name in fields)
+    ask(node.port, *f"FT.CREATE {prefix} ON {on} PREFIX 1 {prefix}: SCHEMA {schema}".split())
+
+
+def _record(number: int, rng: random.Random) -> Document:
+    """A document with all of `FIELDS`. Each owner has `MATCHES` consecutive numbers."""
+    body = " ".join(rng.choices(VOCABULARY, cum_weights=ZIPF_WEIGHTS, k=TEXT_WORDS))
+    return _tags(number) | {"created": rng.randrange(1 << 40), "body": body}
+
+
+def _tags(number: int) -> Document:
+    return {"owner": f"user{number // MATCHES}", "state": "open" if number % 2 else "closed"}
+
+
+def _is_indexed(node: Target, *, with_graphs: bool = True) -> bool:
+    info = ask_info(node.port, "search")
+    has_graphs = info["search_upkeep_pending"] == "0"
+    return info["search_indexing"] == info["search_pending_keys"] == "0" and (has_graphs or not with_graphs)
+
+
+def _wait_until_indexed(node: Target, *, with_graphs: bool = True) -> None:
+    wait_until(partial(_is_indexed, node, with_graphs=with_graphs), "indexing has finished", WAIT_S)
+
+
+def _index_bytes(node: Target, documents: int) -> float:
+    """Returns the server's estimate of the index memory per document, and checks that all are indexed."""
+    info = ask_info(node.port, "search")
+    assert int(info["search_documents"]) == documents, info
+    return int(info["search_used_memory_indexes"]) / documents
+
+
+def _cost_us(node: Target, commands: list[Command], *, is_pipelined: bool) -> float:
+    before = cpu_seconds(node.processes)
+    if is_pipelined:
+        pipeline(node.port, commands)
+    else:
+        round_trips(node.port, commands)
+    _wait_until_indexed(node)
+    return (cpu_seconds(node.processes) - before) / len(commands) * 1e6
+
+
+def _compared(own_us: list[float], base_us: list[float]) -> str:
+    ratio = median(own / base for own, base in zip(own_us, base_us, strict=True))
+    return f"{median(own_us):.0f} us against {median(base_us):.0f} us ({ratio:.2f})"
+
+
+# ---- JSON commands
+
+
+def _kilobyte(rng: random.Random) -> Document:
+    """A flat document of 16 strings and 4 integers, which takes 1,000 bytes as JSON."""
+    texts = {f"text{number:02}": rng.randbytes(23).hex()[:45] for number in range(16)}
+    return texts | {f"count{number:02}": rng.randrange(10**6, 10**7) for number in range(4)}
+
+
+def measure_json(directory: Path, scale: float) -> Iterator[str]:
+    """Compares JSON.SET and JSON.GET with HSET and HGETALL of the same fields."""
+    rng, count = random.Random(1), _scaled(COMMANDS, scale)
+    with _start(directory) as node:
+        for depth in (1, COMMANDS_PER_BATCH):
+            costs: dict[tuple[str, str], list[float]] = defaultdict(list)
+            cost_us = partial(_cost_us, node, is_pipelined=depth > 1)
+            for turn in range(ROUNDS):
+                versions = {step: [_kilobyte(rng) for _ in range(count)] for step in ("create", "replace")}
+                for kind, write, read in (("hash", _hset, "HGETALL"), ("json", _json_set, "JSON.GET")):
+                    keys = [f"{kind}:{depth}:{turn}:{number}" for number in range(count)]
+                    for step, documents in versions.items():
+                        costs[step, kind].append(cost_us(list(map(write, keys, documents))))
+                    costs["read", kind].append(cost_us([[read, key] for key in keys]))
+            for step in ("create", "replace", "read"):
+                names = "JSON.GET against HGETALL" if step == "read" else "JSON.SET against HSET"
+                yield f"{step} 1 kB, pipeline {depth}, {names}: {_compared(costs[step, 'json'], costs[step, 'hash'])}"
+
+
+# ---- tag queries
+
+
+def measure_tags(directory: Path, scale: float) -> Iterator[str]:
+    """Compares selective tag queries on two nodes, one of which has ten times as many hashes."""
+    rng, small = random.Random(1), _scaled(DOCUMENTS, scale)
+    with ExitStack() as running:
+        nodes = {}
+        for count in (10 * small, small):
+            (directory / str(count)).mkdir()
+            node = nodes[count] = running.enter_context(_start(directory / str(count)))
+            _create_index(node, "doc", ["owner", "state"])
+            pipeline(node.port, (_hset(f"doc:{number}", _tags(number)) for number in range(count)))
+            _wait_until_indexed(node)
+        for query, matches in (("@owner:{user%d}", MATCHES), ("@state:{open} @owner:{user%d}", MATCHES // 2)):
+            costs: dict[int, list[float]] = defaultdict(list)
+            for _ in range(ROUNDS):
+                for count, node in nodes.items():
+                    owners = rng.choices(range(count // MATCHES), k=_scaled(QUERIES, scale))
+                    commands: list[Command] = [["FT.SEARCH", "doc", query % owner] for owner in owners]
+                    assert ask(node.port, *commands[0])[0] == matches
+                    costs[count].append(_cost_us(node, commands, is_pipelined=False))
+            yield (
+                f"{query.replace('%d', 'N')}, {matches} results, of {10 * small:,} against {small:,} hashes: "
+                f"{_compared(costs[10 * small], costs[small])}"
+            )
+
+
+# ---- vector queries
+
+
+def measure_vectors(directory: Path, scale: float) -> Iterator[str]:
+    """Measures the rebuild of an HNSW index with default parameters, and then its latency and recall.
+
+    The vectors are synthetic and clustered (see `embeddings`). The queries have the same distribution, but are not
+    stored. Recall is the share of the exact nearest neighbours, computed by the client, that a query returns.
+    """
+    count = _scaled(DOCUMENTS, scale)
+    stored, queries = np.split(embeddings(count + _scaled(QUERIES, scale), DIMENSIONS), [count])
+    with _start(directory) as node:
+        documents = ({"group": number % FILTER_GROUPS, "v": row.tobytes()} for number, row in enumerate(stored))
+        pipeline(node.port, (_hset(f"doc:{number}", document) for number, document in enumerate(documents)))
+    with _start(directory) as node:
+        unindexed_bytes = private_bytes(node)
+        schema = f"group TAG v VECTOR HNSW 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_METRIC COSINE"
+        ask(node.port, *f"FT.CREATE doc PREFIX 1 doc: SCHEMA {schema}".split())
+    started = time.monotonic()
+    with _start(directory) as node:
+        _wait_until_indexed(node, with_graphs=False)
+        exact_s = time.monotonic() - started
+        pings = ping(node.port, partial(_is_indexed, node), WAIT_S)
+        yield (
+            f"{count:,} vectors of {DIMENSIONS} FLOAT32: exact queries {exact_s:.1f} s after a start, graph complete "
+            f"after {time.monotonic() - started:.1f} s; PING meanwhile: p99 {pings.p99_ms:.1f} ms, longest "
+            f"{pings.max_ms:.0f} ms"
+        )
+        resident = (private_bytes(node) - unindexed_bytes) / count
+        yield f"    index bytes per document: {resident:.0f} resident, {_index_bytes(node, count):.0f} in INFO"
+        similarities = queries @ stored.T
+        for ef_runtime in EF_RUNTIMES:
+            option = f" EF_RUNTIME {ef_runtime}" if ef_runtime else ""
+            yield _nearest(node, f"*=>[KNN {MATCHES} @v $v{option}]", queries, similarities)
+        similarities[:, np.arange(count) % FILTER_GROUPS != 0] = -np.inf
+        yield _nearest(node, f"@group:{{0}}=>[KNN {MATCHES} @v $v]", queries, similarities)
+
+
+def _nearest(node: Target, query: str, vectors: np.ndarray, similarities: np.ndarray) -> str:
+    """Runs `query` for each vector. Row i of `similarities` ranks the documents for vector i."""
+    options = ["RETURN", 1, "__v_score", "SORTBY", "__v_score", "DIALECT", 2]
+    commands = [["FT.SEARCH", "doc", query, "PARAMS", 2, "v", vector.tobytes(), *options] for vector in vectors]
+    replies, seconds = zip(*round_trips(node.port, commands), strict=True)
+    hits = wanted = 0
+    for reply, row in zip(replies, similarities, strict=True):
+        exact = {f"doc:{number}" for number in np.argpartition(row, -MATCHES)[-MATCHES:] if np.isfinite(row[number])}
+        hits, wanted = hits + len(exact.intersection(reply[1::2])), wanted + len(exact)
+    p50_ms, p99_ms = median(seconds) * 1000, quantiles(seconds, n=100, method="inclusive")[-1] * 1000
+    return f"    {query:36} recall {hits / wanted:.3f}, round trip p50 {p50_ms:.2f} ms, p99 {p99_ms:.2f} ms"
+
+
+# ---- memory and rebuilds
+
+
+def measure_rebuild(directory: Path, scale: float) -> Iterator[str]:
+    """Restarts a node without and then with an index of all `FIELDS`, and compares its start time and memory."""
+    count = _scaled(DOCUMENTS, scale)
+    for on, write in (("HASH", _hset), ("JSON", _json_set)):
+        rng = random.Random(1)
+        (directory / on).mkdir()
+        with _start(directory / on) as node:
+            empty_bytes = private_bytes(node)
+            pipeline(node.port, (write(f"doc:{number}", _record(number, rng)) for number in range(count)))
+        started = time.monotonic()
+        with _start(directory / on) as node:
+            unindexed_s, unindexed_bytes = time.monotonic() - started, private_bytes(node)
+            _create_index(node, "doc", FIELDS, on)
+        started = time.monotonic()
+        with _start(directory / on) as node:
+            _wait_until_indexed(node)
+            yield (
+                f"{count:,} {on} documents: queries {time.monotonic() - started:.1f} s after a start ({unindexed_s:.1f}"
+                f" s to start without the index); bytes per document: key {(unindexed_bytes - empty_bytes) / count:.0f}"
+                f", index {(private_bytes(node) - unindexed_bytes) / count:.0f} resident, "
+                f"{_index_bytes(node, count):.0f} in INFO"
+            )
+
+
+# ---- the cost of indexing
+
+
+def measure_writes(directory: Path, scale: float) -> Iterator[str]:
+    """Compares pipelined HSETs of new hashes on a node that has indexes with those on a node that has none."""
+    rng, count = random.Random(1), _scaled(COMMANDS, scale)
+    prefixes = {"other": [], "tags": ["owner", "state"], "numeric": ["owner", "state", "created"], "text": list(FIELDS)}
+    (directory / "plain").mkdir()
+    with _start(directory) as indexed, _start(directory / "plain") as plain:
+        for prefix, fields in prefixes.items():
+            if fields:
+                _create_index(indexed, prefix, fields)
+        for prefix, fields in prefixes.items():
+            own_us, base_us = [], []
+            for first in range(0, ROUNDS * count, count):
+                commands = [_hset(f"{prefix}:{number}", _record(number, rng)) for number in range(first, first + count)]
+                own_us.append(_cost_us(indexed, commands, is_pipelined=True))
+                base_us.append(_cost_us(plain, commands, is_pipelined=True))
+            covered = f"indexed as {', '.join(map(FIELDS.__getitem__, fields))}" if fields else "outside the indexes"
+            yield f"HSET {covered}, against a node without indexes: {_compared(own_us, base_us)}"
+
+
+PARTS: dict[str, Callable[[Path, float], Iterator[str]]] = {
+    "json": measure_json,
+    "tags": measure_tags,
+    "vectors": measure_vectors,
+    "rebuild": measure_rebuild,
+    "writes": measure_writes,
+}
+"""Each part takes an empty directory and a factor for its sizes, and yields the lines of its report."""
