@@ -30,6 +30,7 @@ from respkv.search.words import Words, unsupported
 
 _SORT_KEYS_MAX: Final = 8
 _SAMPLE_MAX: Final = 1000
+_CLIENT_SCORER: Final = "TFIDF"  # redis-py names it in every request, also in those that compute no scores
 _UNSUPPORTED: Final = frozenset(
     b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE FORMAT HIGHLIGHT INFIELDS INKEYS INORDER LANGUAGE NOCONTENT "
     b"NOSTOPWORDS PAYLOAD RETURN SLOP SUMMARIZE WITHCOUNT WITHCURSOR WITHOUTCOUNT WITHPAYLOADS WITHSCHEMA WITHSCORES "
@@ -74,7 +75,6 @@ def parse(args: list[bytes]) -> Request:
             adds_scores = True
         elif words.accept(b"SCORER"):
             scorer = errors.quoted(words.take("SCORER"))
-            uses_terms(scorer)  # refuses a scorer that is not supported
         elif words.accept(b"PARAMS"):
             params |= read_params(words)
         elif words.accept(b"DIALECT"):
@@ -83,6 +83,8 @@ def parse(args: list[bytes]) -> Request:
             timeout_ms = words.integer("TIMEOUT")
         else:
             steps.read(words)
+    if adds_scores or scorer != _CLIENT_SCORER:
+        uses_terms(scorer)  # refuses a scorer that is not supported
     query = parse_query(text, params, dialect)
     plan = _resolve(steps.steps, {SCORE} if adds_scores else set())
     if isinstance(query, Nearest):

@@ -146,6 +146,11 @@ def test_verbatim_turns_stemming_off(aggregate: Aggregate) -> None:
     assert (aggregate("plums TIMEOUT 9000").resp2[0], aggregate("plums VERBATIM").resp2[0]) == (1, 0)
 
 
+def test_the_default_scorer_of_redis_py_is_refused_only_if_scores_are_computed(aggregate: Aggregate) -> None:
+    assert aggregate("plum SCORER TFIDF").resp2[0] == 1
+    assert "TFIDF is not supported" in aggregate("plum SCORER TFIDF ADDSCORES").text
+
+
 def test_bad_requests_are_refused(aggregate: Aggregate) -> None:
     for steps, message in {
         "WITHCURSOR COUNT 5": "WITHCURSOR in FT.AGGREGATE is not supported",
