@@ -23,7 +23,8 @@ DEFAULT_STOPWORDS: Final = frozenset(
 _CONTROLS: Final = bytes(range(32)) + b"\x7f"
 _SEPARATORS: Final = _CONTROLS + b" !\"#$%&'()*+,-./:;<=>?@[]^`{|}~"
 _TO_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
-_ESCAPED_WORD: Final = re.compile(rb"(?:[^\\%b]++|\\[^%b])++" % (re.escape(_SEPARATORS), re.escape(_CONTROLS)))
+# An atomic group stands in for the possessive repetition of a group, which Python 3.11.2 matches wrongly.
+_ESCAPED_WORD: Final = re.compile(rb"(?>(?:[^\\%b]++|\\[^%b])+)" % (re.escape(_SEPARATORS), re.escape(_CONTROLS)))
 _CHUNK_BYTES: Final = 16 << 10
 _STEMMED_BYTES_MAX: Final = 128
 

@@ -7,6 +7,7 @@ eviction sees its effect.
 
 from __future__ import annotations
 
+import ctypes
 from array import array
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
@@ -30,6 +31,7 @@ _PACKED_BYTES_MAX: Final = 4 * 128
 _UNITED_TOGETHER: Final = 128
 _RELEASED_TOGETHER: Final = 20_000
 _pack: Final = Struct("I").pack
+_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
 
 _DICT_ENTRY_BYTES: Final = 38
 _SLOT_BYTES: Final = 9
@@ -217,10 +219,12 @@ class Postings(Generic[V]):
 
 
 class Column(Generic[T]):
-    """One optional item per document number. `items` is for reading only."""
+    """One optional item per document number: a string, a number or a tuple of those. `items` is for reading only."""
 
     def __init__(self) -> None:
         self.items: list[Any] = []
+        # A garbage collection would take 15 ms per million items. They cannot be part of a cycle, so it may skip them.
+        _untrack(self.items)
         self.object_bytes = 0
         """The memory of the items that the column does not share. Its owner keeps this current."""
         self._used = 0

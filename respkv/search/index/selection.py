@@ -62,16 +62,15 @@ class Selection:
         length = sum([text.field.weight * text.length_of(number) for text in self._texts], 0.0)
         return Evidence(length, tuple(sorted(hits.values())))
 
-    def best(self, count: int, check: Check, statistics: Statistics | None = None) -> list[int]:
-        """The `count` documents with the highest scores, ties by key. `statistics` default to those of this index."""
+    def best(self, count: int, check: Check) -> list[int]:
+        """The `count` documents with the highest scores, ties by key."""
         if count <= 0:
             return []
         if not self._clauses:
             return self._keys.first(self.numbers, count, check)
-        used = statistics or self.statistics
 
         def score_of(number: int) -> float:
             check()  # the cost depends on the length of the document
-            return score(self.evidence(number), used)
+            return score(self.evidence(number), self.statistics)
 
         return self._keys.first_by(self.numbers, score_of, count, check, descending=True)

@@ -1,0 +1,74 @@
+"""The memory of an index, and the work that must not grow with it."""
+
+from __future__ import annotations
+
+import gc
+import random
+import tracemalloc
+
+import pytest
+
+from respkv.search.index import Index
+from respkv.search.index.postings import no_check
+from respkv.search.query.tree import Tags
+from tests.support.indexes import new_index, put
+
+DECLARATION = "SCHEMA id TAG group TAG n NUMERIC t TEXT SORTABLE"
+COUNT = 3000
+
+
+def fill(index: Index, count: int) -> Index:
+    rng = random.Random(1)
+    for number in range(count):
+        text = " ".join(f"word{rng.randrange(2000)}s" for _ in range(3))
+        put(index, f"doc:{number}", {"id": f"ID{number}", "group": number // 10, "n": rng.random(), "t": text})
+    return index
+
+
+@pytest.fixture
+def index() -> Index:
+    return fill(new_index(DECLARATION), COUNT)
+
+
+def test_the_memory_estimate_is_close_and_falls_with_removals() -> None:
+    index = new_index(DECLARATION)
+    tracemalloc.start()
+    try:
+        fill(index, COUNT)
+        allocated, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    full = index.memory_bytes
+    assert 0.9 < full / allocated < 1.3  # tracemalloc sees neither bitmaps nor the allocator's padding
+    for start, remaining in ((0, 0.7), (1, 0)):
+        for number in range(start, COUNT, 2):
+            index.remove(b"doc:%d" % number)
+        assert index.memory_bytes <= remaining * full
+
+
+def test_the_garbage_collector_does_not_visit_each_document(index: Index) -> None:
+    tracked = {id(each): each for each in gc.get_objects() if not isinstance(each, type)}
+    pending, visited = [index], 0
+    while pending:
+        referents = gc.get_referents(pending.pop())
+        visited += len(referents)
+        pending += [tracked.pop(id(each)) for each in referents if id(each) in tracked]
+    assert visited < COUNT // 5
+
+
+def test_a_selective_query_does_as_much_work_in_a_large_index(index: Index) -> None:
+    def checks_in(index: Index) -> int:
+        checks = []
+        selection = index.select(Tags(b"group", ("1",)), index.numbers, lambda: checks.append(1))
+        assert len(selection.best(10, lambda: checks.append(1))) == 10
+        return len(checks)
+
+    assert checks_in(index) == checks_in(fill(new_index(DECLARATION), 20))
+
+
+def test_an_index_is_released_in_steps() -> None:
+    index = new_index("SCHEMA n NUMERIC")
+    empty_steps = sum(1 for _ in new_index("SCHEMA n NUMERIC").release())
+    for number in range(10_000):
+        index.put(b"%d" % number, index.analyze({b"n": b"%d" % number}, no_check))
+    assert sum(1 for _ in index.release()) >= empty_steps + 10
