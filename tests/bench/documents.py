@@ -206,6 +206,7 @@ def _nearest(node: Target, query: str, vectors: np.ndarray, similarities: np.nda
     """Runs `query` for each vector. Row i of `similarities` ranks the documents for vector i."""
     options = ["RETURN", 1, "__v_score", "SORTBY", "__v_score", "DIALECT", 2]
     commands = [["FT.SEARCH", "doc", query, "PARAMS", 2, "v", vector.tobytes(), *options] for vector in vectors]
+    pipeline(node.port, commands[:1])  # the first query loads the parser
     replies, seconds = zip(*round_trips(node.port, commands), strict=True)
     hits = wanted = 0
     for reply, row in zip(replies, similarities, strict=True):

@@ -123,7 +123,7 @@ class Vectors:
         return False
 
     def keep_up(self) -> None:
-        """Does one or two milliseconds of the work that makes queries faster."""
+        """Does a few milliseconds of the work that makes queries faster."""
 
     def release(self) -> Iterator[None]:
         """Frees the memory in short steps. The index must not be used afterwards."""

@@ -35,7 +35,8 @@ _DEFAULT_WIDTH: Final = 128
 _SCANNED_ROWS_PER_WIDTH: Final = 20  # a search costs as much as a scan of this many rows for each unit of its width
 # The cost of a search or an insertion is estimated as width * M * (dimensions + _VISIT_COST).
 _VISIT_COST: Final = 128
-_STEP_COST: Final = 3_000_000
+_INSERTION_OVERHEAD_WIDTH: Final = 50
+_STEP_COST: Final = 9_000_000  # most of a time slice, because a pause follows each step
 _SEARCH_COST_MAX: Final = 8_000_000
 _FREED_TOGETHER: Final = 1000
 _LINK_BYTES: Final = 4
@@ -58,7 +59,8 @@ class HnswVectors(FlatVectors):
         cost_per_width = field.m * (field.dimensions + _VISIT_COST)
         self._width_max = max(_DEFAULT_WIDTH, _SEARCH_COST_MAX // cost_per_width)
         self._ef_construction = min(max(field.ef_construction, field.m), self._width_max)
-        self._rows_per_step = max(1, min(16, _STEP_COST // (cost_per_width * self._ef_construction)))
+        cost_per_row = cost_per_width * (self._ef_construction + _INSERTION_OVERHEAD_WIDTH)
+        self._rows_per_step = max(1, min(16, _STEP_COST // cost_per_row))
         self._graphs: list[Graph] = []  # the oldest first; a document is in the `numbers` of at most one
         self._retired: list[Graph] = []
         self._waiting = BitMap()  # the documents that are in no graph yet
