@@ -18,6 +18,7 @@ from respkv.reply_limit import check_size, size_of
 from respkv.resp.encoder import encode
 from respkv.server.auth.renaming import RenamedCommands, callable_specs, named
 from respkv.server.commands.containers import declare_help
+from respkv.server.commands.modules import MODULE_GROUPS
 from respkv.server.dispatch.call import Call
 from respkv.tunables import Tunables
 
@@ -102,7 +103,8 @@ def command_list(call: Call, renamed: RenamedCommands) -> Reply:
 
 def _filter(kind: bytes, value: bytes) -> Callable[[Spec], bool]:
     if kind == b"MODULE":
-        return lambda spec: False
+        group = MODULE_GROUPS.get(value.lower())
+        return lambda spec: spec.group == group
     if kind == b"ACLCAT":
         category = value.decode(errors="replace").lower()
         return lambda spec: category in spec.categories

@@ -17,6 +17,8 @@ from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
 
 _VERSIONS: Final = {"ReJSON": 20803, "search": 21005}
+MODULE_GROUPS: Final = {b"rejson": "json", b"search": "search"}
+"""The group of each module's commands, by its lower-case name."""
 
 
 def _available(capabilities: Capabilities) -> dict[str, int]:
