@@ -13,17 +13,18 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 import respkv.server.commands  # noqa: F401 - fills the table
-from respkv.acl.catalog import catalog
+from respkv.acl.catalog import catalog, known_specs
 from respkv.acl.selector import COMMAND, KEY
 from respkv.acl.user import default_user
 from respkv.acl.users import Users
-from respkv.commands.core.table import CATEGORIES, all_specs, resolve
+from respkv.commands.core.table import CATEGORIES, DOCUMENT_GROUPS, all_specs, resolve
 from respkv.reply import RespError
 from tests.support.cluster import running_redis
 from tests.support.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
+COMMON_CATEGORIES = [name for name in CATEGORIES if name not in DOCUMENT_GROUPS]
 COMMANDS = ["get", "set", "mget", "del", "config", "config|get", "client", "client|kill", "debug", "sadd", "xinfo",
             "xinfo|help", "acl", "acl|setuser", "select", "ping", "multi", "publish", "eval", "memory|doctor",
             "object|freq", "function|list", "sort", "nonsense", "get|a|b", "config|nonsense", ""]  # fmt: skip
@@ -38,7 +39,7 @@ PATTERNS = ["a", "a*", "[bc]?", "x:*", "\\*", "{t}*"]
 RULES = st.one_of(
     st.sampled_from(WORDS),
     st.builds("{}{}".format, st.sampled_from(["+", "-"]), st.sampled_from(COMMANDS)),
-    st.builds("{}@{}".format, st.sampled_from(["+", "-"]), st.sampled_from(CATEGORIES)),
+    st.builds("{}@{}".format, st.sampled_from(["+", "-"]), st.sampled_from(COMMON_CATEGORIES)),
     st.builds("{}{}".format, st.sampled_from(["~", "%R~", "%W~", "%rw~", "&"]), st.sampled_from(PATTERNS)),
 )
 CALLS = ["GET a", "GET b", "GET x:1", "SET a 1", "SET a 1 GET", "SET abc 1 EX 10", "MGET a b", "MGET a abc x:2",
@@ -64,11 +65,12 @@ def theirs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Wire]:
 def described(line: bytes) -> list[list[bytes]]:
     """Splits a user description into words, sorting the per-command rules because Redis does not order them.
 
-    Commands of later Redis versions are omitted.
+    The commands and categories of later Redis versions and of modules are omitted.
     """
     newer = {spec.name for spec in all_specs() if spec.since > "7.0.15"}
+    newer |= {spec.name for spec in known_specs() if spec.needs_documents} | {f"@{name}" for name in DOCUMENT_GROUPS}
     selectors = [part.strip(b" ()").split(b" ") for part in line.split(b" (")]
-    known = catalog().bits
+    known = catalog().bits.keys() | newer
     found = []
     for words in selectors:
         single = [word for word in words if word[1:].split(b"|")[0].decode() in known]
@@ -128,7 +130,7 @@ def test_acl_rules_produce_the_same_users_as_in_redis(theirs: Wire, steps: list[
     same(theirs, steps)
 
 
-@pytest.mark.parametrize("category", CATEGORIES)
+@pytest.mark.parametrize("category", COMMON_CATEGORIES)
 def test_a_category_rule_is_described_by_its_category_name(theirs: Wire, category: str) -> None:
     users = same(theirs, [["reset", "+@all", f"-@{category}"]])
     assert users[b"u"].selectors[0].describe_commands() == b"+@all -@" + category.encode()

@@ -164,7 +164,6 @@ SWAPDB 0 a
 SWAPDB 0 99
 SWAPDB 0
 MODULE
-MODULE LIST
 MODULE LIST x
 MODULE nonsense
 FUNCTION
@@ -412,7 +411,8 @@ def test_sort_reads_other_keys_only_with_read_access_to_all_keys(ports: Ports, r
 
 def is_as_in_7_0(spec: Spec) -> bool:
     """Whether the command exists in Redis 7.0 and has no options from later versions."""
-    return tuple(map(int, spec.since.split("."))) < (7, 1) and spec.name not in {"zrank", "zrevrank"}
+    is_older = not spec.needs_documents and tuple(map(int, spec.since.split("."))) < (7, 1)
+    return is_older and spec.name not in {"zrank", "zrevrank"}
 
 
 def test_commands_are_declared_as_in_redis(ports: Ports) -> None:

@@ -9,7 +9,7 @@ from respkv.acl.catalog import catalog
 from respkv.acl.foreign import is_unimplemented
 from respkv.acl.user import default_user
 from respkv.acl.users import Users, UsersError
-from respkv.commands.core.table import CATEGORIES
+from respkv.commands.core.table import CATEGORIES, resolve
 
 
 def described(rules: str) -> bytes:
@@ -22,6 +22,33 @@ def described(rules: str) -> bytes:
 )
 def test_rules_about_missing_features_change_nothing(base: str, rule: str) -> None:
     assert described(f"{base} {rule} ({base} {rule})") == described(f"{base} ({base})")
+
+
+@pytest.mark.parametrize(
+    ("rules", "allowed"),
+    [
+        ("+@json", "JSON.GET JSON.SET"),
+        ("+@search", "FT.SEARCH FT.CREATE"),
+        ("+@read", "GET JSON.GET FT.SEARCH"),
+        ("+@write", "JSON.SET FT.CREATE"),
+        ("+@all -@json", "GET FT.SEARCH FT.CREATE"),
+        ("+@all -@search +ft.search", "GET JSON.GET JSON.SET FT.SEARCH"),
+        ("+@all -@write", "GET JSON.GET FT.SEARCH"),
+        ("+@read +@write -@json -@search", "GET"),
+        ("+JSON.GET +json.debug|memory +json.debug|fields", "JSON.GET"),
+    ],
+)
+def test_rules_select_json_and_search_commands_and_survive_the_record(rules: str, allowed: str) -> None:
+    users = Users.from_text(f"user u on ~* {rules}\n".encode(), "users.acl", default_user())
+    commands = ["GET k", "JSON.GET k", "JSON.SET k $ 1", "FT.SEARCH i *", "FT.CREATE i SCHEMA f TAG"]
+    for user in (users[b"u"], Users.from_record(users.to_record(), default_user())[b"u"]):
+        calls = [command.encode().split() for command in commands]
+        assert [args[0] for args in calls if user.check(resolve(args), args, 0) is None] == allowed.encode().split()
+
+
+@pytest.mark.parametrize("rules", ["-@all +@json", "+@all -@search", "-@all +@read", "+@all -@json +json.get"])
+def test_json_and_search_commands_are_described_by_category(rules: str) -> None:
+    assert described(rules) == b"off resetchannels " + rules.encode()
 
 
 def test_no_rule_about_a_known_command_is_dropped() -> None:
