@@ -225,6 +225,9 @@ def upgrade_from_0_2_and_roll_back(directory: Path) -> None:
     site.follow("Roll back to 0.2.0")
     assert site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip() == "respkv_version:0.2.0"
     site["n1"].check_keys()
+    site.follow("From 0.2.0")
+    site.follow("Raise the cluster version")
+    assert site["n1"].call("JSON.SET", "document", "$", "1") == b"OK"
 
 
 def upgrade_and_roll_back(directory: Path) -> None:

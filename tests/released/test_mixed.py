@@ -264,9 +264,7 @@ def test_the_release_opens_a_single_node_that_the_current_version_modified(
         assert_holds(node, expected)
 
 
-def test_the_release_opens_a_new_cluster_only_if_it_knows_its_version(
-    version: Version, released: Program, tmp_path: Path
-) -> None:
+def test_the_release_refuses_the_directories_of_a_new_cluster(released: Program, tmp_path: Path) -> None:
     """A cluster that the current version founds starts at the newest cluster version."""
     with cluster(tmp_path / "data", CURRENT, **STABLE_LEADERS) as nodes:
         datatypes.write(nodes.nodes[0])
@@ -274,11 +272,10 @@ def test_the_release_opens_a_new_cluster_only_if_it_knows_its_version(
         nodes.stop()
         for node in nodes.nodes:
             released.run(node)
-            if version.cluster_version == 1:
-                node.start()
-                assert node.process is not None
-                assert node.process.wait(START_S) != 0
-                CURRENT.run(node)
+            node.start()
+            assert node.process is not None
+            assert node.process.wait(START_S) != 0
+            CURRENT.run(node)
         nodes.start()
         assert datatypes.contents(nodes.nodes[1]) == expected
         assert not any("replica_damaged" in node.log() for node in nodes.nodes)

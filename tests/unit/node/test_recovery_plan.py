@@ -67,3 +67,8 @@ def test_added_shards_keep_their_slots_and_shards_without_slots_or_replicas_are_
     assert plan.map.topology.slots == topology.slots
     assert "shard 4: remove it; it owns no slots and has no surviving replica" in actions(plan, survivors)
     assert "shard 2 has no surviving replica" in warned(*survivors)
+
+
+@pytest.mark.parametrize(("marked", "expected"), [(0, 2), (2, 2), (3, 3)])
+def test_the_cluster_gets_the_highest_version_that_a_survivor_may_need(marked: int, expected: int) -> None:
+    assert make_plan([survivor("n1"), survivor("n2", marked_version=marked)]).map.version == expected
