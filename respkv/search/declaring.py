@@ -84,6 +84,14 @@ def checked_name(name: bytes, what: str) -> bytes:
     return name
 
 
+def read_language(words: Words) -> str:
+    """Consumes the argument of LANGUAGE."""
+    language = errors.quoted(words.take("LANGUAGE")).lower()
+    if language not in LANGUAGES:
+        raise unsupported(f"the language `{language}`")
+    return language
+
+
 def _index_option(words: Words) -> dict[str, Any]:
     """Consumes one option of FT.CREATE, and returns the attributes of `Definition` that it sets."""
     option = words.take("FT.CREATE")
@@ -95,10 +103,7 @@ def _index_option(words: Words) -> dict[str, Any]:
         case b"STOPWORDS":
             return {"stopwords": _strings(words, "STOPWORDS", STOPWORDS_MAX)}
         case b"LANGUAGE":
-            language = errors.quoted(words.take("LANGUAGE")).lower()
-            if language not in LANGUAGES:
-                raise unsupported(f"the language `{language}`")
-            return {"language": language}
+            return {"language": read_language(words)}
         case b"SCORE":
             return {"score": _number(words, "SCORE", 1)}
         case b"MAXTEXTFIELDS":  # every index has room for further TEXT fields

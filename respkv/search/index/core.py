@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
+from msgspec.structs import replace
 from pyroaring import BitMap
 
 from respkv.documents.paths import compile_path
@@ -149,14 +150,23 @@ class Index:
     # --- queries
 
     def select(
-        self, query: Node, among: BitMap, check: Check, *, verbatim: bool = False, scorer: str | None = None
+        self,
+        query: Node,
+        among: BitMap,
+        check: Check,
+        *,
+        verbatim: bool = False,
+        language: str | None = None,
+        scorer: str | None = None,
     ) -> Selection:
         """The documents of `among`, a subset of `numbers`, that match. Raises RespError if the query does not fit.
 
-        `verbatim` turns stemming off. Without a `scorer`, all documents have the same score.
+        `verbatim` turns stemming off, and `language` selects another stemmer for the query's terms. Without a `scorer`,
+        all documents have the same score.
         """
         is_scored = scorer is not None and scoring.uses_terms(scorer)
-        evaluation = Evaluation(self._fields, self._keys, self._language, check, verbatim=verbatim, is_scored=is_scored)
+        rules = self._language if language is None else Language(replace(self.definition, language=language))
+        evaluation = Evaluation(self._fields, self._keys, rules, check, verbatim=verbatim, is_scored=is_scored)
         numbers = BitMap(evaluation.matches(query, among) or (), optimize=False)
         statistics = scoring.Statistics(
             self.definition.score,

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from respkv import errors
+from respkv.search.declaring import read_language
 from respkv.search.index.scoring import uses_terms
 from respkv.search.query.parser import parse_number, parse_query, read_params
 from respkv.search.query.tree import Everything, Node, Range
@@ -31,7 +32,7 @@ class Request:
     query: Node = field(default_factory=Everything)
     dialect: int = 1
     verbatim: bool = False
-    language: bytes | None = None
+    language: str | None = None
     scorer: str = "BM25STD"
     filters: list[Range] = field(default_factory=list)
     keys: list[bytes] | None = None
@@ -81,7 +82,7 @@ def _read_option(request: Request, words: Words) -> None:
         case b"VERBATIM":
             request.verbatim = True
         case b"LANGUAGE":
-            request.language = words.take("LANGUAGE").lower()
+            request.language = read_language(words)
         case b"SCORER":
             request.scorer = errors.quoted(words.take("SCORER"))
             uses_terms(request.scorer)  # refuses a scorer that is not supported

@@ -58,10 +58,8 @@ def run(request: Request, view: View) -> ShardResult:
 
 
 def _validate(request: Request, view: View) -> None:
-    """Rejects a bad option even if no document matches, so that all shards agree."""
+    """Rejects a malformed path even if no document matches, so that all shards agree."""
     definition = view.index.definition
-    if request.language not in (None, definition.language.encode()):
-        raise unsupported("a LANGUAGE other than that of the index")
     for source in request.returned.values():
         if definition.on_json and source.startswith(b"$") and definition.field_named(source) is None:
             compile_path(source)
@@ -90,6 +88,7 @@ class _Search:
             _eligible(request, view),
             view.check,
             verbatim=request.verbatim,
+            language=request.language,
             scorer=request.scorer if needs_scores else None,
         )
         self._distances = self._selection.distances
