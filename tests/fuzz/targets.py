@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from tests.fuzz import aggregation, aof, clients, definitions, files, peers, rdb, replication
+from tests.fuzz import aggregation, aof, clients, definitions, files, peers, queries, rdb, replication
 
 Target = Callable[[Random], None]
 
@@ -37,6 +37,8 @@ TARGETS: Final[dict[str, Target]] = {
         replication.replication_streams,
         aggregation.aggregate_arguments,
         aggregation.aggregate_expressions,
+        queries.search_queries,
+        queries.search_arguments,
     )
 }
 

@@ -37,11 +37,13 @@ def _decoded(value: Any) -> Any:
 class Shards:
     """`results`, `reads` and `checks` describe the last request: what the shards returned, read and called."""
 
+    module: Any = aggregate
+
     def __init__(self, schema: str, hashes: Hashes, count: int = 1) -> None:
         definition = parse_create(arguments(f"FT.CREATE idx SCHEMA {schema}"))
         self._hashes = hashes
         self._indexes = [Index(definition) for _ in range(count)]
-        self.results: list[aggregate.ShardResult] = []
+        self.results: list[Any] = []
         self.reads = self.checks = 0
         for key, content in hashes.items():
             index = self._indexes[crc32(key) % count]
@@ -50,13 +52,15 @@ class Shards:
     def __call__(self, request: str | list[bytes]) -> Any:
         """Takes the query and what follows it. An error is returned, not raised."""
         args = [b"FT.AGGREGATE", b"idx", *(arguments(request) if isinstance(request, str) else request)]
+        module = self.module
         self.results, self.reads, self.checks = [], 0, 0
         try:
-            parsed = aggregate.parse(args)
+            parsed = module.parse(args)
             for index in self._indexes:
-                result = aggregate.run(parsed, View(index, index.numbers, self._content, self._check))
-                self.results.append(msgspec.msgpack.decode(msgspec.msgpack.encode(result), type=aggregate.ShardResult))
-            return aggregate.reply(parsed, self.results)
+                view = View(index, index.numbers, self._content, self._check, is_only_shard=len(self._indexes) == 1)
+                result = module.run(parsed, view)
+                self.results.append(msgspec.msgpack.decode(msgspec.msgpack.encode(result), type=module.ShardResult))
+            return module.reply(parsed, self.results)
         except RespError as error:
             return error
 

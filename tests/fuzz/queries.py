@@ -1,0 +1,84 @@
+"""Fuzzes the queries and options of FT.SEARCH. One shard and three must give the same reply or `RespError`."""
+
+from __future__ import annotations
+
+from functools import cache
+from random import Random
+
+from respkv.reply import ByProtocol
+from tests.fuzz.source import FLOATS, HUGE, mutate
+from tests.support.aggregation import arguments
+from tests.support.searching import Shards, vector
+
+_SCHEMA = (
+    "t TEXT WEIGHT 2 INDEXEMPTY u TEXT SORTABLE tag TAG INDEXMISSING n NUMERIC "
+    "v VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2"
+)
+_PARAMS = (b"PARAMS", b"6", b"v", vector(1, 0), b"k", b"3", b"w", b"red\xff")
+_ATOMS = (
+    "red", "foxes", "the", "r*", "*x", "*e*", "$w", "$w*", '"red fox"', "''", "a\\-b", "1.5", "\u00e9", "@tag:{a | b*}",
+    "@tag:{$w}", "@n:[(1 +inf]", "@n:[$k]", "@n!=-$k", "@n<1e999", "ismissing(@tag)", "@v:[VECTOR_RANGE $k $v]",
+    "@v:[VECTOR_RANGE 9 $v]=>{$YIELD_DISTANCE_AS: d}",
+)  # fmt: skip
+_FORMS = (
+    "{} {}", "{} | {}", "({})", "-{}", "~{}", "@t:{}", "@t|u:({})", "({})=>{{$weight: 0}}", "({})=>{{$weight: 2.5}}",
+)  # fmt: skip
+_NEAREST = ("({})=>[KNN $k @v $v AS d]", "({})=>[KNN 0 @v $v]", "({})=>[KNN 5 @v $v]=>{{$EF_RUNTIME: 2}}")
+_PIECES = (*(bytes([each]) for each in b"\\\"'{}[]()|@$*%:;"), b"=>", b"(" * 500, b"-" * 500, b"@t:" * 500, b"\xff")
+_OPTIONS = (
+    "NOCONTENT", "VERBATIM", "WITHSCORES", "WITHSORTKEYS", "FILTER n (0 inf", "INKEYS 3 1 2 none", "INFIELDS 1 u",
+    "RETURN 5 t AS n d $.a", "SORTBY n DESC WITHCOUNT", "SORTBY t", "SORTBY u DESC", "SORTBY tag", "SORTBY d DESC",
+    "LIMIT 1 2", "LIMIT 0 0", "DIALECT 1", "TIMEOUT 0", "SCORER DOCSCORE", "LANGUAGE german",
+)  # fmt: skip
+_WORDS = (*arguments(" ".join(_OPTIONS)), *(b"%r" % number for number in HUGE + FLOATS), b"")
+
+
+@cache
+def _shards(count: int) -> Shards:
+    rng, hashes = Random(0), {}
+    for key in range(24):
+        texts = [b" ".join(rng.choices((b"red", b"fox", b"foxes", b"the", b"\xff"), k=rng.randrange(5))) for _ in "tu"]
+        content = {
+            b"t": texts[0],
+            b"u": texts[1],
+            b"tag": rng.choice((b"a", b"B", b"a,bc")),
+            b"n": rng.choice((b"0", b"1.5", b"3", b"-inf")),
+            b"v": vector(rng.randrange(3), rng.randrange(3)),
+        }
+        hashes[b"%d" % key] = {name: value for name, value in content.items() if rng.randrange(6)}
+    return Shards(_SCHEMA, hashes, count)
+
+
+def _run(query: bytes, options: list[bytes]) -> None:
+    args = [query, *_PARAMS, b"DIALECT", b"2", *options]
+    assert _outcome(_shards(1)(args)) == _outcome(_shards(3)(args)), args
+
+
+def _outcome(reply: object) -> object:
+    return (reply.resp2, reply.resp3) if isinstance(reply, ByProtocol) else reply
+
+
+def _expression(rng: Random, depth: int) -> str:
+    if not depth:
+        return rng.choice(_ATOMS)
+    return rng.choice(_FORMS).format(_expression(rng, depth - 1), _expression(rng, rng.randrange(depth)))
+
+
+def _query(rng: Random) -> bytes:
+    text = _expression(rng, rng.randrange(4)) if rng.randrange(5) else "*"
+    return (text if rng.randrange(3) else rng.choice(_NEAREST).format(text)).encode()
+
+
+def search_queries(rng: Random) -> None:
+    query = _query(rng)
+    for _ in range(rng.randrange(3)):
+        query = mutate(rng, query, _PIECES)
+    _run(query, arguments(f"WITHSCORES LIMIT 0 {rng.randrange(4)} DIALECT {rng.choice((1, 2, 2))}"))
+
+
+def search_arguments(rng: Random) -> None:
+    options = arguments(" ".join(rng.choices(_OPTIONS, k=rng.randrange(5))))
+    for _ in range(rng.choice((0, 0, 1, 2))):
+        at, word = rng.randrange(len(options) + 1), rng.choice(_WORDS)
+        options[at : at + rng.randrange(2)] = rng.choice(([], [word], [mutate(rng, word)]))
+    _run(_query(rng), options)

@@ -1,0 +1,24 @@
+"""Runs FT.SEARCH on hashes that are divided among real indexes, as if each were a shard."""
+
+from __future__ import annotations
+
+import struct
+from typing import Any
+
+from respkv.reply import ByProtocol, Simple
+from respkv.search import searching
+from tests.support import aggregation
+
+
+class Shards(aggregation.Shards):
+    module = searching
+
+
+def vector(*components: float) -> bytes:
+    return struct.pack(f"<{len(components)}f", *components)
+
+
+def keys_of(reply: Any) -> str:
+    """The keys of a reply in order, separated by spaces."""
+    assert isinstance(reply, ByProtocol), reply
+    return " ".join(result[Simple(b"id")].decode() for result in reply.resp3[Simple(b"results")])

@@ -1,0 +1,244 @@
+"""FT.SEARCH: its options, replies and limits, and their independence of the number of shards."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+from zlib import crc32
+
+import pytest
+
+from respkv.reply import OK, RespError, Simple
+from respkv.search.searching import limits
+from tests.support.aggregation import arguments
+from tests.support.one_shard import OneShard
+from tests.support.searching import Shards, keys_of, vector
+
+SCHEMA = "title TEXT SORTABLE body TEXT tag TAG n NUMERIC v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
+HASHES = {
+    b"a": {b"title": b"Red fox", b"body": b"runs far", b"tag": b"x", b"n": b"3", b"v": vector(4)},
+    b"b": {b"title": b"blue fox", b"body": b"Running red", b"tag": b"y", b"n": b"10", b"v": vector(1)},
+    b"c": {b"title": b"red red", b"tag": b"x", b"n": b"3", b"v": vector(-1)},
+    b"d": {b"body": b"foxes", b"v": vector(0.5), b"other": b"1"},
+    b"e": {b"title": b"green", b"n": b"-1.5"},
+}
+ORIGIN = [b"PARAMS", b"2", b"v", vector(0), b"DIALECT", b"2"]
+
+
+@pytest.fixture(scope="module", params=[1, 3])
+def search(request) -> Shards:
+    return Shards(SCHEMA, HASHES, request.param)
+
+
+@pytest.fixture
+def shard(tmp_path: Path) -> Iterator[OneShard]:
+    shard = OneShard(tmp_path)
+    yield shard
+    shard.engine.close()
+
+
+def error_of(reply: Any) -> str:
+    assert isinstance(reply, RespError), reply
+    return reply.text
+
+
+@pytest.mark.parametrize(
+    ("line", "total", "keys"),
+    [
+        ("*", 5, "a b c d e"),
+        ("absent", 0, ""),
+        ("red", 3, "c a b"),
+        ("red SCORER docscore", 3, "a b c"),
+        ("'@tag:{x} ~far'", 2, "a c"),
+        ("fox", 3, "d a b"),
+        ("fox VERBATIM", 2, "a b"),
+        ("foxes LANGUAGE Russian", 1, "d"),
+        ("red INFIELDS 1 body", 1, "b"),
+        ("* INKEYS 4 e a a absent", 2, "a e"),
+        ("* INKEYS 0", 0, ""),
+        ("* FILTER n -inf (10 FILTER n (-1.5 3", 2, "a c"),
+        ("the FILTER n -inf inf", 0, ""),
+        ("* LIMIT 1 2", 5, "b c"),
+        ("* LIMIT 4 1000000", 5, "e"),
+        ("* LIMIT 9 1", 5, ""),
+        ("* LIMIT 0 0 TIMEOUT 0", 5, ""),
+        ("* SORTBY n", 5, "e a c b d"),
+        ("* SORTBY @n DESC WITHCOUNT LIMIT 1 2", 5, "a c"),
+        ("* SORTBY tag DESC", 5, "b a c d e"),
+        ("* SORTBY title ASC", 5, "b e a c d"),
+        ("* SORTBY body LIMIT 0 4", 5, "b d a c"),
+        ("* SORTBY body DESC LIMIT 0 1", 5, "a"),
+        ("'*=>[KNN 3 @v $v]'", 3, "d b c"),
+        ("'*=>[KNN 9 @v $v]' LIMIT 3 9", 4, "a"),
+        ("'*=>[KNN 0 @v $v]'", 0, ""),
+        ("'*=>[KNN 2 @v $v AS d]' SORTBY d DESC LIMIT 0 1", 2, "b"),
+        ("'*=>[KNN 3 @v $v]' SORTBY __v_score LIMIT 1 1", 3, "b"),
+        ("'*=>[KNN 3 @v $v]' SORTBY n LIMIT 0 1", 3, "c"),
+        ("'*=>[KNN 1 @v $v]' FILTER n 3 3", 1, "c"),
+        ("'red=>[KNN 2 @v $v]' LIMIT 0 1", 2, "c"),
+        ("'@v:[VECTOR_RANGE 1 $v]'", 3, "b c d"),
+        ("'@v:[VECTOR_RANGE 1 $v]=>{$YIELD_DISTANCE_AS: d} | green' SORTBY d", 4, "d b c e"),
+    ],
+)
+def test_options_select_and_order_the_page(search: Shards, line: str, total: int, keys: str) -> None:
+    reply = search(arguments(line) + ORIGIN)
+    assert (keys_of(reply), reply.resp2[0]) == (keys, total)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("green", [b"e", HASHES[b"e"]]),
+        ("green NOCONTENT RETURN 1 n", [b"e"]),
+        ("green RETURN 0", [b"e"]),
+        ("green RETURN 1 absent", [b"e", {}]),
+        ("green RETURN 4 n AS m absent RETURN 1 title", [b"e", {b"m": b"-1.5", b"title": b"green"}]),
+        ("green NOCONTENT WITHSORTKEYS", [b"e", None]),
+        ("green NOCONTENT WITHSORTKEYS SORTBY n", [b"e", b"#-1.5"]),
+        ("far NOCONTENT WITHSORTKEYS SORTBY title", [b"a", b"$red fox"]),
+        ("'@n<0' NOCONTENT WITHSCORES", [b"e", 1.0]),
+        ("'*=>[KNN 1 @v $v]'", [b"d", {b"__v_score": b"0.25", **HASHES[b"d"]}]),
+        ("'*=>[KNN 1 @v $v AS d]' RETURN 4 other d AS e", [b"d", {b"other": b"1", b"e": b"0.25"}]),
+        ("'*=>[KNN 1 @v $v AS d]' RETURN 1 other", [b"d", {b"other": b"1"}]),
+    ],
+)
+def test_options_shape_each_result(search: Shards, line: str, expected: list[Any]) -> None:
+    assert search(arguments(line) + ORIGIN).resp2 == [1, *expected]
+
+
+def test_the_reply_in_resp3_is_a_map(search: Shards) -> None:
+    def named(**parts: Any) -> dict[Simple, Any]:
+        return {Simple(name.encode()): value for name, value in parts.items()}
+
+    result = named(id=b"e", score=1.0, sortkey=b"#-1.5", extra_attributes={b"n": b"-1.5"}, values=[])
+    expected = named(attributes=[], format=Simple(b"STRING"), results=[result], total_results=5, warning=[])
+    reply = search("* SORTBY n WITHSORTKEYS WITHSCORES RETURN 1 n LIMIT 0 1")
+    assert (reply.resp3, reply.resp2) == (expected, [5, b"e", 1.0, b"#-1.5", {b"n": b"-1.5"}])
+
+
+def test_sorting_does_not_change_scores(search: Shards) -> None:
+    _, _, score = search("green NOCONTENT WITHSCORES").resp2
+    assert search("green NOCONTENT WITHSCORES SORTBY n").resp2 == [1, b"e", score] != [1, b"e", 1.0]
+
+
+def test_content_is_read_only_if_it_is_returned(search: Shards) -> None:
+    for line in ("* NOCONTENT SORTBY n", "* LIMIT 0 0", "'*=>[KNN 2 @v $v AS d]' RETURN 1 d"):
+        keys_of(search(arguments(line) + ORIGIN))
+        assert search.reads == 0
+
+
+def test_json_documents_are_returned_by_name_or_by_path(shard: OneShard) -> None:
+    assert shard("FT.CREATE idx ON JSON SCHEMA $.n AS n NUMERIC $.t AS t TEXT") == OK
+    assert shard('JSON.SET a $ {"n":2,"t":"x","l":[1,2]}') == shard('JSON.SET b $ {"n":1,"t":"y"}') == OK
+    assert shard("FT.SEARCH idx y").resp2 == [1, b"b", {b"$": b'{"n":1,"t":"y"}'}]
+    assert list(shard("FT.SEARCH idx y SORTBY n").resp2[2]) == [b"n", b"$"]
+    assert keys_of(shard("FT.SEARCH idx * SORTBY t DESC")) == "b a"
+    assert shard("FT.SEARCH idx x RETURN 4 t $.l[*] AS l").resp2[2] == {b"t": b"x", b"l": b"1"}
+    assert shard("FT.SEARCH idx x RETURN 4 t $.l[*] AS l DIALECT 3").resp2[2] == {b"t": b'["x"]', b"l": b"[1,2]"}
+    assert isinstance(shard("FT.SEARCH idx absent RETURN 1 $["), RespError)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        *(
+            (name, f"{name.upper()} is not supported")
+            for name in (
+                "highlight",
+                "SUMMARIZE",
+                "SLOP",
+                "INORDER",
+                "GEOFILTER",
+                "EXPANDER",
+                "PAYLOAD",
+                "WITHPAYLOADS",
+            )
+        ),
+        ("SCORER DISMAX", "SCORER DISMAX is not supported"),
+        ("LANGUAGE chinese", "`chinese` is not supported"),
+        ("SORTBY v", "SORTBY on a VECTOR field is not supported"),
+        ("OTHER", "Unknown argument `OTHER`"),
+        ("LIMIT 0", "Bad arguments for LIMIT"),
+        ("LIMIT -1 1", "Bad arguments for LIMIT"),
+        ("DIALECT 5", "an integer from 1 to 4"),
+        ("RETURN 2 n", "expected 2 arguments"),
+        ("RETURN 2 n AS", "Bad arguments for AS"),
+        ("FILTER n 1 nan", "`nan` is not a number"),
+        ("FILTER tag 1 2", "Expected a NUMERIC field `tag`"),
+        ("INFIELDS 1 other", "Unknown field `other`"),
+        ("SORTBY other", "Property `other` not loaded nor in schema"),
+        ("SORTBY n SORTBY n", "Multiple SORTBY"),
+        pytest.param("VERBATIM " * 50_000, "50000 arguments", id="arguments"),
+        pytest.param("FILTER n 0 1 " * 101, "100 FILTER options", id="filters"),
+        *(
+            pytest.param(f"{name} 1001 " + " ".join(map(str, range(1001))), f"1000 fields in {name}", id=name)
+            for name in ("RETURN", "INFIELDS")
+        ),
+    ],
+)
+def test_a_bad_option_is_refused_even_if_nothing_matches(search: Shards, options: str, error: str) -> None:
+    assert error in error_of(search([b"absent", *options.encode().split()]))
+
+
+def test_a_page_past_the_last_position_is_refused_and_not_truncated(search: Shards, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "RESULTS_MAX", 4)
+    assert keys_of(search("* LIMIT 3 1")) == "d"
+    assert keys_of(search("red LIMIT 0 100")) == "c a b"
+    assert "limit of 4 results" in error_of(search("* LIMIT 4 1"))
+
+
+def test_a_page_that_is_too_large_is_refused_and_not_truncated(search: Shards, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "RESULT_BYTES_MAX", 4 * limits.FIELD_OVERHEAD_BYTES)
+    assert keys_of(search("* RETURN 1 n LIMIT 0 3")) == "a b c"
+    for line in ("* RETURN 1 n", "* LIMIT 0 1"):
+        assert "limit of 1024 bytes" in error_of(search(line))
+
+
+def texts(count: int, words: list[bytes]) -> dict[bytes, dict[bytes, bytes]]:
+    rng = Random(count)
+    return {b"%d" % key: {b"t": b" ".join(rng.choices(words, k=rng.randrange(1, 9)))} for key in range(count)}
+
+
+@pytest.mark.parametrize(
+    "query", ["red", "red|blue|fox", "~red ~blue", "red (red|b*)=>{$weight: 3}", "red|blue=>{$weight: 0}", "foxes -red"]
+)
+def test_the_best_documents_do_not_depend_on_the_number_of_shards(query: str) -> None:
+    hashes = texts(300, b"red blue black fox foxes pad".split())
+    one, several = (Shards("t TEXT", hashes, count) for count in (1, 4))
+    for limit in ("0 1", "0 10", "25 10"):
+        line = f"'{query}' WITHSCORES LIMIT {limit} DIALECT 2"
+        assert several(line).resp2 == one(line).resp2
+
+
+def skewed() -> Shards:
+    """Most documents of each shard have the term `red`, except on the first, where most have `blue`."""
+    hashes = {}
+    for number in range(300):
+        key = b"%03d" % number
+        is_first_shard, is_usual = crc32(key) % 3 == 0, number % 10 > 0
+        hashes[key] = {b"t": b"blue" if is_first_shard == is_usual else b"red"}
+    return Shards("t TEXT", hashes, 3)
+
+
+def test_a_shard_returns_documents_that_are_best_only_by_the_combined_statistics() -> None:
+    search = skewed()
+    assert keys_of(search("red|blue LIMIT 0 20")) == keys_of(search("blue LIMIT 0 20"))
+
+
+def test_a_shard_loads_few_documents_for_a_small_page() -> None:
+    hashes = texts(2000, b"red blue pad".split())
+    for count, reads_max in ((1, 5), (2, 100)):
+        search = Shards("t TEXT", hashes, count)
+        assert search("red LIMIT 0 5").resp2[0] > 1000
+        assert search.reads <= reads_max
+        assert search.checks > 100
+
+
+@pytest.mark.parametrize(("limit", "value"), [("SURPLUS_MAX", 1), ("RESULT_BYTES_MAX", 1700)])
+def test_surplus_contenders_are_bounded_and_never_fail_a_search(limit: str, value: int, monkeypatch) -> None:
+    search = skewed()
+    monkeypatch.setattr(limits, limit, value)
+    assert len(keys_of(search("red|blue LIMIT 0 2")).split()) == 2
+    assert [len(result.hits) for result in search.results] == [3, 3, 3]
