@@ -26,7 +26,7 @@ import structlog
 from lupa import lua51
 
 from respkv import reply_limit
-from respkv.reply import Reply, RespError
+from respkv.reply import ByProtocol, Reply, RespError
 from respkv.scripting import Ended
 from respkv.scripting.binary import BIT, STRUCT, pack_number, unpack_number
 from respkv.scripting.bytecode import FEW_ARGUMENTS, can_pass_many_arguments
@@ -476,7 +476,9 @@ class ScriptEngine:
             kind = type(reply)
             if kind is int or kind is bytes:
                 return reply
-            if kind is RespError:
+            if kind is ByProtocol:  # it may be an error in only one protocol
+                reply = reply.select(self._protocol)
+            if type(reply) is RespError:
                 raise _CommandError(reply.text)
             return lua_value(self._memory, reply, self._protocol)
         finally:
