@@ -1,7 +1,7 @@
 """Evaluates a parsed path, within limits on its matches and its work.
 
-A path is a sequence of *selectors*. Each turns the nodes that the previous one has selected into new nodes. A *node* is
-a value with a link to its parent, from which its location can be derived.
+A path is a sequence of *path selectors*. Each turns the nodes that the previous one has selected into new nodes. A
+*JSON node* is a value with a link to its parent, from which its location can be derived.
 """
 
 from __future__ import annotations

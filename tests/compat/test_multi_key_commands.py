@@ -36,6 +36,7 @@ STATES_OF_THREE = ("+++", "ttt", "---", "-++", "+-+", "++-", "--+", "w++", "+w+"
 EXEMPT = {
     **dict.fromkeys(("eval", "eval_ro", "evalsha", "evalsha_ro", "fcall", "fcall_ro"), "test_scripts.py"),
     "watch": "test_multi.py",
+    **dict.fromkeys(("json.mget", "json.mset"), "tests/scenarios/cluster/test_json_commands.py"),
     "migrate": "not supported",
     **dict.fromkeys(("ssubscribe", "sunsubscribe"), "test_pubsub.py"),  # their arguments are channels
 }

@@ -19,9 +19,9 @@ from respkv.reply import Reply, RespError
 _json = partial(
     command, keys=(1, 1, 1), group="json", since="1.0.0", complexity="O(N) for N values that the path visits"
 )
-json_read = partial(_json, flags="readonly", access="RO access")
-json_write = partial(_json, flags="write denyoom", access="RW access update")
-json_rewrite = partial(json_write, flags="write", rewrites=True)  # any change may store the whole document again
+json_read = partial(_json, flags="readonly module", access="RO access")
+json_write = partial(_json, flags="write denyoom module", access="RW access update")
+json_rewrite = partial(json_write, flags="write module", rewrites=True)  # any change may store the document again
 
 _SLOW_PARSE_DIVISOR: Final = 16  # parsing takes about this many times as long as loading a string of the same size
 

@@ -234,6 +234,7 @@ def json_resp(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @command(
     "JSON.DEBUG",
     arity=-2,
+    flags="module",
     group="json",
     group_category=False,
     since="1.0.0",
@@ -261,6 +262,8 @@ def json_debug_memory(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(sizes) if path.is_legacy else sizes
 
 
-@command("JSON.DEBUG|HELP", arity=2, flags="readonly", group="json", since="1.0.0", summary="List the subcommands")
+@command(
+    "JSON.DEBUG|HELP", arity=2, flags="readonly module", group="json", since="1.0.0", summary="List the subcommands"
+)
 def json_debug_help(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return [b"MEMORY <key> [path] - reports the stored bytes of each value", b"HELP - lists the subcommands"]

@@ -162,7 +162,7 @@ def _plan_merge(plan: Plan, location: Location, target: Any, patch: Json) -> Non
 
 @json_write(
     "JSON.MERGE",
-    arity=-4,
+    arity=4,
     access="RW update",
     since="2.6.0",
     summary="Apply a JSON Merge Patch to values in a document",
@@ -170,8 +170,6 @@ def _plan_merge(plan: Plan, location: Location, target: Any, patch: Json) -> Non
     syntax="key path value",
 )
 def json_merge(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    if _condition(args[4:]):
-        raise errors.syntax()
     path, patch, plan = compile_path(args[2]), parse_value(db, args[3]), Plan(db, args[1])
     targets = dict(_targets(db, plan, path))
     for location, target in targets.items():

@@ -81,7 +81,7 @@ def test_declared_growth_matches_the_bytes_written_for_a_large_value(tmp_path: P
     assert 50 < written < 150 if COMMANDS[name.encode()].growth is Growth.FEW_BYTES else written > 1 << 20
 
 
-# The keys `h`, `l`, `s`, `x` and `z` hold a hash, a list, a set, a stream and a sorted set.
+# The keys `h`, `j`, `l`, `s`, `x` and `z` hold a hash, a JSON document, a list, a set, a stream and a sorted set.
 COMMANDS_ON_A_LARGE_COLLECTION = (
     "HDEL h 77", "HGETDEL h FIELDS 1 77", "HEXPIRE h 9 FIELDS 1 77", "HPEXPIRE h 9 FIELDS 1 77",
     "HEXPIREAT h 9999999999 FIELDS 1 77", "HPEXPIREAT h 9999999999999 FIELDS 1 77", "HPERSIST h FIELDS 1 77",
@@ -91,6 +91,7 @@ COMMANDS_ON_A_LARGE_COLLECTION = (
     "XREADGROUP GROUP g a COUNT 1 STREAMS x >", "XTRIM x MAXLEN 9999", "ZREM z 77",
     "ZPOPMIN z", "ZPOPMAX z", "BZPOPMIN z 0", "BZPOPMAX z 0", "ZMPOP 1 z MIN", "BZMPOP 0 1 z MIN",
     "ZREMRANGEBYRANK z 5 5", "ZREMRANGEBYSCORE z 7 7", "ZREMRANGEBYLEX z - (1",
+    "JSON.DEL j $.a[7]", "JSON.FORGET j $.a[7]", "JSON.ARRPOP j $.a", "JSON.ARRTRIM j $.a 1 -2", "JSON.CLEAR j $.a[7]",
 )  # fmt: skip
 
 
@@ -101,6 +102,7 @@ def collections(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OneShard]:
     pairs = [number for number in numbers for _ in "sm"]
     for head, items in ((b"HSET h", pairs), (b"RPUSH l", numbers), (b"SADD s", numbers), (b"ZADD z", pairs)):
         shard([*head.split(), *items])
+    shard(b'JSON.SET j $ {"a":[%b]}' % b",".join(numbers))
     with shard.batch():
         stream = shard.db.changing(StreamValue, b"x")
         for number in range(1, 10_000):
