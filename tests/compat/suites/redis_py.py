@@ -7,6 +7,8 @@ environment with its test dependencies (pytest, pytest-asyncio, pytest-timeout, 
 opentelemetry-sdk ...). Some tests depend on the topology of redis-py's own runs, so it is reproduced: a node's
 standalone view on port 6379 and, with `--cluster`, six nodes from port 16379 up, three leaders and three followers.
 With fewer `--nodes`, no node is only a follower.
+
+`--modules` runs the tests of Redis's modules instead, by default those of the JSON commands. They also need ujson.
 """
 
 from __future__ import annotations
@@ -35,10 +37,11 @@ ASYNCIO_FILES = [
     "test_hash.py", "test_scripting.py", "test_lock.py", "test_monitor.py", "test_encoding.py", "test_connection.py",
     "test_connection_pool.py", "test_connect.py", "test_cwe_404.py", "test_keyspace_notifications.py", "test_retry.py",
 ]  # fmt: skip
+MODULE_FILES = ["test_json.py", "test_asyncio/test_json.py"]
 PORT = 6379
 CLUSTER_PORT = 16379
-# Module and TLS tests need their own servers. Replica tests need replicas that reject writes.
-MARKS = "not redismod and not ssl and not replica and not cp_integration and not multidb_integration and not {}"
+# TLS tests need their own server. Replica tests need replicas that reject writes.
+MARKS = "not ssl and not replica and not cp_integration and not multidb_integration and not {}"
 
 
 def run(asked: argparse.Namespace, port: int, nodes: int, log: Path) -> list[Outcome]:
@@ -48,11 +51,13 @@ def run(asked: argparse.Namespace, port: int, nodes: int, log: Path) -> list[Out
     rows.unlink(missing_ok=True)
     command = [asked.python, "-m", "pytest", "-q", "-p", "redis_py_plugin", "-p", "no:cacheprovider", "--tb=line"]
     command += ["--timeout", "300", "--redis-url", f"redis://127.0.0.1:{port}/0", "--protocol", asked.protocol]
-    command += ["--redis-cluster-nodes", str(nodes)]
-    command += ["-m", MARKS.format("onlynoncluster" if asked.cluster else "onlycluster")]
+    command += ["--redis-mod-url", f"redis://127.0.0.1:{port}/0", "--redis-cluster-nodes", str(nodes)]
+    marks = MARKS.format("onlynoncluster" if asked.cluster else "onlycluster")
+    command += ["-m", marks if asked.modules else f"not redismod and {marks}"]
     command += ["-k", "not Sentinel and not SSL"]  # these tests have no marker
     command += ["--continue-on-collection-errors", *asked.pytest]
-    files = asked.files or [*FILES, *(f"test_asyncio/{file}" for file in ASYNCIO_FILES)]
+    core_files = [*FILES, *(f"test_asyncio/{file}" for file in ASYNCIO_FILES)]
+    files = asked.files or (MODULE_FILES if asked.modules else core_files)
     command += [f"tests/{file}" for file in files if (checkout / "tests" / file).exists()]
     path = os.pathsep.join([str(checkout), str(Path(__file__).parent)])
     with log.open("wb") as output:
@@ -75,6 +80,7 @@ def main() -> None:
     parser.add_argument("--python", required=True, help="Python interpreter that runs its tests")
     parser.add_argument("--protocol", choices=["2", "3"], default="3")
     parser.add_argument("--cluster", action="store_true", help="run the cluster tests")
+    parser.add_argument("--modules", action="store_true", help="run the tests of modules")
     parser.add_argument("--nodes", type=int, default=6, help="number of nodes, with --cluster")
     parser.add_argument("--redis", action="store_true", help="run against a real redis-server, for comparison")
     parser.add_argument("--shards", type=int, default=3)
