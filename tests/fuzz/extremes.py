@@ -41,6 +41,8 @@ _STORED = {
     f"XSETID stream 1-{ID_MAX} ENTRIESADDED {INT_MAX}; XGROUP CREATE stream g 0 ENTRIESREAD {INT_MAX}; "
     "XGROUP CREATE full g 0; XREADGROUP GROUP g a STREAMS full >; "
     f"XCLAIM full g a 0 1-1 RETRYCOUNT {INT_MAX} TIME 0",
+    "json": f'JSON.SET document $ {{"a":[{ID_MAX},"b"],"b":1.7e308,"g":"a","0":true,"1":{{"a":{-INT_MAX - 1}}}}}; '
+    f"JSON.SET deep $ {'[' * 128}{']' * 128}; JSON.SET null $ null",
     "hyperloglog": "PFADD counter a b; PFADD dense a; PFDEBUG TODENSE dense; "
     "SET damaged HYLL\1\0\0\0\0\0\0\0\0\0\0\xff\xff",
 }

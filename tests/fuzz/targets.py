@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from tests.fuzz import aggregation, aof, clients, definitions, files, peers, queries, rdb, replication
+from tests.fuzz import aggregation, aof, clients, definitions, documents, files, peers, queries, rdb, replication
 
 Target = Callable[[Random], None]
 
@@ -21,6 +21,8 @@ TARGETS: Final[dict[str, Target]] = {
         clients.dumps,
         clients.configuration,
         definitions.index_definitions,
+        documents.json_texts,
+        documents.json_paths,
         peers.before_the_handshake,
         peers.the_handshake,
         peers.frames_after_the_handshake,
