@@ -25,5 +25,7 @@ def test_the_base_install_searches_all_fields_but_vectors(tmp_path: Path) -> Non
             client.hset("second", mapping={"genre": "novel", "year": 2001, "title": "Running late"})
             assert call("FT.SEARCH", "books", "@genre:{novel} @year:[0 2000] runs", "NOCONTENT") == [1, b"first"]
             assert call("FT.AGGREGATE books * GROUPBY 0 REDUCE SUM 1 @year AS sum") == [1, [b"sum", b"3980"]]
+            call("JSON.SET", "years", "$", "[1979,2001]")
+            assert call("JSON.GET", "years", "$[?(@>2000)]") == b"[2001]"
             with pytest.raises(redis.ResponseError, match=r"pip install 'respkv\[search\]'"):
                 call("FT.CREATE other SCHEMA v VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2")
