@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, Final
 
 from respkv import errors
 from respkv.keyspace.collections import timers
@@ -20,6 +20,8 @@ from respkv.reply_limit import size_of
 from respkv.storage.batch import State, is_expiry
 from respkv.storage.engine import Writer
 from respkv.storage.record import Record, make_record
+
+_PARSING_COST: Final = 16  # parsing JSON takes about this many times as long as loading a string of the same size
 
 
 class CollectionOps(WriteTxn):
@@ -113,6 +115,11 @@ class CollectionOps(WriteTxn):
         collection `key` or, if `key` is None, Pub/Sub messages to publish after the commit."""
         if self._changes is not None:
             self._changes.retain(key, size)
+
+    def before_parsing(self, text_bytes: int) -> None:
+        """Call this before parsing `text_bytes` of JSON. It announces a slow step if the text is large."""
+        if text_bytes * _PARSING_COST >= self.tunables.slow_load_bytes:
+            self.suspender.before_slow_step()
 
     def expire_fields(self, key: bytes, expiries: Iterable[tuple[bytes, int]]) -> None:
         """Sets the expiry times of existing fields of a hash."""

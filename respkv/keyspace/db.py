@@ -20,6 +20,7 @@ from typing import Any, Final, cast
 
 from respkv import errors
 from respkv.keyspace.collection_ops import CollectionOps
+from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.page_cache import PageCache
@@ -94,6 +95,8 @@ class Db(StringOps, CollectionOps):
             assert record is not None
             self.set_record(target, record)
         else:
+            if isinstance(value, DocumentValue):
+                value.text()  # the new key needs an image, and only here can building it be announced as a slow step
             root = self.pages.renamed(value.root, target)
             self._put_root(target, root, self.expire_at_ms(source))
             self.retain(target, self._begin_write().retained.pop(source, 0))
@@ -111,7 +114,7 @@ class Db(StringOps, CollectionOps):
             bytes_max = self.tunables.entry_written_bytes_max
             if value.is_larger_than(bytes_max):
                 raise errors.batch_too_large(bytes_max)
-            self.set_collection(type(value), target, value.content(), self.expire_at_ms(source))
+            self.set_collection(type(value), target, value.exported(), self.expire_at_ms(source))
             if isinstance(value, HashValue):
                 self.expire_fields(target, value.expiries())
             return
@@ -347,6 +350,9 @@ class Database:
 
     def changing(self, kind: type[C], key: bytes, *, whole: bool = True) -> C:
         return self._db.changing(kind, self._prefix + key, whole=whole)
+
+    def before_parsing(self, text_bytes: int) -> None:
+        self._db.before_parsing(text_bytes)
 
     def any_collection(self, key: bytes, *, whole: bool = True) -> Collection | None:
         return self._db.any_collection(self._prefix + key, whole=whole)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from respkv import errors
 from respkv.commands.core.table import command
@@ -23,8 +23,6 @@ json_read = partial(_json, flags="readonly module", access="RO access")
 json_write = partial(_json, flags="write denyoom module", access="RW access update")
 json_rewrite = partial(json_write, flags="write module", rewrites=True)  # any change may store the document again
 
-_SLOW_PARSE_DIVISOR: Final = 16  # parsing takes about this many times as long as loading a string of the same size
-
 
 def no_key() -> RespError:
     return errors.generic("could not perform this operation on a key that doesn't exist")
@@ -39,8 +37,7 @@ def wrong_value(expected: str) -> RespError:
 
 
 def parse_value(db: Db, text: bytes) -> Json:
-    if len(text) >= db.tunables.slow_load_bytes // _SLOW_PARSE_DIVISOR:
-        db.suspender.before_slow_step()
+    db.before_parsing(len(text))
     return parse(text, db.suspender.check)
 
 

@@ -337,7 +337,7 @@ def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if options.pattern is not None:
         found = list(filter(key_matcher(options.pattern), found))
     if options.type_name is not None:
-        found = [key for key in found if (kind := db.type_of(key)) and type_name(kind) == options.type_name]
+        found = [key for key in found if (kind := db.type_of(key)) and type_name(kind).lower() == options.type_name]
     return [b"%d" % next_cursor, found]
 
 

@@ -29,6 +29,9 @@ class Applied:
         self.pages = PageCache(engine, MEMORY_BYTES)
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 
+    def before_parsing(self, text_bytes: int) -> None:
+        """Does nothing, because background work cannot be suspended."""
+
     def find(self, key: bytes) -> Collection | None:
         """The collection stored under `key`; None if there is none. It is valid until the next Raft entry is applied.
         Raises `Damaged` if it is corrupt."""

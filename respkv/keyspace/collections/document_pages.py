@@ -34,6 +34,7 @@ APPEND: Final = 3
 _IMAGE_BYTES_PER_DELTA: Final = 4096  # reading a delta takes less time than parsing this much
 _LONG_DELTAS_MAX: Final = 512  # Bitcask copies a chain's locations whenever it grows
 _JOINED_DIVISOR: Final = 16  # a joined delta is at most this fraction of the image
+_SHRUNK_DIVISOR: Final = 2  # a document that shrinks below this fraction of its image is rewritten, to free the space
 _PARSED_BYTES: Final = {b",": 60, b"{": 200, b"[": 90}
 """The memory of a parsed document beyond its text, for each occurrence of these characters."""
 _UNPARSED: Final = object()
@@ -48,6 +49,7 @@ class Document(Page):
     Attributes:
         size_bytes: the length of the document's current text.
         text: the text, or b"" if the document has changed since it was last serialized.
+        stale: the stored image while `history` has yet to be applied to it, which parsing does; otherwise b"".
         value: the parsed document, or `_UNPARSED`.
         expansion: the estimated memory of `value` for each byte of text; 0 while it is not parsed.
         history: the operations of all stored deltas, from which a joined delta is built; None if there are none.
@@ -58,33 +60,41 @@ class Document(Page):
     value: Any = _UNPARSED
     expansion: float = 0.0
     history: bytearray | None = None
+    stale: bytes = b""
 
     def __len__(self) -> int:
         return 1  # never empty, and never split
 
     @property
     def memory_bytes(self) -> int:
-        return PAGE_BYTES + len(self.text) + self.delta_bytes + int(self.size_bytes * self.expansion)
+        return PAGE_BYTES + len(self.text or self.stale) + self.delta_bytes + int(self.size_bytes * self.expansion)
 
     def rekeyed(self, key: bytes) -> Page:
-        return Document(JSON, key, self.size_bytes, self.text, self.value, self.expansion)
+        return Document(JSON, key, self.size_bytes, self.text, self.value, self.expansion, self.history, self.stale)
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Document:
         image, deltas = records[0].value, [record.value for record in records[1:] if record.value]
         page = cls(JSON, key, len(image), image, base_bytes=len(image))
         if deltas:
-            page.history = bytearray().join(deltas)
-            page.deltas, page.delta_bytes = len(deltas), len(page.history) + DELTA_BYTES * len(deltas)
-            page.parse()
-            for operation in _decode_lines(page.history):
-                page._apply(*operation)
+            history = page.history = bytearray().join(deltas)
+            page.deltas, page.delta_bytes = len(deltas), len(history) + DELTA_BYTES * len(deltas)
+            start = history.rfind(b"\n", 0, -1) + len(b"\n[")
+            page.size_bytes, page.text, page.stale = int(history[start : history.index(b",", start)]), b"", image
         return page
 
     def parse(self) -> None:
-        self.value, self.expansion = _decode(self.text), _expansion(self.text)
+        """Sets `value`, unless the document is parsed already."""
+        if self.expansion:
+            return
+        text, history = (self.stale, self.history) if self.stale else (self.text, None)
+        self.value, self.expansion, self.stale = _decode(text), _expansion(text), b""
+        for operation in _decode_lines(history) if history else ():
+            self._apply(*operation)
 
     def image(self) -> bytes:
+        if self.stale:
+            self.parse()
         if not self.text:
             self.text = serialize(self.value)
         return self.text
@@ -92,7 +102,7 @@ class Document(Page):
     def replace(self, text: bytes) -> None:
         """Replaces the whole document. The next record will be an image."""
         self.size_bytes, self.text, self.value, self.expansion = len(text), text, _UNPARSED, 0.0
-        self.log, self.base_bytes = (), 0
+        self.log, self.base_bytes, self.stale = (), 0, b""
 
     def change(self, growth_bytes: int, code: int, location: Iterable[str | int], *arguments: Any) -> None:
         """Applies an operation to the parsed document and logs it. `growth_bytes` is its effect on `size_bytes`."""
@@ -100,7 +110,7 @@ class Document(Page):
         line = serialize(operation) + b"\n" if self.base_bytes > SMALL_BYTES else b""  # later changes modify the values
         self._apply(*operation)
         self.delta_bytes += len(line)
-        if line and self.delta_bytes <= self.base_bytes:
+        if line and self.delta_bytes <= self.base_bytes <= _SHRUNK_DIVISOR * self.size_bytes:
             self.note(line)
         else:
             self.log, self.base_bytes = (), 0

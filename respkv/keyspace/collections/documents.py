@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
-from respkv.documents.codec import DOCUMENT_BYTES_MAX, Json, serialize, too_large
+from respkv.documents.codec import Json, serialize
 from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE, SPLICE, Document
 from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.values import Collection
@@ -40,28 +39,26 @@ class DocumentValue(Collection):
         return self.size_bytes > bytes_max
 
     def text(self) -> bytes:
-        """The document as compact JSON. Needs no parsing, and no serializing unless the document has changed."""
+        """The document as compact JSON. Needs no parsing or serializing unless the document has changed in part."""
         root = self.root
         if not root.text:
+            self.content()
             root.image()
             self._db.pages.recount(root)
         return root.text
+
+    def exported(self) -> bytes:
+        return self.text()
 
     def content(self) -> Json:
         """The parsed document, which the caller must not modify. Later changes may modify it in place."""
         root = self.root
         if not root.expansion:
+            self._db.before_parsing(root.size_bytes)
             root.parse()
             self._db.pages.recount(root)
         value: Json = root.value
         return value
-
-    def check_growth(self, added_bytes: int, replaced: Iterable[Json] = ()) -> None:
-        """Raises RespError if the document would be too large with `added_bytes` more text and without the values
-        `replaced`. Those are measured only near the limit."""
-        size_bytes = self.size_bytes + added_bytes
-        if size_bytes > DOCUMENT_BYTES_MAX and size_bytes - sum(map(_size, replaced)) > DOCUMENT_BYTES_MAX:
-            raise too_large()
 
     def put(self, location: Location, value: Json) -> None:
         """Replaces the value at `location`, or adds it to an object as the last member."""
