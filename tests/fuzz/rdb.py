@@ -21,6 +21,7 @@ from respkv.reply import OK, RespError
 from respkv.resp.encoder import encode
 from tests.fuzz.clients import run_on_shard
 from tests.fuzz.source import HUGE, NUMBERS, mutate
+from tests.support.module_values import DOCUMENT_PAYLOADS
 from tests.support.packed import FORMS, payload, plain
 
 NOW_MS = 1_700_000_000_000
@@ -35,6 +36,7 @@ COMMANDS = {
     b"set": "SMEMBERS k; SADD k x; SPOP k",
     b"zset": "ZRANGE k 0 -1 WITHSCORES; ZINCRBY k 1 a; ZPOPMIN k",
     b"hash": "HGETALL k; HPTTL k FIELDS 1 a; HSET k x y; HDEL k a",
+    b"ReJSON-RL": "JSON.GET k; JSON.GET k $..*; JSON.SET k $.a 1; JSON.CLEAR k",
     b"stream": (
         "XINFO STREAM k FULL; XINFO GROUPS k; XINFO CONSUMERS k g; XPENDING k g; XPENDING k g - + 9; XRANGE k - +; "
         "XADD k * f v; XREADGROUP GROUP g c STREAMS k >; XREADGROUP GROUP g c STREAMS k 0; XAUTOCLAIM k g d 0 0; "
@@ -71,7 +73,9 @@ def _stream(rng: Random) -> bytes:
 
 def _sample(rng: Random) -> bytes:
     """A payload of any type and encoding, without the large samples."""
-    kind = rng.randrange(4)
+    kind = rng.randrange(5)
+    if kind == 4:
+        return rng.choice(DOCUMENT_PAYLOADS)
     if kind < 2:
         return _stream(rng)
     if kind == 2:

@@ -80,6 +80,9 @@ def write_all_types(client: redis.Redis, prefix: str) -> None:
     client.zadd(f"{prefix}:zset", {item: number for number, item in enumerate(ITEMS)})
     client.hset(f"{prefix}:hash", mapping={"lasting": 1, "expiring": 2})
     client.execute_command("HPEXPIREAT", f"{prefix}:hash", LATER_MS, "FIELDS", 1, "expiring")
+    client.json().set(f"{prefix}:small document", "$", None)
+    client.json().set(f"{prefix}:document", "$", {"count": 0, "items": [item.hex() * 2 for item in ITEMS]})
+    client.json().numincrby(f"{prefix}:document", "$.count", 1)
     client.xadd(f"{prefix}:stream", {"field": "value"})
     client.xgroup_create(f"{prefix}:stream", "group", "0")
     client.xreadgroup("group", "consumer", {f"{prefix}:stream": ">"})
@@ -116,6 +119,7 @@ def source(request, tmp_path_factory) -> Iterator[Source]:
             write_all_types(client, "log")
             client.lpop("base:list", 10)
             client.delete("base:b")
+            client.json().arrpop("base:document", "$.items")
             client.function_load(LIBRARY.format("source"))
             other.mset({"log:other": 1, "plain": 2})
             flushed.set("doomed", 1)
@@ -203,6 +207,7 @@ def test_the_newest_point_equals_the_source(source, cli, url, target):
     assert " UTC (" in output.partition("keys copied")[0]
     assert "no difference" in cli("compare", source.url, "--url", url)
     assert target.execute_command("HPEXPIRETIME", "log:hash", "FIELDS", 1, "expiring") == [LATER_MS]
+    assert (target.json().get("log:document", ".count"), target.json().arrlen("base:document", ".items")) == (1, 5999)
     assert target.fcall("which", 0) == b"source"
     assert target.acl_users() == ["default"]
 

@@ -1,7 +1,8 @@
 """Compares the keys of the source and the target of an import.
 
 The comparison covers values and expiry times. It excludes the encoding of a value and, in a stream's consumer groups,
-the read counter, delivery times and counts, and consumers without pending entries.
+the read counter, delivery times and counts, and consumers without pending entries. In a document, it excludes the order
+of members, which Redis changes when it deletes one, and the difference between 1 and 1.0.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from itertools import chain
 from typing import Any, Final
 
 import hiredis
+import msgspec
 
 from respkv.admin.client import ClientError, parse_info
 from respkv.admin.transfer.copying import OnProgress
@@ -21,7 +23,7 @@ from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.unsupported import unsupported_name
 from respkv.keyspace import hyperloglog, rdb
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
-from respkv.keyspace.values import SET, STREAM, STRING
+from respkv.keyspace.values import JSON, SET, STREAM, STRING, TYPE_NAMES
 from respkv.system.clock import SYSTEM_CLOCK
 
 _SCAN_COUNT: Final = 1000
@@ -111,7 +113,7 @@ def batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes],
 
 
 def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large: bool) -> Iterator[tuple[bytes, str]]:
-    asked, is_same = ("TYPE", partial(is_same_value, source, target)) if large else ("DUMP", _is_same_dump)
+    asked, is_same = ("TYPE", partial(_is_same_large, source, target)) if large else ("DUMP", _is_same_dump)
     commands = [command for name in names for command in (("PTTL", name), (asked, name))]
     theirs, ours = call_both(source, target, commands)
     for at, name in enumerate(names):
@@ -125,6 +127,13 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
             yield name, "different value"
         elif (their_ttl < 0) != (our_ttl < 0) or abs(their_ttl - our_ttl) > _TTL_SLACK_MS:
             yield name, "different expiry"
+
+
+def _is_same_large(source: Pipeline, target: Pipeline, name: bytes, their_kind: bytes, kind: bytes) -> bool:
+    if not their_kind == kind == TYPE_NAMES[JSON].encode():
+        return is_same_value(source, target, name, their_kind, kind)
+    (theirs,), (ours,) = call_both(source, target, [("DUMP", name)])  # a document cannot be read in chunks
+    return bool(checked(theirs) and checked(ours)) and _is_same_dump(name, theirs, ours)
 
 
 def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
@@ -142,12 +151,19 @@ def _content(payload: bytes, now_ms: int) -> Any:
         content = sorted(content)
     elif kind == STREAM:
         content = _stream_content(content)
+    elif kind == JSON:
+        content = msgspec.json.encode(msgspec.json.Decoder(float_hook=_number).decode(content), order="sorted")
     elif kind == STRING:
         content = _string_content(content)
     elif expiries:  # DUMP may include fields that have expired but were not yet deleted
         content = {field: value for field, value in content.items() if expiries.get(field, now_ms) >= now_ms}
         expiries = {field: at_ms for field, at_ms in expiries.items() if field in content}
     return kind, content, expiries
+
+
+def _number(text: str) -> float:
+    number = float(text)
+    return int(number) if number.is_integer() else number
 
 
 def _string_content(value: bytes) -> Any:

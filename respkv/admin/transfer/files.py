@@ -5,7 +5,7 @@ starting with an opcode, and then a CRC-64 of the whole file, or 0 for no checks
 name and its value (see `respkv.keyspace.rdb`); preceding opcodes give its expiry. The type code and the value together
 equal a DUMP payload without its footer.
 
-Values that respkv does not support (module types and arrays) are parsed only far enough to skip them.
+Values that respkv does not support (arrays, and module types other than JSON) are parsed only far enough to skip them.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import IO, Final, NamedTuple, Protocol
 from respkv.admin.transfer import declarations
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
+from respkv.keyspace.rdb import documents, modules
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
 from respkv.keyspace.rdb.values import VALKEY_VERSION, ExpiryTooLate, skip_value
 
@@ -35,9 +36,7 @@ _CHUNK_BYTES: Final = 4 << 20
 _SLOT_INFO, _LIBRARY, _MODULE, _IDLE, _FREQUENCY, _AUX, _SIZES, _EXPIRE_MS, _EXPIRE_S, _DATABASE, _END = (
     0xF4, 0xF5, 0xF7, 0xF8, 0xF9, 0xFA, 0xFB, 0xFC, 0xFD, 0xFE, 0xFF
 )  # fmt: skip
-_MODULE_END, _MODULE_NUMBERS, _MODULE_FLOAT, _MODULE_DOUBLE, _MODULE_STRING = 0, (1, 2), 3, 4, 5
-_MODULE_CODE, _ARRAY_CODE = 7, 28
-_MODULE_NAME_ALPHABET: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_ARRAY_CODE: Final = 28
 _SEARCH_MODULES: Final = ("ft_index0", "Vk-Search")  # of Redis and Valkey
 _EMPTY_METADATA_BYTES: Final = 24  # without an index, it has only the module ID and a few numbers
 _ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)  # the tags of an array's elements
@@ -227,8 +226,8 @@ def stream_database(snapshot: IO[bytes]) -> int:
 
 def _skip_any_value(code: int, source: Reader) -> str:
     """Skips a value, and returns a description of its type or size if respkv does not support it."""
-    if code == _MODULE_CODE:
-        return f"module type {_skip_module_data(source)}"
+    if code == modules.CODE:
+        return _check_module_value(source)
     if code == _ARRAY_CODE and source.version < VALKEY_VERSION:
         _skip_array(source)
         return "type array"
@@ -244,28 +243,24 @@ def _skip_any_value(code: int, source: Reader) -> str:
     )
 
 
-def _skip_module_data(source: Reader) -> str:
-    """Skips a module's value or metadata, and returns the name of its module type.
-
-    The 64-bit module ID encodes that name as nine 6-bit characters, followed by a 10-bit version.
-    """
-    module_id = source.length()
-    while (kind := source.length()) != _MODULE_END:
-        if kind in _MODULE_NUMBERS:
-            source.length()
-        elif kind == _MODULE_STRING:
-            source.skip_strings(1)
-        elif kind in (_MODULE_FLOAT, _MODULE_DOUBLE):
-            source.skip(4 if kind == _MODULE_FLOAT else 8)
-        else:
-            raise rdb.BadFormat
-    return "".join(_MODULE_NAME_ALPHABET[module_id >> shift & 63] for shift in range(58, 9, -6))
+def _check_module_value(source: Reader) -> str:
+    """Like `_skip_any_value`, for a module's value. Only decoding a document shows whether it is supported."""
+    start, name = source.at, modules.skip(source)
+    if name != documents.TYPE_NAME:
+        return f"module type {name}"
+    end, source.at = source.at, start
+    try:
+        documents.decode_document(source)
+    except rdb.BadDocument as error:
+        source.at = end
+        return f"type {name} ({error})"
+    return ""
 
 
 def _skip_module_metadata(source: Reader) -> bool:
     """Skips a module's metadata, and returns whether it holds search indexes."""
     start = source.at
-    name = _skip_module_data(source)
+    name = modules.skip(source)
     return name in _SEARCH_MODULES and source.at - start > _EMPTY_METADATA_BYTES
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from respkv.admin.transfer.files import FileError
 from respkv.keyspace import rdb
-from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
+from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING
 from respkv.system.clock import SYSTEM_CLOCK
 
 STRING_CODE: Final = 0  # the first byte of a string's DUMP payload
@@ -25,7 +25,7 @@ Command = Sequence[Any]
 
 def is_large(payload: bytes) -> bool:
     """Whether `restoring` yields several commands for a DUMP payload."""
-    return len(payload) >= _LARGE_BYTES
+    return len(payload) >= _LARGE_BYTES and not rdb.is_document(payload)  # a document is a single record
 
 
 def string_in(name: bytes, payload: bytes) -> bytes | None:
@@ -36,6 +36,8 @@ def string_in(name: bytes, payload: bytes) -> bytes | None:
 def _load(name: bytes, payload: bytes) -> rdb.Value:
     try:
         return rdb.load(payload, _VALUE_BYTES_MAX)
+    except rdb.BadDocument as error:
+        raise FileError(f"cannot import key {name!r}: {error}") from None
     except (rdb.BadFormat, rdb.BadChecksum):
         raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
 
@@ -47,6 +49,8 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
     """
     options = ("REPLACE",) if replaces else ()
     if not is_large(payload):
+        if len(payload) >= _LARGE_BYTES:  # the target would decode a binary document much more slowly than text
+            payload = rdb.dump(JSON, _load(name, payload).content)
         yield "RESTORE", name, expire_ms, payload, "ABSTTL", *options
         return
     first, rest = _split_value(name, _load(name, payload))

@@ -3,7 +3,7 @@
 The log is not replayed on the target. There, keys would expire before later commands renew them, a command could span
 shards or be lost in a failover, FLUSHALL would delete unrelated data, and an error would leave a partial import.
 
-An *unsupported key*, such as one of a module type, is represented by a placeholder string, so that DEL, RENAME and
+An *unsupported key*, such as a Bloom filter, is represented by a placeholder string, so that DEL, RENAME and
 expiry apply to it. The placeholders that remain at the end are reported. A key whose name respkv does not accept
 has an *alias* during the replay.
 """

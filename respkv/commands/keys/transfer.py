@@ -196,7 +196,7 @@ def payload_of(db: Db, key: bytes) -> bytes | None:
     if isinstance(value, HashValue):
         return rdb.dump(HASH, value.content(), {field: at_ms - db.ahead_ms for field, at_ms in value.expiries()})
     if value is not None:
-        return rdb.dump(value.type, value.content())
+        return rdb.dump(value.type, value.exported())
     string = db.string(key)
     return None if string is None else rdb.dump(STRING, string)
 
@@ -251,7 +251,7 @@ def _load(db: Db, payload: bytes, value_bytes_max: int) -> rdb.Value:
     """Decodes the payload of RESTORE. Raises RespError if it is invalid or expands beyond `value_bytes_max`."""
     items_max = max(RESTORED_ITEMS_MAX, len(payload))
     try:
-        return rdb.load(payload, value_bytes_max, items_max, db.suspender.check)
+        return rdb.load(payload, value_bytes_max, items_max, db.suspender.check, db.before_parsing)
     except rdb.BadChecksum:
         raise errors.generic("DUMP payload version or checksum are wrong") from None
     except rdb.TooLarge:
@@ -259,6 +259,8 @@ def _load(db: Db, payload: bytes, value_bytes_max: int) -> rdb.Value:
             f"Bad data format: the payload expands to more than {value_bytes_max} bytes or {items_max} elements; "
             "write the value with several commands"
         ) from None
+    except rdb.BadDocument as error:
+        raise errors.generic(f"Bad data format: {error}") from None
     except rdb.BadFormat:
         raise errors.generic("Bad data format") from None
 
@@ -297,6 +299,8 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ttl_ms = integer(args[2])
     if ttl_ms < 0:
         raise errors.generic("Invalid TTL value, must be >= 0")
+    if rdb.is_document(payload):
+        ctx.require_documents()
     value = _load(db, payload, ctx.value_bytes_max)
     if ttl_ms:
         ttl_ms = wrap64(ttl_ms + (db.ahead_ms if options.absolute else db.now_ms))

@@ -14,18 +14,19 @@ for a stream with entries that XNACK has released. We read versions up to 14, an
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from crcmod import mkCrcFun
 
+from respkv.keyspace.rdb.documents import BadDocument, is_document
 from respkv.keyspace.rdb.streams import CODE_WITH_RELEASED
 from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_string, never_suspend
 from respkv.keyspace.rdb.values import EXPIRING_HASH, Value, decode_value, encode_value
 from respkv.keyspace.suspension import Check
 
-__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "TooLarge", "Value", "crc64", "dump",
-           "dump_libraries", "load", "load_libraries", "version_of", "with_footer"]  # fmt: skip
+__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadDocument", "BadFormat", "TooLarge", "Value", "crc64",
+           "dump", "dump_libraries", "is_document", "load", "load_libraries", "version_of", "with_footer"]  # fmt: skip
 
 VERSION: Final = 10
 _VERSIONS_OF_CODES: Final = {EXPIRING_HASH: 12, CODE_WITH_RELEASED: 14}
@@ -44,7 +45,7 @@ class BadChecksum(Exception):
 
 def dump(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> bytes:
     """Encodes a value as a DUMP payload. `value_type` is respkv's type code. `content` is a string's bytes, the
-    elements of a list or set, the pairs of a hash or sorted set, or a stream's
+    elements of a list or set, the pairs of a hash or sorted set, a document's text, or a stream's
     `[metadata, entries, consumer group state]`. `expiries` holds the field expiries of a hash, in Unix milliseconds."""
     code, body = encode_value(value_type, content, expiries)
     return with_footer([bytes((code,)), body], _VERSIONS_OF_CODES.get(code, VERSION))
@@ -93,16 +94,24 @@ def load_libraries(payload: bytes, value_bytes_max: int) -> list[bytes]:
     return codes
 
 
-def load(payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend) -> Value:
+def load(
+    payload: bytes,
+    value_bytes_max: int,
+    items_max: int = UNLIMITED,
+    check: Check = never_suspend,
+    before_parsing: Callable[[int], None] = never_suspend,
+) -> Value:
     """Decodes a DUMP payload to its type, its content and, for a hash, its field expiries. `check` is called
-    periodically, so that the caller can yield to the event loop.
+    periodically, so that the caller can yield to the event loop, and `before_parsing` with the size of a document.
 
     Raises:
         BadChecksum: the footer is invalid.
         BadFormat: the value is malformed, or is an empty collection.
+        BadDocument: a kind of BadFormat that says what is wrong with a document.
         TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` compactly encoded elements.
     """
     source = _without_footer(payload, value_bytes_max, items_max, check)
+    source.before_parsing = before_parsing
     value = decode_value(source.take(1)[0], source)
     if not value.content and type(value.content) is not bytes:
         raise BadFormat

@@ -15,6 +15,7 @@ strings above `_COMPRESS_BYTES_MAX` are not compressed, so that DUMP does not bl
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from mmap import mmap
 from typing import Final
 
@@ -32,8 +33,8 @@ _LZF_RATIO_MAX: Final = 264 // 3 + 1  # three bytes of LZF expand to at most 264
 UNLIMITED: Final = 1 << 62
 
 
-def never_suspend() -> None:
-    """A no-op `check` callback, for a caller that cannot yield to the event loop."""
+def never_suspend(_size_bytes: int = 0) -> None:
+    """A no-op `check` or `before_parsing` callback, for a caller that cannot yield to the event loop."""
 
 
 class BadFormat(Exception):
@@ -90,6 +91,7 @@ class Reader:
             memory.
         available_items: the remaining budget for the elements of listpacks and the other compact encodings.
         check: called before each compact encoding is parsed, so that a slow command can yield to the event loop.
+        before_parsing: called with the size of a document before it is parsed, which cannot be interrupted.
         longest_bytes: the decoded length of the longest string that was skipped.
     """
 
@@ -109,6 +111,7 @@ class Reader:
         self.available_bytes = available_bytes
         self.available_items = available_items
         self.check = check
+        self.before_parsing: Callable[[int], None] = never_suspend
         self.longest_bytes = 0
         self._data = data
         self._end = end

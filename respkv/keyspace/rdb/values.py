@@ -8,6 +8,7 @@
 | 3          | sorted set | count, pairs of member and score as text               | to 3.2   |
 | 4          | hash       | count, pairs of field and value                        |          |
 | 5          | sorted set | count, pairs of member and score (f64)                 | 4.0      |
+| 7          | document   | see `respkv.keyspace.rdb.documents`                    |          |
 | 9          | hash       | a zipmap                                               | to 2.4   |
 | 10         | list       | a ziplist                                              | to 3.0   |
 | 11         | set        | an intset                                              |          |
@@ -24,9 +25,10 @@
 | 24         | hash       | base (i64), count, triples of delay, field and value   | 7.4      |
 | 25         | hash       | base (i64), a listpack of fields, values and expiries  | 7.4      |
 
-We read all of these. We write 0, 1, 2, 4 and 5, which every Redis since 4.0 reads, 19 or 27 for a stream, and 24 for a
-hash with field expiries. Expiries are Unix times in milliseconds; "no expiry" is 0, or -1 in code 22. A delay is
-encoded as a length: the expiry is `base + delay - 1`, and a delay of 0 means no expiry. Numbers are little endian.
+We read all of these. We write 0, 1, 2, 4 and 5, which every Redis since 4.0 reads, 7 for a document, 19 or 27 for a
+stream, and 24 for a hash with field expiries. Expiries are Unix times in milliseconds; "no expiry" is 0, or -1 in code
+22. A delay is encoded as a length: the expiry is `base + delay - 1`, and a delay of 0 means no expiry. Numbers are
+little endian.
 """
 
 from __future__ import annotations
@@ -37,10 +39,11 @@ from math import isnan
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from respkv.keyspace.rdb import streams
+from respkv.keyspace.rdb import modules, streams
+from respkv.keyspace.rdb.documents import decode_document, encode_document
 from respkv.keyspace.rdb.packed import intset, listpack, reserve, unpack, ziplist, zipmap
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
-from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
+from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING
 
 _CODES: Final = {STRING: 0, LIST: 1, SET: 2, HASH: 4, SORTED_SET: 5}
 EXPIRING_HASH: Final = 24
@@ -64,7 +67,7 @@ class ExpiryTooLate(BadFormat):
 
 class Value(NamedTuple):
     """A decoded value. `content` is `bytes` for a string, a list for a list or set, a dict for a hash or sorted set,
-    and `[metadata, entries, consumer group state]` for a stream."""
+    `[metadata, entries, consumer group state]` for a stream, and compact JSON text for a document."""
 
     type: int  # see `respkv.keyspace.values`
     content: Any
@@ -74,12 +77,14 @@ class Value(NamedTuple):
 def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> tuple[int, bytes]:
     """Returns a value's RDB type code and its RDB encoding.
 
-    `content` is a string's bytes, a stream's `[metadata, entries, consumer group state]`, or an iterable of a
-    collection's items. For a hash these are (field, value) pairs, and for a sorted set (member, score) pairs.
-    `expiries` holds the field expiries of a hash.
+    `content` is a string's bytes, a document's text, a stream's `[metadata, entries, consumer group state]`, or an
+    iterable of a collection's items. For a hash these are (field, value) pairs, and for a sorted set (member, score)
+    pairs. `expiries` holds the field expiries of a hash.
     """
     if value_type == STRING:
         return _CODES[STRING], encode_string(content)
+    if value_type == JSON:
+        return modules.CODE, encode_document(content)
     if value_type == STREAM:
         return streams.encode_stream(content)
     if expiries:
@@ -250,6 +255,7 @@ _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     3: (SORTED_SET, _old_sorted_set),
     4: (HASH, _hash),
     5: (SORTED_SET, _sorted_set),
+    modules.CODE: (JSON, decode_document),
     9: (HASH, lambda source: _pairs(unpack(source, zipmap))),
     10: (LIST, lambda source: unpack(source, ziplist)),
     11: (SET, lambda source: unpack(source, intset)),

@@ -312,7 +312,7 @@ def _object(call: Call, router: SlotRouter) -> Reply:
 def _describe(db: Db, key: bytes, collection: Collection | None, idle_s: int) -> Reply:
     value = db.string(key) if collection is None else None
     if collection is not None and db.exists(key):
-        encoding, written = db.encodings.of(collection), rdb.dump(collection.type, collection.content())
+        encoding, written = db.encodings.of(collection), rdb.dump(collection.type, collection.exported())
     elif value is not None:
         encoding, written = string_encoding(db, key, value), rdb.dump(STRING, value)
     else:

@@ -252,7 +252,7 @@ def _store_copy(db: Db, key: bytes, payload: bytes, at_ms: int) -> None:
 
     A key or hash field that had not expired on its own shard does not expire here, even if the shards' clocks differ.
     """
-    value = rdb.load(payload, VALUE_BYTES_MAX, check=db.suspender.check)
+    value = rdb.load(payload, VALUE_BYTES_MAX, check=db.suspender.check, before_parsing=db.before_parsing)
     earliest_ms = db.now_ms - db.ahead_ms + 1
     expiries = {field: max(field_ms, earliest_ms) for field, field_ms in value.expiries.items()}
     expire_at_ms = NO_EXPIRY if at_ms == NO_EXPIRY else max(at_ms, earliest_ms) + db.ahead_ms
