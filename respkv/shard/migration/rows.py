@@ -1,7 +1,8 @@
 """Reads the stored records of single keys for a copy attempt, as the rows or chunks that the target writes.
 
 Values are not decoded, except for the root of a large collection, which holds the collection id of its pages. The
-target gets those pages under another id, and the collection's name page together with each copy of its root.
+target gets those pages under another id, and the collection's name page together with each copy of its root. Once
+the target has a large string or document, it gets only the deltas, until the source rewrites the value.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from hashlib import blake2b
 from respkv.keyspace.collections.tree import collection_id_and_last, with_collection_id
 from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import COLLECTION_ID_BYTES, PAGES_BUCKET, TYPE, client_key, page_key, parse_page_key
-from respkv.keyspace.values import STRING, TREE_FLAG
+from respkv.keyspace.values import JSON, STRING, TREE_FLAG
 from respkv.shard.protocol.migration import Chunk, Row
 from respkv.storage import delta
 from respkv.storage.engine import LargeValueReader, Reader
@@ -53,7 +54,7 @@ class RowReader:
         self.new_collections: list[tuple[bytes, int]] = []
         self._engine = engine
         self._salt = b"%d %d %d" % (attempt.migration, attempt.term, attempt.counter)
-        self._streamed: dict[bytes, int | None] = {}  # the base version of each large string that the target has
+        self._streamed: dict[bytes, int | None] = {}  # the base version of each large value that the target has
 
     def clone(self) -> RowReader:
         """Returns a reader in the same state, whose reads do not affect this one."""
@@ -71,7 +72,7 @@ class RowReader:
         """Returns the rows that bring the target's copy of the stored key, timer or page `key` up to date."""
         if self._streamed:
             if self._is_streamed(key):
-                return [self._string_delta(key)]
+                return [self._joined_delta(key)]
             self._streamed.pop(key, None)
         engine = self._engine
         bucket = engine.bucket_of(key)
@@ -83,6 +84,8 @@ class RowReader:
             key = page_key(self.staged_ids[collection_id], number)
         elif records[0].type & TREE_FLAG and records[0].type != TYPE:
             return self._root_rows(key, records)
+        elif records[0].type == JSON and self._may_follow_by_deltas(records[0]):
+            self._streamed[key] = engine.base_version(key)
         return [(key, *record) for record in records]
 
     # -- large collections
@@ -100,7 +103,10 @@ class RowReader:
         """Returns a new id for each copy attempt: the target may still be sweeping the pages of an earlier one."""
         return blake2b(collection_id + self._salt, digest_size=COLLECTION_ID_BYTES).digest()
 
-    # -- large strings
+    # -- large strings and documents
+
+    def _may_follow_by_deltas(self, base: Record) -> bool:
+        return len(base.value) >= self._engine.tunables.migration_large_key_bytes and base.expire_ms <= delta.EXPIRY_MAX
 
     def open_stream(self, key: bytes) -> StringStream | None:
         """Starts reading a large string in chunks. Returns None if `key` must be read with `read`. Raises OSError."""
@@ -118,16 +124,19 @@ class RowReader:
         self._streamed[stream.key] = stream.base_version
 
     def forget_streamed(self, databases: frozenset[int]) -> None:
-        """Records that the target loses its large strings in `databases`, so that they are sent whole again."""
+        """Records that the target loses its large values in `databases`, so that they are sent whole again."""
         self._streamed = {key: base for key, base in self._streamed.items() if client_key(key)[0] not in databases}
 
     def _is_streamed(self, key: bytes) -> bool:
-        """Whether the target has a large string that differs from the current one only by deltas."""
+        """Whether the target has a large value that differs from the current one only by deltas."""
         return key in self._streamed and self._streamed[key] == self._engine.base_version(key)
 
-    def _string_delta(self, key: bytes) -> Row:
-        """Joins all deltas of a string. Applying those that the target's copy already includes changes nothing."""
+    def _joined_delta(self, key: bytes) -> Row:
+        """Joins all deltas of a value. Applying those that the target's copy already includes changes nothing."""
         expire_ms = self._engine.stored_expiry(key) or 0
+        if self._engine.type_of(key) == JSON:
+            history = b"".join(self._engine.deltas_of(key))
+            return key, JSON, delta.flagged(expire_ms, joined=bool(history), empty=not history), history
         length, pieces = delta.combine(0, self._engine.deltas_of(key))
         if not length:
             return key, STRING, delta.flagged(expire_ms, empty=True), b""
