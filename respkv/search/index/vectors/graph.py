@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 from pyroaring import BitMap
-from usearch.index import Index, MetricKind, ScalarKind
+from usearch.index import Index, MetricKind, ScalarKind  # type: ignore[attr-defined]  # documented, but re-exported
 
 from respkv.search.index.vectors.rows import Array, Rows
 from respkv.search.schema import VectorField
@@ -69,6 +69,6 @@ class Graph:
         return BitMap.union(BitMap(nodes), *(self._copies[node] for node in nodes if node in self._copies)), distances
 
     def _search_nodes(self, query: Array, width: int) -> tuple[list[int], Array]:
-        self._index.expansion_search = width
+        self._index.expansion_search = width  # type: ignore[misc]  # mypy misses the setter
         matches = self._index.search(query, width, threads=1, dtype=self._scalar)
         return matches.keys.tolist(), np.asarray(matches.distances)
