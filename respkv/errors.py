@@ -381,6 +381,11 @@ def index_building(name: str, progress: float) -> RespError:
     return RespError(f"{_INDEX_BUILDING}{name} is being built ({progress:.0%} done on one shard); retry later")
 
 
+def query_running() -> RespError:
+    """A shard's reply to a slow query. The client's node polls again, so no client sees it."""
+    return RespError("TRYAGAIN the query is still running")
+
+
 def is_index_building(reply: object) -> bool:
     return isinstance(reply, RespError) and reply.text.startswith(_INDEX_BUILDING)
 

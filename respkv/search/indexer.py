@@ -29,6 +29,7 @@ from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.contents import Contents
 from respkv.search.index import Index, NotIndexable
+from respkv.search.pin import Pin
 from respkv.search.schema import Definition
 from respkv.storage.errors import Damaged
 
@@ -51,6 +52,7 @@ class Indexer:
         failures: why each document that cannot be indexed was left out, oldest first.
         is_broken: indexing has hit a bug, so the index cannot be trusted.
         queries: the number of queries that are using the index. It must not change while there are any.
+        pin: that of the slow query that is using the index in the background. Only that query may change the index.
     """
 
     def __init__(self, definition: Definition, db: Db, *, is_empty: bool = False) -> None:
@@ -60,6 +62,7 @@ class Indexer:
         self.failures: dict[bytes, str] = {}
         self.is_broken = False
         self.queries = 0
+        self.pin: Pin | None = None
         self._db = db
         self._scan = None if is_empty else db.engine.scan(buckets_of(0))
         self._scanned: dict[bytes, None] = {}  # found by the scan, and not indexed yet
@@ -84,6 +87,11 @@ class Indexer:
         staged, self._staged = self._staged, set()
         self.mark(staged)
         self._hidden = None
+        self.unpin()
+
+    def unpin(self) -> None:
+        if self.pin is not None:
+            self.pin.is_lost, self.pin = True, None
 
     # -- the state
 
@@ -106,6 +114,12 @@ class Indexer:
     @property
     def has_work(self) -> bool:
         return not self.is_broken and (bool(self.pending) or self.is_building or self.index.has_upkeep)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether writes must wait, because too many keys are pending or a slow query could never catch up."""
+        is_awaited = self.pin is not None and not self.pin.is_ready
+        return len(self.pending) > (0 if is_awaited else self._db.tunables.index_pending_keys_max)
 
     @property
     def memory_bytes(self) -> int:
@@ -212,8 +226,8 @@ class Indexer:
 
     def is_current(self, now_ms: int) -> bool:
         """Whether a read at the time `now_ms` can use the index as it is."""
-        is_behind = self.pending or self.is_building or self._in_progress is not None or self._unreadable
-        return not is_behind and next(self._due_keys(now_ms), None) is None
+        is_stale = self.pending or self.is_building or self._in_progress is not None or self._unreadable
+        return not is_stale and next(self._due_keys(now_ms), None) is None
 
     def catch_up(self, db: Db, check: Check) -> None:
         """Makes the index equal to what `db` holds, including the changes of its open write transaction.
@@ -265,6 +279,7 @@ class Indexer:
         """Gives up the index after an unexpected exception."""
         log.error("index_failed", index=printable(self.definition.name), exc_info=bug)
         self.is_broken = True
+        self.unpin()
         self.pending.clear()
 
     def require_intact(self) -> None:

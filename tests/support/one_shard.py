@@ -14,7 +14,8 @@ from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import RECORDS_BUCKET
 from respkv.reply import RespError
-from respkv.shard.state.indexes import IndexAccess, Indexes
+from respkv.shard.state.index_access import IndexAccess
+from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.script_calls import NoServer, ScriptHost
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.clock import stopped_clock

@@ -74,7 +74,7 @@ class Scripts(Protocol):
 
 
 class Indexes(Protocol):
-    """A replica's search indexes, for the FT commands. `respkv.shard.state.indexes` implements this."""
+    """A replica's search indexes, for the FT commands. `respkv.shard.state.index_access` implements this."""
 
     def authorize(self, definition: Definition, args: list[bytes], *, writes: bool = False) -> None: ...
 

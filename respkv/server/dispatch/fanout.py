@@ -1,27 +1,20 @@
-"""Executes a command whose parts run independently on several shards, such as DBSIZE or FT.SEARCH."""
+"""Executes a command whose parts run independently on several shards, such as DBSIZE."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
-from typing import Final
-
-from respkv import errors
 from respkv.commands.core.fanout import FanOut, Part
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call, internal_error
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.events.flushes import FLUSHES, flush_logger
 from respkv.server.routing import SlotRouter
+from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import Caller, finish
-
-RETRY_S: Final = 0.05
 
 
 class FanOutCall(Caller):
@@ -59,15 +52,18 @@ class FanOutCall(Caller):
         self._values: list[Reply] = [None] * len(parts)
         self._meter = Meter(handles[parts[0][0]].tunables)
         for token, (shard, args) in enumerate(parts):
-            handle = handles[shard]
-            handle.command_counts[call.session.cluster_view] += 1
-            if call.spec.is_write or has_writes_in_flight(call.connection, call.batch, handle):
-                handle.write(self, token, for_shard(call.session, args))
-            else:
-                handle.read(self, token, for_shard(call.session, args))
+            handles[shard].command_counts[call.session.cluster_view] += 1
+            self._send(handles[shard], token, for_shard(call.session, args))
         if self._strategy.iterates_keyspace and self.pending > 1:
             self._hold_client()
         finish(self)
+
+    def _send(self, handle: ShardHandle, token: int, args: list[bytes]) -> None:
+        call = self._call
+        if call.spec.is_write or has_writes_in_flight(call.connection, call.batch, handle):
+            handle.write(self, token, args)
+        else:
+            handle.read(self, token, args)
 
     def _hold_client(self) -> None:
         self._holds = True
@@ -91,26 +87,3 @@ class FanOutCall(Caller):
             self._log(reply)
         call.batch.put(call.token, reply)
         finish(call.batch)
-
-
-class IndexQueryCall(FanOutCall):
-    """A read of a search index. While a shard is building that, it is repeated until the request timeout."""
-
-    __slots__ = ("_deadline", "_gate", "_now")
-
-    def __init__(self, call: Call, strategy: FanOut, router: SlotRouter, gate: Gate, now: Callable[[], float]) -> None:
-        super().__init__(call, strategy, router)
-        self._gate = gate
-        self._now = now
-        self._deadline = now() + router.handles[0].timeout_s
-
-    def done(self) -> None:
-        is_building = any(map(errors.is_index_building, self._values))
-        if is_building and self._now() < self._deadline and not self.client.closing:
-            self._hold_client()
-            asyncio.get_running_loop().call_later(RETRY_S, self._gate.run, self._retry)
-        else:
-            super().done()
-
-    def _retry(self) -> None:
-        self.submit(self._router.split(self._strategy, self._call.args, self._router.owning_handles))

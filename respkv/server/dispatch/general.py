@@ -43,7 +43,7 @@ from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard import CrossShardRoute
 from respkv.server.dispatch.cross_shard_wait import CrossShardWait
 from respkv.server.dispatch.documents import DocumentsCheck
-from respkv.server.dispatch.fanout import FanOutCall, IndexQueryCall
+from respkv.server.dispatch.fanout import FanOutCall
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
     Hooks,
@@ -53,6 +53,7 @@ from respkv.server.dispatch.hooks import (
     for_shard,
     is_restricted_script,
 )
+from respkv.server.dispatch.index_query import IndexQueryCall
 from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
     NOT_LOCAL,
@@ -414,10 +415,10 @@ class GeneralRoute:
         if spec.is_write:
             for shard, _ in parts:
                 check_admission(router.handles[shard], spec, call.args)
-        self._timekeeper.is_remote = True
         if spec.group == "search" and spec.is_readonly:
-            IndexQueryCall(call, strategy, router, self._gate, self._now).submit(parts)
+            IndexQueryCall(call, strategy, router, self._gate, self._timekeeper).submit(parts)
         else:
+            self._timekeeper.is_remote = True
             FanOutCall(call, strategy, router).submit(parts)
         return LATER
 

@@ -107,6 +107,11 @@ class Timekeeper:
         if seconds >= self.slow_s:
             self._record_slow(connection, spec, args, seconds)
 
+    def waited(self, connection: Connection, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
+        """Records the whole time of a command that may have run in the background."""
+        if seconds >= self.slow_s:
+            self._record_slow(connection, spec, args, seconds)
+
     def called(self, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
         """Records the time of a command called by a script. Times below `COSTLY_S` are averaged with batched calls."""
         stats = self.stats

@@ -21,7 +21,7 @@ from respkv.shard.protocol import transaction
 from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP, is_valid_block, is_valid_withdraw
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
 from respkv.shard.protocol.migration import SLOTS_OP, STAGE_OP
-from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of, database_of
+from respkv.shard.protocol.runs import AS_OP, BY_OP, QUERY_OP, command_of, database_of
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, transaction_of
 
 EXPIRE_OP: Final = b"\0expire"
@@ -69,6 +69,10 @@ def _is_read_transaction(args: list[bytes]) -> bool:
     return transaction.is_read(args, can_read)
 
 
+def _is_query(args: list[bytes]) -> bool:
+    return len(args) > 2 and (args[2] == AS_OP or args[2] in COMMANDS) and can_read(args[2:])
+
+
 def _are_numbers(texts: list[bytes]) -> bool:
     return all(text.isdigit() and len(text) <= VERSION_DIGITS_MAX for text in texts)
 
@@ -93,6 +97,7 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
         is_read=lambda args: len(args) > 2 and args[2] in COMMANDS and uses_indexes(args[2:]) and can_read(args[2:]),
         growth=lambda args: growth_of(args[2:]),
     ),
+    QUERY_OP: Operation(is_valid=_is_query, is_read=_is_query, growth=_no_growth),
     EXEC_OP: Operation(
         is_valid=lambda args: transaction.is_valid(args, can_run),
         is_read=_is_read_transaction,

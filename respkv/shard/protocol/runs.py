@@ -69,6 +69,9 @@ def wrap_like(sent: list[bytes], args: list[bytes]) -> list[bytes]:
 AS_OP: Final = b"\0as"
 """`AS_OP, user, command...` wraps a script or FT command, or a transaction with one, of a restricted ACL user."""
 
+QUERY_OP: Final = b"\0query"
+"""`QUERY_OP, ticket, command...` wraps a read of a search index (`respkv.shard.state.slow_queries`), or its `AS_OP`."""
+
 
 class Puts(msgspec.Struct, array_like=True, tag=0, gc=False):
     """Plain SETs (without options) in columns. `sizes[i]` is the length of the i-th record in `records`."""

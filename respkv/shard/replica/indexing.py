@@ -1,4 +1,4 @@
-"""Runs the background work of a replica's search indexes (`respkv.shard.state.indexes`), one time slice at a time."""
+"""Runs a replica's background indexing and its slow queries, one time slice at a time."""
 
 from __future__ import annotations
 
@@ -12,6 +12,11 @@ from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
     from respkv.shard.handle import ShardHandle
+    from respkv.shard.state.machine import Machine
+
+
+def _has_work(machine: Machine) -> bool:
+    return machine.indexes.has_work or bool(machine.slow_queries)
 
 
 class IndexingTask:
@@ -26,24 +31,28 @@ class IndexingTask:
     def start(self) -> None:
         """Starts the task if there is work and it is not running."""
         machine = self._handle.state.writer
-        if (self._task is None or self._task.done()) and machine is not None and machine.indexes.has_work:
+        if (self._task is None or self._task.done()) and machine is not None and _has_work(machine):
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def stop(self) -> None:
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        if self._handle.state.writer is not None:
-            self._handle.state.writer.indexes.stop()
+        if (machine := self._handle.state.writer) is not None:
+            machine.slow_queries.clear()
+            machine.indexes.stop()
 
     async def _run(self) -> None:
-        assert self._handle.state.writer is not None
-        indexes = self._handle.state.writer.indexes
+        machine = self._handle.state.writer
+        assert machine is not None
+        indexes = machine.indexes
         try:
             with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
-                while indexes.has_work:
+                while _has_work(machine):
                     await self._worker.pause()
-                    indexes.advance()
+                    if not indexes.is_in_use:
+                        indexes.advance()
+                        machine.slow_queries.advance(may_begin=not indexes.is_suspended)
                     if self._handle.leader_role is not None and self._handle.leader_role.has_waiting_writes:
                         self._handle.wake()
         except Exception as error:  # noqa: BLE001 - nothing awaits this task

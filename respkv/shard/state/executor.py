@@ -20,7 +20,9 @@ from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.orphans import remove_orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MISS, Observed
+from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.system import SystemRecord, decision_key
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
 from respkv.scripting import Ended
@@ -39,15 +41,28 @@ from respkv.shard.protocol.operations import (
     keys_of,
     lookup_keys,
 )
-from respkv.shard.protocol.runs import AS_OP, BY_OP, CLUSTERED, TENTATIVE, LargePut, Ops, Puts, Run, database_of
+from respkv.shard.protocol.runs import (
+    AS_OP,
+    BY_OP,
+    CLUSTERED,
+    QUERY_OP,
+    TENTATIVE,
+    LargePut,
+    Ops,
+    Puts,
+    Run,
+    database_of,
+)
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
-from respkv.shard.state.indexes import IndexAccess, Indexes
+from respkv.shard.state.index_access import IndexAccess
+from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.migration import MigrationOps
 from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.reply_budget import Admit, bounded, replies_or_size
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import LookupCounts, MachineSettings
+from respkv.shard.state.slow_queries import SlowQueries
 from respkv.shard.state.wait_queues import Served, WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.errors import Damaged, StorageError
@@ -110,6 +125,7 @@ class Executor:
         wait_queues: WaitQueues,
         watches: Watches,
         indexes: Indexes,
+        slow_queries: SlowQueries,
         settings: MachineSettings,
         lookups: LookupCounts,
         clock: Clock,
@@ -120,7 +136,8 @@ class Executor:
             require_documents=settings.require_documents,
         )
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
-        self.context.indexes = IndexAccess(indexes, self.scripts.host, settings.script_server)
+        self.index_access = self.context.indexes = IndexAccess(indexes, self.scripts.host, settings.script_server)
+        self.slow_queries = slow_queries
         self.migration = MigrationOps(db, self.scripts, settings)
         self.watches = watches
         self.recent_writes = RecentWrites(db.engine.applied)
@@ -137,6 +154,7 @@ class Executor:
         self._handlers: dict[bytes, Callable[[list[bytes], Db], Reply]] = {  # one for each row of `OPERATIONS`
             BY_OP: self._run_by,
             AS_OP: self._run_as,
+            QUERY_OP: self._run_query,
             EXEC_OP: self._exec,
             WATCH_OP: lambda args, _: self.watches.issue(db, args[1:]),
             BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded, settings.script_server.has),
@@ -412,6 +430,24 @@ class Executor:
             return self.run_command(args[2:], db)
         finally:
             host.user = outer
+
+    def _run_query(self, args: list[bytes], db: Db) -> Reply:
+        ticket, command, is_read = args[1], args[2:], self._db.batch is None
+
+        def run_in_place() -> Reply:
+            if is_read:
+                raise ReadNeedsLog
+            return self.run_command(command)
+
+        if ticket:
+            return self.slow_queries.poll(ticket, command, run_in_place)
+        try:
+            with self.index_access.briefly(self._db):
+                return self.run_command(command, db)
+        except ReadTooSlow:
+            if is_read and db.engine.expiring_count:  # in the background, keys expire by the last entry's timestamp
+                raise
+            return errors.query_running()
 
     def _exec(self, args: list[bytes], _db: Db) -> Reply:
         transaction = transaction_of(args)

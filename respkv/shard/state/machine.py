@@ -18,6 +18,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.page_cache import SLICE_BYTES
 from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
+from respkv.keyspace.suspension import Check
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, index_key, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.reply import Pairs, Reply, RespError
@@ -33,6 +34,7 @@ from respkv.shard.state.executor import Executor, Result
 from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.settings import LookupCounts, MachineSettings
+from respkv.shard.state.slow_queries import SlowQueries
 from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Columns
@@ -74,6 +76,7 @@ class Machine:
         self.engine = engine
         self.db = db or Db(engine, clock.now)
         self.indexes = indexes or Indexes(self.db, clock.now, self.settings.on_index_work)
+        self.slow_queries = SlowQueries(self._run_in_background, clock.now, self.settings.on_index_work)
         self.suspender = self.db.suspender
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
@@ -88,7 +91,7 @@ class Machine:
         self._reader: Machine | None = None
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
         self._executor = executor = Executor(
-            self.db, self.wait_queues, self.watches, self.indexes, self.settings, self.lookups, clock
+            self.db, self.wait_queues, self.watches, self.indexes, self.slow_queries, self.settings, self.lookups, clock
         )
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
@@ -113,16 +116,25 @@ class Machine:
         """
         reader = self._reader
         if reader is None:
-            db = self.db.reader()
-            reader = type(self)(self.engine, self._unix_ms, self.clock, self.settings, self.lookups, db, self.indexes)
-            reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
-            reader.watches = reader._executor.watches = self.watches
-            reader._executor.recent_writes = self._executor.recent_writes
-            self._reader = reader
+            reader = self._reader = self._new_reader()
         reader.db.ahead_ms, reader._read_at = self.db.ahead_ms, _NEVER
         reader.db.pages.limit(READER_PAGES_BYTES)
         reader.db.pages.free(SLICE_BYTES)
         return reader
+
+    def _new_reader(self) -> Machine:
+        db = self.db.reader()
+        reader = type(self)(self.engine, self._unix_ms, self.clock, self.settings, self.lookups, db, self.indexes)
+        reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
+        reader.watches = reader._executor.watches = self.watches
+        reader._executor.recent_writes, reader._executor.slow_queries = self._executor.recent_writes, self.slow_queries
+        return reader
+
+    def _run_in_background(self, query: list[bytes], check: Check) -> Reply:
+        """Executes a slow query as of the last applied entry. `check` suspends it."""
+        reader = self._new_reader()
+        reader.db.now_ms, reader._executor.index_access.background = self.engine.clock_ms, check
+        return reader._executor.run_bounded(query)
 
     @property
     def applied(self) -> int:
@@ -183,6 +195,7 @@ class Machine:
         self.watches.clear()
         self.wait_queues.clear()
         self.scripts.invalidate()
+        self.slow_queries.clear()
         self.migration.copy = None
         self.migration.discard_chunks()
         self._reader = None
@@ -195,7 +208,9 @@ class Machine:
         self.orphans = Orphans(self.engine, new_names)
 
     def _announce(self, now_ms: int, columns: Columns, result: Result | None) -> None:
-        """Notifies the observer of the changes that are about to be applied."""
+        """Notifies the search indexes and the observer of the changes that are about to be applied."""
+        if self.indexes.indexers:
+            self.indexes.before_apply(columns)
         observer = self.db.observer
         if observer is None:
             return

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 from respkv.shard.state.indexes import Indexes
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
+from tests.sim.executions import slow_down
+from tests.sim.replica import SimReplica
 
 CREATE = "FT.CREATE docs PREFIX 1 doc: SCHEMA color TAG size NUMERIC"
 RED = "FT.SEARCH docs @color:{red} NOCONTENT LIMIT 0 1000"
@@ -43,3 +45,9 @@ def stall_indexing(sim: Sim, name: str, shard: int = 0) -> Callable[[], None]:
     indexes = indexes_of(sim, name, shard)
     indexes.advance = lambda: None
     return lambda: delattr(indexes, "advance")
+
+
+def slow_down_queries(replica: SimReplica) -> None:
+    """Makes each check of a query end a time slice."""
+    slow_down(replica, lambda: True)
+    replica.machine.slow_queries.suspender.now = replica.machine.suspender.now

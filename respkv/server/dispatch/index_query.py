@@ -1,0 +1,84 @@
+"""Executes a read of a search index, such as FT.SEARCH, on all shards."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Final
+
+from respkv import errors
+from respkv.commands.core.fanout import FanOut, Part
+from respkv.reply import RespError
+from respkv.server.clients.gate import Gate
+from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.fanout import FanOutCall
+from respkv.server.dispatch.hooks import for_shard
+from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.routing import SlotRouter
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.callers import finish
+from respkv.shard.protocol.runs import QUERY_OP, command_of, wrap_like
+
+POLL_S_MIN: Final = 0.005
+POLL_S_MAX: Final = 0.05
+_RUNNING: Final = errors.query_running()
+
+
+class IndexQueryCall(FanOutCall):
+    """Polls the shards on which the query is slow (`respkv.shard.state.slow_queries`).
+
+    While a shard is building the index, the query is repeated until the request timeout.
+    """
+
+    __slots__ = ("_began_at", "_gate", "_slots", "_ticket", "_timekeeper")
+
+    def __init__(self, call: Call, strategy: FanOut, router: SlotRouter, gate: Gate, timekeeper: Timekeeper) -> None:
+        super().__init__(call, strategy, router)
+        self._gate = gate
+        self._timekeeper = timekeeper
+        self._began_at = timekeeper.clock.now()
+
+    def submit(self, parts: list[Part]) -> None:
+        self._ticket, self._slots = b"", self._router.shard_of_slot
+        super().submit(parts)
+
+    def _send(self, handle: ShardHandle, token: int, args: list[bytes]) -> None:
+        query = wrap_like(args, [QUERY_OP, self._ticket, *command_of(args)[1]])
+        if self._ticket:  # the client's earlier writes are done
+            handle.read(self, token, query)
+        else:
+            super()._send(handle, token, query)
+
+    def done(self) -> None:
+        waited_s = self._timekeeper.clock.now() - self._began_at
+        failures = [each for each in self._values if isinstance(each, RespError) and each != _RUNNING]
+        if failures and all(map(errors.is_index_building, failures)) and waited_s < self._router.handles[0].timeout_s:
+            self._after(POLL_S_MAX, self._repeat)
+        elif not failures and _RUNNING in self._values:
+            self._after(min(POLL_S_MAX, max(POLL_S_MIN, waited_s / 10)) if self._ticket else 0, self._poll)
+        else:
+            self._values = [*failures] or self._values
+            self._timekeeper.waited(self.client, self._call.spec, self._call.args, waited_s)
+            super().done()
+
+    def _after(self, delay_s: float, step: Callable[[], None]) -> None:
+        if self.client.closing:
+            super().done()
+        else:
+            self._hold_client()
+            asyncio.get_running_loop().call_later(delay_s, self._gate.run, step)
+
+    def _repeat(self) -> None:
+        self.submit(self._router.split(self._strategy, self._call.args, self._router.owning_handles))
+
+    def _poll(self) -> None:
+        if self._router.shard_of_slot is not self._slots:  # results from before and after a handover do not add up
+            self._repeat()
+            return
+        self._ticket = self._ticket or random.randbytes(16)
+        self.pending = 1  # until all are submitted
+        for token, (shard, args) in enumerate(self._parts):
+            if self._values[token] == _RUNNING:
+                self._send(self._router.handles[shard], token, for_shard(self._call.session, args))
+        finish(self)

@@ -1,0 +1,93 @@
+"""Runs a leader's slow queries in the background, one at a time, so that they delay neither writes nor other reads.
+
+The client's node sends a query in `QUERY_OP`. Without a ticket, the shard tries it for `READ_S`, and otherwise replies
+`errors.query_running`. The node then polls with a *ticket*, a random name for the query, until it gets the reply. The
+first poll starts the query on the applied state. That is recent enough, because a poll is a linearizable read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from respkv import errors
+from respkv.keyspace.suspension import Check, Suspender
+from respkv.reply import Reply
+
+ABANDONED_AFTER_S: Final = 5.0
+
+
+@dataclass(slots=True)
+class SlowQuery:
+    """`has_failed` means that the query must be repeated in an execution, which no write can disturb."""
+
+    args: list[bytes]
+    polled_at: float = 0.0
+    reply: Reply = None
+    is_done: bool = False
+    has_failed: bool = False
+
+
+class SlowQueries:
+    """The slow queries of one replica.
+
+    Args:
+        run: executes a query, and calls the given check to be suspended.
+        now: the clock, in seconds.
+        on_work: called when `advance` has something to do.
+    """
+
+    def __init__(
+        self, run: Callable[[list[bytes], Check], Reply], now: Callable[[], float], on_work: Callable[[], None]
+    ) -> None:
+        self.suspender = Suspender(now)
+        self._run = run
+        self._now = now
+        self._on_work = on_work
+        self._queries: dict[bytes, SlowQuery] = {}  # by ticket, oldest first
+        self._running: SlowQuery | None = None
+
+    def __len__(self) -> int:
+        return len(self._queries)
+
+    def poll(self, ticket: bytes, args: list[bytes], run_failed: Callable[[], Reply]) -> Reply:
+        """Returns a query's reply, or `errors.query_running`. If the query has failed, it calls `run_failed`."""
+        query = self._queries.setdefault(ticket, SlowQuery(args))
+        query.polled_at = self._now()
+        if not query.is_done:
+            self._on_work()
+            return errors.query_running()
+        reply = run_failed() if query.has_failed else query.reply
+        self._queries.pop(ticket, None)
+        return reply
+
+    def advance(self, *, may_begin: bool) -> None:
+        """Works for up to one time slice."""
+        polled_since = self._now() - ABANDONED_AFTER_S
+        self._queries = {ticket: query for ticket, query in self._queries.items() if query.polled_at > polled_since}
+        if self._running is None:
+            self._running = next((query for query in self._queries.values() if may_begin and not query.is_done), None)
+            if self._running is not None and self.suspender.begin(partial(self._execute, self._running)):
+                self._running = None
+        elif self._running.polled_at <= polled_since:
+            self._abandon()
+        elif self.suspender.resume():
+            self._running = None
+
+    def _execute(self, query: SlowQuery) -> None:
+        try:
+            query.reply = self._run(query.args, self.suspender.check)
+        except Exception:  # noqa: BLE001 - an execution handles corruption and bugs, and needs no pin
+            query.has_failed = True
+        query.is_done = True
+
+    def _abandon(self) -> None:
+        self.suspender.abandon()
+        self._running = None
+
+    def clear(self) -> None:
+        """Forgets all queries. The next poll for one starts it again."""
+        self._abandon()
+        self._queries.clear()

@@ -1,0 +1,132 @@
+"""A slow query delays no other client, and returns one state of each shard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.scenarios.search.support import CREATE, RED, add_red, found, indexes_of, red, slow_down_queries
+from tests.sim.cluster import Sim
+from tests.sim.slot_moves import begin_move, finish_move
+from tests.sim.sockets import SimWire
+
+SLOW = "FT.SEARCH docs * RETURN 1 color LIMIT 0 100 TIMEOUT 0"
+KEYS = sorted(f"doc:{{a}}{number}" for number in range(20))  # of shard 0
+FIRST, LAST = KEYS[0], KEYS[-1]
+ALL_RED = dict.fromkeys(KEYS, "red")
+
+
+@pytest.fixture
+def sim() -> Iterator[Sim]:
+    with Sim(shards=3, tunables=replace(DEFAULT_TUNABLES, page_items_max=4)) as sim:
+        sim.call("a", CREATE)
+        assert add_red(sim, len(KEYS), "doc:{a}") == red(sim) == KEYS
+        slow_down_queries(sim.replica("a"))
+        yield sim
+
+
+def colors(reply: Any) -> dict[str, str]:
+    assert isinstance(reply, list), reply
+    return {key.decode(): fields[1].decode() for key, fields in zip(reply[1::2], reply[2::2], strict=True)}
+
+
+def is_pinned(sim: Sim) -> bool:
+    return any(each.pin is not None and each.pin.is_ready for each in indexes_of(sim, "a").started)
+
+
+def begin(sim: Sim, *commands: str, through: str = "b") -> SimWire:
+    """Sends commands, by default a slow query, and waits until that runs in the background."""
+    wire = sim.send(through, *(commands or [SLOW]))
+    sim.run_until(lambda: is_pinned(sim))
+    return wire
+
+
+@pytest.mark.parametrize("through", "ab")
+def test_other_clients_read_and_write_meanwhile(sim: Sim, through: str) -> None:
+    slow, other = begin(sim, through=through), sim.connect(through)
+    assert other.pipeline(f"HSET {FIRST} color blue", f"DEL {LAST}", "HSET doc:{a}new color red") == [0, 1, 1]
+    assert (other(f"HGET {FIRST} color"), is_pinned(sim)) == (b"blue", True)
+    later = sim.send(through, RED)
+    assert colors(slow.reply()) == ALL_RED
+    assert found(later.reply()) == [*KEYS[1:-1], "doc:{a}new"]
+
+
+def test_it_keeps_its_place_in_a_pipeline(sim: Sim) -> None:
+    slow = begin(sim, f"HSET {FIRST} color blue", SLOW, f"HSET {LAST} color blue")
+    assert (slow.reply(), colors(slow.reply()), slow.reply()) == (0, ALL_RED | {FIRST: "blue"}, 0)
+
+
+def test_it_omits_what_had_expired_when_it_was_sent(sim: Sim) -> None:
+    commands = ["DEBUG SET-ACTIVE-EXPIRE 0", f"PEXPIRE {FIRST} 100", f"PEXPIRE {LAST} 100000"]
+    assert sim.connect("a").pipeline(*commands) == [b"OK", 1, 1]
+    sim.run(0.2)
+    slow = begin(sim)
+    assert sim.call("a", f"PEXPIRE {LAST} 1") == 1
+    assert colors(slow.reply()) == dict.fromkeys(KEYS[1:], "red")
+
+
+def test_it_starts_again_if_a_large_document_changes(sim: Sim) -> None:
+    sim.call("a", ["HSET", LAST, *range(100)])
+    slow = begin(sim)
+    assert sim.connect("c").pipeline(f"HSET {FIRST} color blue", f"HSET {LAST} color blue") == [0, 0]
+    assert colors(slow.reply()) == ALL_RED | {FIRST: "blue", LAST: "blue"}
+
+
+def test_it_starts_again_if_a_transaction_needs_the_index(sim: Sim) -> None:
+    slow = begin(sim)
+    assert found(sim.connect("c").pipeline("MULTI", f"HSET {FIRST} color blue", RED, "EXEC")[-1][1]) == KEYS[1:]
+    assert colors(slow.reply()) == ALL_RED | {FIRST: "blue"}
+
+
+@pytest.mark.parametrize("command", ["FLUSHALL", "FT.DROPINDEX docs"])
+def test_it_fails_if_its_index_is_dropped(sim: Sim, command: str) -> None:
+    slow = begin(sim)
+    assert sim.call("c", command) == b"OK"
+    assert "no such index" in str(slow.reply()).lower()
+    assert not sim.events("index_failed")
+
+
+def test_it_outlasts_a_failover(sim: Sim) -> None:
+    slow = begin(sim)
+    sim.kill("a")
+    assert colors(slow.reply()) == ALL_RED
+
+
+def test_it_outlasts_a_handover(sim: Sim) -> None:
+    begin_move(sim, "{a}", target=1)
+    sim.run(2)
+    slow = begin(sim)
+    finish_move(sim)
+    assert colors(slow.reply()) == ALL_RED
+
+
+def test_it_fails_at_its_time_limit_and_returns_nothing(sim: Sim) -> None:
+    add_red(sim, 80, "doc:{a}more")
+    assert "Timeout limit was reached after 100 ms" in str(sim.call("b", "FT.SEARCH docs * LIMIT 0 300 TIMEOUT 100"))
+    assert "Timeout limit was reached after 2000 ms" in str(sim.call("b", "FT.SEARCH docs * LIMIT 0 300"))
+    assert sim.call("b", "FT.SEARCH docs * LIMIT 0 300 TIMEOUT 0")[0] == 100
+    assert b"FT.SEARCH" in sim.call("b", "SLOWLOG GET 1")[0][3]
+    assert not [entry for entry in sim.call("a", "SLOWLOG GET -1") if entry[3][0].startswith(b"\0")]
+
+
+def test_it_is_abandoned_when_its_client_disconnects(sim: Sim) -> None:
+    add_red(sim, 1000, "doc:{a}more")
+    sim.run(1)
+    begin(sim, "FT.SEARCH docs * LIMIT 0 1000 TIMEOUT 0").socket.close()
+    sim.run(6)
+    assert not is_pinned(sim)
+    assert not sim.replica("a").machine.slow_queries
+
+
+def test_the_prefixes_are_checked_in_the_background_too(sim: Sim) -> None:
+    sim.call("a", "ACL SETUSER alice on >secret +@all ~doc:*")
+    sim.wait_caught_up()
+    first, second = begin(sim), sim.send("b", "AUTH alice secret", SLOW)
+    sim.run_until(lambda: len(sim.replica("a").machine.slow_queries) == 2)
+    sim.call("a", "ACL SETUSER alice resetkeys")
+    assert colors(first.reply()) == ALL_RED
+    assert "NOPERM" in str(second.replies(2)[1])
