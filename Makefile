@@ -136,7 +136,7 @@ fuzz: .venv/.stamp-dev
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED) --engine $(ENGINE)
 
 clean:
-	rm -rf .venv .venv-lowest .redis-8 .valkey .seaweedfs .deploy-tools .venv-libraries build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
+	rm -rf .venv .venv-lowest .redis-8 .valkey .seaweedfs .deploy-tools .venv-libraries .venv-documents build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
 	find respkv tests \( -name __pycache__ -o -name node_modules \) -type d -prune -exec rm -rf {} +
 
 .venv/.stamp: pyproject.toml

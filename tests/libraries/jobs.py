@@ -447,9 +447,9 @@ SENTINEL_JOBS: dict[str, Callable[..., Step]] = {"celery_sentinel": celery_senti
 """The workloads that take the Sentinel ports of all nodes instead of one data port."""
 
 
-def main(name: str, *ports: str) -> None:
+def main(jobs: dict[str, Callable[..., Step]], name: str, *ports: str) -> None:
     threading.Thread(target=loop.run_forever, daemon=True).start()
-    step = (JOBS | SENTINEL_JOBS)[name](*map(int, ports))
+    step = jobs[name](*map(int, ports))
     number = 0
     while True:
         number += 1
@@ -462,4 +462,4 @@ def main(name: str, *ports: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(JOBS | SENTINEL_JOBS, *sys.argv[1:])

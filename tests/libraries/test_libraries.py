@@ -32,6 +32,9 @@ pytestmark = pytest.mark.timeout(600)
 AWAY_S = 1.0
 PROGRAMS = {
     "../../.venv-libraries/bin/python jobs.py": " ".join(jobs.JOBS),
+    "../../.venv-documents/bin/python -m documents": (
+        "langchain langgraph_checkpoints langgraph_store om redisvl_extensions redisvl_queries"
+    ),
     "node jobs.mjs": "bullmq connect-redis ioredis ioredis-cluster keyv node-redis rate-limiter-flexible socket.io",
     "ruby jobs.rb": "redis_rb sidekiq",
     "php jobs.php": "phpredis phpredis_sessions predis",
