@@ -26,6 +26,8 @@ DECLARATION = (
     "$.text AS text TEXT SORTABLE INDEXMISSING"
 )
 KEYS = [f"doc:{number}" for number in range(3500)]
+WIDE_QUERIES = [tree.Everything(), tree.Range(b"n", -1000, 1000), tree.Tags(b"tag", (tree.Affix("wal", "prefix"),))]
+"""These span whole leaves, so they read summaries."""
 stem = cache(Stemmer("english").stemWord)
 
 
@@ -89,6 +91,8 @@ def matches(node: tree.Node, document: Document) -> bool:
     match node:
         case tree.And() | tree.Or():
             return (all if isinstance(node, tree.And) else any)(matches(child, document) for child in node.children)
+        case tree.Everything():
+            return True
         case tree.Not():
             return not matches(node.child, document)
         case tree.Tags():
@@ -120,8 +124,8 @@ def check_order(index: Index, documents: dict[str, Document], numbers: BitMap, r
 def check(index: Index, documents: dict[str, Document], rng: random.Random) -> None:
     assert sorted(keys_of(index, index.numbers)) == sorted(documents)
     check_order(index, documents, index.numbers, rng)
-    for _ in range(15):
-        query, share = random_query(rng), rng.choice([1, 1, 0.8, 0.02])
+    for query in [*WIDE_QUERIES, *(random_query(rng) for _ in range(12))]:
+        share = 1 if query in WIDE_QUERIES else rng.choice([1, 1, 0.8, 0.02])
         visible = [key for key in documents if rng.random() < share]
         selection = index.select(
             query, BitMap(index.number_of(key.encode()) for key in visible), no_check, scorer="BM25"

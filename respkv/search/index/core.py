@@ -135,7 +135,7 @@ class Index:
         return any(vectors.has_upkeep for vectors in self._vectors)
 
     def keep_up(self) -> None:
-        """Does a millisecond or two of background work."""
+        """Does a few milliseconds of background work."""
         for vectors in self._vectors:
             if vectors.has_upkeep:
                 vectors.keep_up()

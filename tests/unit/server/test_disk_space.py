@@ -92,6 +92,7 @@ COMMANDS_ON_A_LARGE_COLLECTION = (
     "ZPOPMIN z", "ZPOPMAX z", "BZPOPMIN z 0", "BZPOPMAX z 0", "ZMPOP 1 z MIN", "BZMPOP 0 1 z MIN",
     "ZREMRANGEBYRANK z 5 5", "ZREMRANGEBYSCORE z 7 7", "ZREMRANGEBYLEX z - (1",
     "JSON.DEL j $.a[7]", "JSON.FORGET j $.a[7]", "JSON.ARRPOP j $.a", "JSON.ARRTRIM j $.a 1 -2", "JSON.CLEAR j $.a[7]",
+    "FT.ALIASDEL alias", "FT.DROPINDEX index DD",
 )  # fmt: skip
 
 
@@ -103,6 +104,8 @@ def collections(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OneShard]:
     for head, items in ((b"HSET h", pairs), (b"RPUSH l", numbers), (b"SADD s", numbers), (b"ZADD z", pairs)):
         shard([*head.split(), *items])
     shard(b'JSON.SET j $ {"a":[%b]}' % b",".join(numbers))
+    for line in ("FT.CREATE index PREFIX 1 d SCHEMA 1 TAG", "FT.ALIASADD alias index", "COPY h d"):
+        shard(line)
     with shard.batch():
         stream = shard.db.changing(StreamValue, b"x")
         for number in range(1, 10_000):

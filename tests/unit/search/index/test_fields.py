@@ -105,6 +105,14 @@ def test_sorting_orders_ties_by_key_and_missing_values_last(
         assert keys_of(index, numbers) == [*keys.split(), "_missing"]
 
 
+@pytest.mark.parametrize("field", ["TAG", "NUMERIC"])
+def test_sorting_many_ties_finds_the_lowest_keys(field: str) -> None:
+    index = new_index(f"SCHEMA f {field}", **{f"{number:04}": {"f": 1} for number in reversed(range(4500))})
+    for descends in (False, True):
+        numbers = index.first(index.numbers, index.definition.fields[0], 2, descends, no_check)
+        assert keys_of(index, numbers) == ["0000", "0001"]
+
+
 @pytest.mark.parametrize(
     ("field", "value", "reason"),
     [
