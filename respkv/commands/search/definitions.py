@@ -54,7 +54,7 @@ _change = partial(
 
 @_change(
     "FT.CREATE",
-    arity=-2,
+    arity=-4,
     fan_out=_Declaring(),
     summary="Create a search index",
     complexity="O(F) for F fields; the existing documents are indexed in the background",
