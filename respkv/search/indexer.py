@@ -131,12 +131,12 @@ class Indexer:
     def advance(self, contents: Contents, check: Check) -> None:
         """Does a bounded amount of background work. Raises `Damaged` if the keys cannot be listed."""
         keys_max = self._db.tunables.index_step_keys
-        if not (self.pending or self.is_building):
-            self.index.keep_up()
         self._index_applied(self.pending, contents, check, keys_max)
         if not self._scanned:
             self._scan_further()
         self._index_applied(self._scanned, contents, check, keys_max)
+        if not (self.pending or self.is_building):
+            self.index.keep_up()
 
     def _scan_further(self) -> None:
         if self._scan is None:
