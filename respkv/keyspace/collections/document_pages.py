@@ -106,7 +106,7 @@ class Document(Page):
 
     def change(self, growth_bytes: int, code: int, location: Iterable[str | int], *arguments: Any) -> None:
         """Applies an operation to the parsed document and logs it. `growth_bytes` is its effect on `size_bytes`."""
-        operation = [self.size_bytes + growth_bytes, code, [*location], *arguments]
+        operation: list[Any] = [self.size_bytes + growth_bytes, code, [*location], *arguments]
         line = serialize(operation) + b"\n" if self.base_bytes > SMALL_BYTES else b""  # later changes modify the values
         self._apply(*operation)
         self.delta_bytes += len(line)
