@@ -63,7 +63,7 @@ def describe(definition: Definition, aliases: list[bytes], status: Status) -> In
 
 def merged(replies: Sequence[Info]) -> Info:
     """Merges the replies of all shards. The last indexing error is that of the first shard that has one."""
-    info = replies[0] | {name: sum(reply[name] for reply in replies) for name in _SUMMED}
+    info: Info = replies[0] | {name: sum(reply[name] for reply in replies) for name in _SUMMED}
     info[b"indexing"] = max(reply[b"indexing"] for reply in replies)
     info[b"percent_indexed"] = sum(reply[b"percent_indexed"] for reply in replies) / len(replies)
     failed = next((reply for reply in replies if reply[b"hash_indexing_failures"]), info)

@@ -189,8 +189,9 @@ class Postings(Generic[V]):
 
     def between(self, low: V, high: V | None, check: Check) -> BitMap:
         """The documents with a value from `low` up to but excluding `high`. Requires summaries."""
-        leaves = self.leaves_between(low, high)
-        edges = [posting for at in {*leaves[:1], *leaves[-1:]} for _, posting in self._items_of(at, low, high)]
+        leaves: range = self.leaves_between(low, high)
+        ends = {*leaves[:1], *leaves[-1:]}
+        edges: list[Posting] = [posting for at in ends for _, posting in self._items_of(at, low, high)]
         return unite([*edges, *self._summaries[leaves.start + 1 : leaves.stop - 1]], check)
 
     def in_order(self, among: BitMap, check: Check, *, descending: bool = False) -> Iterator[tuple[V, BitMap]]:
