@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -53,6 +54,16 @@ def test_other_clients_read_and_write_meanwhile(sim: Sim, through: str) -> None:
     later = sim.send(through, RED)
     assert colors(slow.reply()) == ALL_RED
     assert found(later.reply()) == [*KEYS[1:-1], "doc:{a}new"]
+
+
+def test_it_returns_the_earlier_content_of_a_changed_json_document(sim: Sim) -> None:
+    wire, text = sim.connect("c"), json.dumps({"color": "red", "filler": "x" * 5000})
+    wire.pipeline("FT.DROPINDEX docs DD", "FT.CREATE docs ON JSON SCHEMA $.color AS color TAG")
+    assert wire.pipeline(*(["JSON.SET", key, "$", text] for key in KEYS)) == [b"OK"] * len(KEYS)
+    assert red(sim) == KEYS
+    slow = begin(sim)
+    assert [wire(f'JSON.SET {LAST} $.color "{color}"') for color in ("blue", "green")] == [b"OK"] * 2
+    assert colors(slow.reply()) == ALL_RED
 
 
 def test_it_keeps_its_place_in_a_pipeline(sim: Sim) -> None:
