@@ -191,7 +191,7 @@ class Evaluation:
                 names[term] = b"=" + term
             if self._expansions + len(names) > EXPANSIONS_MAX:
                 raise errors.generic(
-                    f"The query's prefixes, suffixes and infixes match more than {EXPANSIONS_MAX} terms; use longer ones"
+                    f"the prefixes, suffixes and infixes match more than {EXPANSIONS_MAX} terms; use longer ones"
                 )
         self._expansions += len(names)
         return self._any(fields, names, among)
