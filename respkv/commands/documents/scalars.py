@@ -55,6 +55,22 @@ def json_nummultby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _calculate(db, args, operator.mul)
 
 
+def _power(base: float, exponent: float) -> float:
+    """Returns NaN if the result is not a finite real number."""
+    try:
+        estimate = math.pow(base, exponent)  # first, because a huge power of an integer would take too long
+    except (OverflowError, ValueError):
+        return math.nan
+    return pow(base, exponent) if isinstance(base, int) and isinstance(exponent, int) else estimate
+
+
+@json_write(
+    "JSON.NUMPOWBY", arity=4, summary="Raise numbers in a JSON document to a power", syntax="key path value:double"
+)
+def json_numpowby(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _calculate(db, args, _power)
+
+
 @json_write("JSON.TOGGLE", arity=3, since="2.0.0", summary="Negate booleans in a JSON document", syntax="key path")
 def json_toggle(db: Db, args: list[bytes], ctx: Context) -> Reply:
     path = compile_path(args[2])

@@ -149,6 +149,9 @@ WRITES: dict[str, tuple[Any, dict[str, Any]]] = {
     "NUMINCRBY k $.x 1": ((b"[]", []), {}),
     "NUMINCRBY k s 1": ((errors.generic(f"{NO_PATH} or does not contains a number"), [None]), {}),
     "NUMMULTBY k $..n -2": ((b"[-2,-5.0]", [-2, -5.0]), {"n": -2, "o": INNER | {"n": -5.0}}),
+    "NUMPOWBY k $..n 2": ((b"[1,6.25]", [1, 6.25]), {"o": INNER | {"n": 6.25}}),
+    "NUMPOWBY k a[2] 39": ((b"%d" % 3**39, [3**39]), {"a": [1, 2, 3**39]}),
+    "NUMPOWBY k a[1] -1": ((b"0.5", [0.5]), {"a": [1, 0.5, 3]}),
     "TOGGLE k t": (b"false", {"t": False}),
     "TOGGLE k $..t": ([0, 1], {"t": False, "o": INNER | {"t": True}}),
     "TOGGLE k $.n": ([None], {}),
@@ -187,7 +190,7 @@ ERRORS = {
     "index out of bounds": "ARRINSERT k $..a 1 0 | ARRINSERT k a -4 0",
     "bad input number": 'NUMINCRBY k n "1" | NUMMULTBY k n true',
     "numeric overflow": "NUMINCRBY k n 18446744073709551615 | NUMMULTBY k $.a[*] -4000000000000000000",
-    "result is not a number": "NUMMULTBY k $..n 1e308",
+    "result is not a number": "NUMMULTBY k $..n 1e308 | NUMPOWBY k $.a[*] 9000000000000000000",
     "not an integer": "ARRINSERT k a x 1 | ARRPOP k a x | ARRTRIM k a 0 x | ARRINDEX k a 1 x",
     "invalid JSON": "SET k $ { | SET missing $ x | MSET missing $ 1 k n x | MERGE k $ x | ARRAPPEND k a 1 x"
     " | NUMINCRBY k n x | STRAPPEND k s x | ARRINDEX k a x",
