@@ -16,9 +16,14 @@ _REFUSED = "Refused: "  # summary prefix of a command that exists only to explai
 _TITLES = {
     "string": "Strings", "bitmap": "Bitmaps", "hash": "Hashes", "list": "Lists", "set": "Sets",
     "sorted-set": "Sorted sets", "stream": "Streams", "geo": "Geospatial indexes", "hyperloglog": "HyperLogLog",
+    "json": "JSON", "search": "Search",
     "generic": "Keys", "transactions": "Transactions", "scripting": "Scripts and functions", "pubsub": "Pub/Sub",
     "connection": "Connections", "server": "Server", "cluster": "Cluster",
 }  # fmt: skip
+_MODULE_NOTES = {
+    "json": "These commands come from Redis's JSON module; see [JSON documents](../json.md).",
+    "search": "These commands come from Redis's search module; see [Search](../search.md).",
+}
 
 
 def groups() -> dict[str, list[str]]:
@@ -88,7 +93,11 @@ def section() -> Iterator[str]:
             rows[spec.group].append((f"`{synopsis(spec)}`", sentence(spec.summary), _difference(spec, of_redis)))
     for group, title in _TITLES.items():
         yield f"## {title}"
-        yield table(("Command", "Summary", "Difference from Redis 7.0"), rows[group])
+        if group in _MODULE_NOTES:  # a module has its own version numbers, and its page lists the differences
+            yield _MODULE_NOTES[group]
+            yield table(("Command", "Summary"), [row[:2] for row in rows[group]])
+        else:
+            yield table(("Command", "Summary", "Difference from Redis 7.0"), rows[group])
 
     refused: dict[str, list[str]] = {}
     for spec in specs:
