@@ -1,8 +1,8 @@
 """FT.AGGREGATE: transforms the documents that a query selects.
 
-- A *row* maps the names of *properties* to values (`values`). It starts as one document, and after a GROUPBY it stands
-  for one group.
-- A *step* is one LOAD, APPLY, FILTER or GROUPBY, or a SORTBY together with its LIMIT (`steps`).
+- A *result row* maps the names of *properties* to values (`values`). It starts as one document, and after a GROUPBY it
+  stands for one group.
+- An *aggregation step* is one LOAD, APPLY, FILTER or GROUPBY, or a SORTBY together with its LIMIT (`steps`).
 - A *rank* is a byte string that orders rows. A document's rank is its key until a step sorts it.
 - The *merge point* is the first step that needs the rows of all shards. Each shard runs the steps before it, and
   returns only its first rows or its partial groups (`shard`). The *merging node*, which is the client's, runs the rest

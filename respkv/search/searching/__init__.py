@@ -1,7 +1,7 @@
 """FT.SEARCH: returns one page of the documents that a query selects.
 
 - A *hit* is a document that a shard returns, with what orders it and the fields to reply with.
-- The *page* is the part of the ordered documents that LIMIT asks for.
+- The *result page* is the part of the ordered documents that LIMIT asks for.
 - A *contender* is a document that is among the best of its shard for some statistics (`contenders`).
 
 Each shard returns every hit that could be on the page (`shard`), and the client's node orders these (`merge`). Ties are

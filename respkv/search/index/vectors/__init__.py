@@ -4,7 +4,7 @@
 narrow down the documents that are scanned, so both algorithms report the same distances. All but `base` need the extra
 `search`.
 
-A *row* is the place of one stored vector. A document may have several, and its distance is the smallest of theirs.
+A *vector row* is the place of one stored vector. A document may have several, and its distance is their smallest.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Stores vectors in their declared component type, and computes exact distances.
 
-Rows are allocated in *blocks* of at most a megabyte, so growth copies no vector, and a row never moves. A block is
+Rows are allocated in *row blocks* of at most a megabyte, so growth copies no vector, and a row never moves. A block is
 released when all of its rows are free.
 """
 
