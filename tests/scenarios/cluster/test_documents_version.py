@@ -12,7 +12,6 @@ from respkv.control.membership.reports import VERSIONED_MARK_REQUEST
 from respkv.control.planning import planner
 from respkv.shard.replica.shard_count import marked_version
 from tests.sim.cluster import Sim
-from tests.support.one_shard import OneShard
 from tests.support.replies import error
 
 REMEDY = "need cluster version 3; upgrade every node, then run `respkv change upgrade`"
@@ -75,10 +74,16 @@ def test_every_route_refuses_the_commands_until_the_version_is_raised(sim: Sim) 
     assert len(sim.call("c", "MODULE LIST")) == 2
 
 
-def test_restore_refuses_a_document_until_the_version_is_raised(shard: OneShard, sim: Sim) -> None:
-    shard("JSON.SET document $ [1]")
+@pytest.fixture(scope="module")
+def payload() -> object:
+    with Sim(nodes=1) as source:
+        source.call("a", "JSON.SET document $ [1]")
+        return source.call("a", "DUMP document")
+
+
+def test_restore_refuses_a_document_until_the_version_is_raised(payload: bytes, sim: Sim) -> None:
     (first,), (second,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
-    restore = [b"RESTORE", second.encode(), b"0", shard("DUMP document")]
+    restore = [b"RESTORE", second.encode(), b"0", payload]
     assert REMEDY in error(sim.call("c", restore))
     across_shards = sim.send("c", "MULTI", f"SET {first} 1", restore, "EXEC").replies(4)[-1]
     assert REMEDY in error(across_shards[1])
