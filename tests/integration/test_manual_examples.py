@@ -30,7 +30,7 @@ def run_examples(page: Path, server: respkv.Server, capsys: pytest.CaptureFixtur
     program = python_program(page.read_text())
     assert ADDRESS in program
     names = {}
-    exec(program.replace(ADDRESS, f"redis.Redis(port={server.port},"), names)  # noqa: S102 - the project's own page
+    exec(program.replace(ADDRESS, f"redis.Redis(port={server.port},"), names)
     assert capsys.readouterr().out.splitlines() == promised_output(program) != []
     return names["client"]
 
@@ -46,9 +46,7 @@ def test_the_json_examples_and_paths_give_the_results_shown(server, capsys):
     with run_examples(page, server, capsys) as client:
         client.set_response_callback("JSON.GET", str)  # the table shows the reply before redis-py parses it
         for paths, _, [result] in first_table(section(page, "Paths")):
-            assert {path: client.execute_command("JSON.GET", "order:1", path) for path in paths} == dict.fromkeys(
-                paths, result
-            )
+            assert {client.execute_command("JSON.GET", "order:1", path) for path in paths} == {result}, paths
 
 
 def test_the_search_examples_give_the_results_shown_and_every_query_finds_a_document(server, capsys):
