@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from functools import cache, lru_cache
-from typing import Final
+from typing import Any, Final
 
 from lark import Lark, Token, Tree, UnexpectedInput
 
@@ -95,7 +95,7 @@ def _parser(is_dialect_1: bool) -> Lark:
 
 
 def _parse(text: str, is_dialect_1: bool) -> Tree[Token]:
-    parser = _parser(is_dialect_1).parse_interactive(text)
+    parser: Any = _parser(is_dialect_1).parse_interactive(text)
     try:
         last = None
         for count, token in enumerate(parser.iter_parse()):
@@ -104,7 +104,7 @@ def _parse(text: str, is_dialect_1: bool) -> Tree[Token]:
             last = token
         tree: Tree[Token] = parser.feed_eof(last)
     except UnexpectedInput as error:
-        offset = error.pos_in_stream or 0
+        offset: int | None = error.pos_in_stream
         raise syntax_error(offset, text[offset:]) from None
     return tree
 

@@ -58,7 +58,8 @@ def parse_query(text: bytes, params: dict[bytes, bytes], dialect: int, fields: t
     """Parses a query whose words are searched only in `fields`, if any are given. Raises RespError."""
     if len(text) > QUERY_BYTES_MAX:
         raise _too_long()
-    expression, nearest = parse_tree(_decode(text), dialect).children
+    parts: list[Any] = parse_tree(_decode(text), dialect).children  # a part that is left out is None
+    expression, nearest = parts
     builder = _Builder(params, dialect, QUERY_BYTES_MAX - len(text))
     if expression is None:
         if nearest is not None:
@@ -246,7 +247,7 @@ class _Builder:
     def _with_attributes(self, node: Node, attributes: list[tuple[Token, Token]]) -> Node:
         weight = None
         if isinstance(node, tree.Weighted):
-            node, weight = node.child, node.weight
+            weight, node = node.weight, node.child
         seen = set()
         for token, value in attributes:
             name = "YIELD_DISTANCE_AS" if token.upper() == "AS" else token.removeprefix("$").upper()
