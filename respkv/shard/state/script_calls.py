@@ -277,7 +277,9 @@ class Script(msgspec.Struct, eq=False):
                 raise errors.generic("Script attempted to access keys that do not hash to the same slot")
 
     def _require_own_keyspace(self, spec: Spec) -> None:
-        """Raises RespError if the command would count or delete the keys of other masters than the client's."""
+        """Raises RespError if the command would count, search or delete the keys of other masters than the client's."""
+        if spec.group == "search" and self.server.is_sharded:  # the result of one shard would pass for the whole
+            raise errors.generic(f"{spec.name.upper()} is not allowed from a script on cluster-port; send it directly")
         if spec.name in _WHOLE_KEYSPACE and self.host.other_shards is not None and not self.server.has_one_master():
             name = spec.name.upper()
             raise errors.generic(f"{name} is not allowed from a script that may use several shards; send it directly")

@@ -152,3 +152,14 @@ def test_added_and_removed_shards_keep_the_index_whole() -> None:
             sim.run_until(lambda: red(sim, "b") != keys or not sim.world.cluster_map.change)
             assert red(sim, "b") == keys
             sim.wait_for_change()
+
+
+def test_a_script_on_the_cluster_port_cannot_query_only_its_own_shard(sim: Sim) -> None:
+    keys, wire = add_red(sim, 9), sim.connect("a", cluster_view=True)
+    assert wire("READONLY") == b"OK"
+    for declared in ([0], [1, "doc:0"], [1, "doc:1"]):
+        reply = wire(["EVAL_RO", "return redis.pcall(unpack(ARGV))", *declared, *RED.split()])
+        if len(sim.world.shards) == 1:
+            assert found(reply) == keys
+        else:
+            assert "FT.SEARCH is not allowed from a script on cluster-port" in str(reply)
