@@ -17,7 +17,7 @@ from respkv.acl.databases import LIKE_BACKUP_BEGIN, NAMING_DATABASES, READING_EV
 from respkv.acl.foreign import is_unimplemented
 from respkv.commands.access import NOT_KEY, Access, channels_of, keys_and_access
 from respkv.commands.core.args import INT32_MAX
-from respkv.commands.core.glob import Matcher, matcher, matches
+from respkv.commands.core.glob import Matcher, key_matcher, matcher, matches
 from respkv.commands.core.table import CATEGORIES, DOCUMENT_GROUPS, Spec
 from respkv.quoting import UnbalancedQuotesError, split_words
 
@@ -26,7 +26,8 @@ _MARKS: Final = {READ: b"%R~", WRITE: b"%W~", READ | WRITE: b"~"}
 _REQUIRED: Final = {"access": READ, "insert": WRITE, "delete": WRITE, "update": WRITE}
 _SPACE: Final = frozenset(b" \t\n\v\f\r\0")
 _PREFIX_PATTERN: Final = re.compile(rb"([^*?\[\\]+)\*")
-_OPEN_ENDED: Final = re.compile(rb"(?:[^\[\\]|\\.|\[[^\]\\]+\])*\*", re.DOTALL)  # ends with the wildcard `*`
+_OPEN_ENDED: Final = re.compile(rb"(?:[^\[\\]|\\.|\[[^\]\\]*[^\]\\-]\])*\*", re.DOTALL)
+"""A pattern that certainly ends with the wildcard `*`. In `[a-]*`, the `]` ends a range and not the class."""
 _ALSO_REQUIRES: Final = dict.fromkeys(LIKE_BACKUP_BEGIN, "backup|begin")
 """Commands that give the same access as another command, and therefore need permission for that one too."""
 
@@ -430,7 +431,7 @@ class Selector:
         """Whether one pattern allows reading, and with `writes` also writing, every key that starts with `prefix`."""
         required = READ | WRITE if writes else READ
         patterns = (pattern for pattern, granted in self.keys.items() if granted & required == required)
-        return self.every_key or any(_OPEN_ENDED.fullmatch(each) and matches(each, prefix) for each in patterns)
+        return self.every_key or any(_OPEN_ENDED.fullmatch(each) and key_matcher(each)(prefix) for each in patterns)
 
     @property
     def reads_every_key(self) -> bool:

@@ -65,7 +65,7 @@ def test_every_route_checks_the_prefixes(sim: Sim, cluster_view: bool) -> None:
 
 def test_one_selector_must_allow_both_the_command_and_all_keys(sim: Sim) -> None:
     keys = add_red(sim, 2)
-    for rules in ("~doc:?", "~doc:1*", "%W~doc:*", r"~doc:\*", "~*:", "~mine:* (+get ~doc:*)"):
+    for rules in ("~doc:?", "~doc:1*", "%W~doc:*", r"~doc:\*", "~doc[0-]*", "~*:", "~mine:* (+get ~doc:*)"):
         assert "NOPERM" in str(log_in(sim, f"+ft.search {rules}")(RED)), rules
     for rules in ("~*", "~d*", "%R~doc:*", "~[cd]o?:*", "~mine:* (+ft.search ~doc:*)"):
         assert found(log_in(sim, f"+ft.search {rules}")(RED)) == keys, rules
@@ -77,3 +77,9 @@ def test_an_alias_an_aggregation_and_an_index_of_all_keys_are_checked_too(sim: S
     for command in ("FT.SEARCH alias *", "FT.AGGREGATE docs * LOAD *", "FT.SEARCH all *"):
         assert "NOPERM" in str(wire(command)), command
     assert b"doc:*" in [entry[entry.index(b"object") + 1] for entry in sim.call("a", "ACL LOG")]
+
+
+def test_permission_to_read_all_keys_covers_an_index_without_a_prefix(sim: Sim) -> None:
+    sim.call("a", "FT.CREATE all SCHEMA color TAG")
+    keys = add_red(sim, 2)
+    assert found(log_in(sim, "+@read +ft.search %R~*")("FT.SEARCH all * NOCONTENT")) == keys
