@@ -172,7 +172,7 @@ class Indexer:
             check()
 
     def _index(self, key: bytes, contents: Contents, check: Check) -> None:
-        """Replaces what the index holds for `key`. A query that runs during a `check` takes that over."""
+        """Replaces what the index holds for `key`. Whoever indexes during a `check` takes that over."""
         found = contents.indexable(self.definition, key)
         if found is None:
             self._remove(key)
@@ -189,7 +189,8 @@ class Indexer:
                 self.failures.pop(key, None)
                 self._track(self.index.put(key, entry), key, found.due_ms)
         finally:
-            self._in_progress = None
+            if self._in_progress is key:  # else it belongs to work that took over, and may be suspended too
+                self._in_progress = None
 
     def _remove(self, key: bytes) -> None:
         self.failures.pop(key, None)

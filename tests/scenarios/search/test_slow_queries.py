@@ -10,7 +10,16 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.tunables import DEFAULT_TUNABLES
-from tests.scenarios.search.support import CREATE, RED, add_red, found, indexes_of, red, slow_down_queries
+from tests.scenarios.search.support import (
+    CREATE,
+    RED,
+    add_red,
+    found,
+    indexes_of,
+    red,
+    slow_down_queries,
+    stall_indexing,
+)
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import begin_move, finish_move
 from tests.sim.sockets import SimWire
@@ -141,3 +150,18 @@ def test_the_prefixes_are_checked_in_the_background_too(sim: Sim) -> None:
     sim.call("a", "ACL SETUSER alice resetkeys")
     assert colors(first.reply()) == ALL_RED
     assert "NOPERM" in str(second.replies(2)[1])
+
+
+def test_a_lost_pin_does_not_make_background_indexing_skip_a_key(sim: Sim) -> None:
+    sim.connect("c").pipeline("FT.DROPINDEX docs DD", "FT.CREATE docs PREFIX 1 doc: SCHEMA color TAG text TEXT")
+    sim.run(1)
+    resume, text = stall_indexing(sim, "a"), " ".join(f"word{number}" for number in range(5000))
+    for key in (FIRST, LAST):
+        sim.call("c", ["HSET", key, "color", "red", "text", text])
+    indexes, slow = indexes_of(sim, "a"), sim.send("b", SLOW)
+    (indexer,) = indexes.started
+    sim.run_until(lambda: indexer.pin is not None)  # it is suspended within the text of one key
+    indexes._suspender.now = sim.replica("a").machine.suspender.now  # as the background work will be within the other
+    indexes.on_slots_changed()
+    resume()
+    assert colors(slow.reply()) == {FIRST: "red", LAST: "red"}
