@@ -35,12 +35,13 @@ class IndexingTask:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
+        """Abandons all work, because the storage engine is about to be closed."""
         if (machine := self._handle.state.writer) is not None:
             machine.slow_queries.clear()
             machine.indexes.stop()
+        if self._task is not None:  # last, because an abandoned query calls `start`
+            self._task.cancel()
+            self._task = None
 
     async def _run(self) -> None:
         machine = self._handle.state.writer

@@ -165,3 +165,10 @@ def test_a_lost_pin_does_not_make_background_indexing_skip_a_key(sim: Sim) -> No
     indexes.on_slots_changed()
     resume()
     assert colors(slow.reply()) == {FIRST: "red", LAST: "red"}
+
+
+def test_it_leaves_no_background_work_when_its_replica_stops(sim: Sim) -> None:
+    begin(sim).socket.close()
+    assert sim.call("c", f"HSET {FIRST} color blue") == 0
+    sim.act("a", sim.replica("a").indexing.stop)  # as before the storage engine is closed
+    assert sim.replica("a").indexing._task is None
