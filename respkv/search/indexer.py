@@ -117,9 +117,13 @@ class Indexer:
 
     @property
     def is_behind(self) -> bool:
-        """Whether writes must wait, because too many keys are pending or a slow query could never catch up."""
-        is_awaited = self.pin is not None and not self.pin.is_ready
-        return len(self.pending) > (0 if is_awaited else self._db.tunables.index_pending_keys_max)
+        """Whether writes must wait, because too many keys are pending or a slow query could never catch up.
+
+        They do not wait for a pin that is ready: no pending key is indexed until its query ends.
+        """
+        if self.pin is not None:
+            return bool(self.pending) and not self.pin.is_ready
+        return len(self.pending) > self._db.tunables.index_pending_keys_max
 
     @property
     def memory_bytes(self) -> int:

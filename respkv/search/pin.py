@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from respkv.search.index import Index
 
 KEPT_BYTES_MAX: Final = 16 << 20
+_KEY_BYTES: Final = 300  # what keeping a document costs besides its value
 
 
 class PinLost(ReadNeedsLog):
@@ -47,17 +48,17 @@ class Pin:
             raise PinLost
 
     def keep(self, keys: Iterable[bytes]) -> None:
-        """Takes the keys that are about to be written. It skips a content that would delay the write for long."""
-        engine = self._engine
+        """Takes the keys that one entry is about to write. It skips contents that would delay the entry for long."""
+        engine, kept_max = self._engine, len(self._kept) + self._tunables.index_pending_keys_max
         for key in keys if self.is_ready else ():
             if key in self._kept or key in self._pending or self._index.number_of(key) is None:
                 continue
-            if len(self._kept) >= self._tunables.index_pending_keys_max:
+            if len(self._kept) >= kept_max or self._room_bytes <= 0:
                 return
             measure = engine.measure(key, engine.bucket_of(key))
             size_bytes = self._tunables.large_string_bytes if measure is None else measure.value_bytes
             if size_bytes <= self._room_bytes and not engine.type_of(key) & TREE_FLAG:
-                self._room_bytes -= size_bytes
+                self._room_bytes -= size_bytes + _KEY_BYTES
                 self._kept[key] = self._contents.whole(key, lambda: None)
 
     def content(self, key: bytes, check: Check) -> Any:

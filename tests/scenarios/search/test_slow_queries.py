@@ -13,6 +13,7 @@ from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.search.support import (
     CREATE,
     RED,
+    SMALL_STEPS,
     add_red,
     found,
     indexes_of,
@@ -172,3 +173,17 @@ def test_it_leaves_no_background_work_when_its_replica_stops(sim: Sim) -> None:
     assert sim.call("c", f"HSET {FIRST} color blue") == 0
     sim.act("a", sim.replica("a").indexing.stop)  # as before the storage engine is closed
     assert sim.replica("a").indexing._task is None
+
+
+def test_writes_to_any_number_of_keys_do_not_wait_for_it() -> None:
+    with Sim(tunables=SMALL_STEPS) as sim:
+        sim.call("a", CREATE)
+        keys, wire = add_red(sim, 60), sim.connect("a")
+        assert red(sim) == keys
+        slow_down_queries(sim.replica("a"))
+        slow = begin(sim)
+        for start in range(30, 60, 5):
+            assert wire.pipeline(*(f"HSET {key} color blue" for key in keys[start : start + 5])) == [0] * 5
+        assert is_pinned(sim)
+        assert colors(slow.reply()) == dict.fromkeys(keys, "red")
+        assert red(sim) == keys[:30]
