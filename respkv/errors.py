@@ -16,7 +16,7 @@ from enum import Enum
 from respkv.reply import RespError
 
 _QUOTED_BYTES_MAX = 128
-_INDEX_BUILDING = "TRYAGAIN index "
+_INDEX_NOT_READY = "TRYAGAIN index "
 
 
 def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
@@ -378,7 +378,12 @@ def held_too_long(seconds: float) -> RespError:
 
 def index_building(name: str, progress: float) -> RespError:
     """A search index cannot answer yet. `progress` is the part of its build that is done."""
-    return RespError(f"{_INDEX_BUILDING}{name} is being built ({progress:.0%} done on one shard); retry later")
+    return RespError(f"{_INDEX_NOT_READY}{name} is being built ({progress:.0%} done on one shard); retry later")
+
+
+def index_changed(name: str) -> RespError:
+    """The shards have answered a query by different definitions, for example before and after FT.ALIASUPDATE."""
+    return RespError(f"{_INDEX_NOT_READY}{name} was changed during the query; try again")
 
 
 def query_running() -> RespError:
@@ -386,8 +391,9 @@ def query_running() -> RespError:
     return RespError("TRYAGAIN the query is still running")
 
 
-def is_index_building(reply: object) -> bool:
-    return isinstance(reply, RespError) and reply.text.startswith(_INDEX_BUILDING)
+def is_index_not_ready(reply: object) -> bool:
+    """Whether `reply` is `index_building` or `index_changed`, after which the client's node repeats a query."""
+    return isinstance(reply, RespError) and reply.text.startswith(_INDEX_NOT_READY)
 
 
 def try_again(reason: str) -> RespError:

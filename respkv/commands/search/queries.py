@@ -1,7 +1,7 @@
 """FT.SEARCH and FT.AGGREGATE.
 
 With several shards, the client's node sends each one the command with `_PART` before its arguments. The shard then
-replies with its encoded shard result, and not with the final reply.
+replies with a checksum of the index definition and its encoded shard result, and not with the final reply.
 """
 
 from __future__ import annotations
@@ -11,13 +11,16 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from typing import Any, Final
+from zlib import crc32
 
 import msgspec
 
+from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import FanOut, Part, SlotOf
 from respkv.commands.core.table import command
 from respkv.keyspace.db import Db
+from respkv.printable import printable
 from respkv.reply import Reply, RespError
 from respkv.search import catalog
 
@@ -43,7 +46,9 @@ class _Query(FanOut):
         ctx.indexes.authorize(definition, args)
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
             result = module.run(request, replace(view, is_only_shard=not is_part))
-        reply: Reply = msgspec.msgpack.encode(result) if is_part else module.reply(request, [result])
+        if is_part:
+            return [crc32(msgspec.msgpack.encode(definition)), msgspec.msgpack.encode(result)]
+        reply: Reply = module.reply(request, [result])
         return reply
 
     def split(
@@ -56,7 +61,9 @@ class _Query(FanOut):
         if len(parts) == 1:
             return super().join(args, parts, replies, slot_of)
         module = self._module
-        results = [msgspec.msgpack.decode(each, type=module.ShardResult) for each in replies]
+        if len({checksum for checksum, _ in replies}) > 1:
+            return errors.index_changed(printable(args[1]))
+        results = [msgspec.msgpack.decode(result, type=module.ShardResult) for _, result in replies]
         try:
             reply: Reply = module.reply(module.parse(args), results)
         except RespError as error:

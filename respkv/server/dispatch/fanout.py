@@ -76,13 +76,19 @@ class FanOutCall(Caller):
             self._values = [oversize.with_traceback(None)] * len(self._values)
 
     def done(self) -> None:
-        if self._holds:
-            self.client.flow.clear(HELD)
+        self._answer(self._merged())
+
+    def _merged(self) -> Reply:
         call = self._call
         try:
-            reply = self._strategy.merge(call.args, self._parts, self._values, slot_of)
+            return self._strategy.merge(call.args, self._parts, self._values, slot_of)
         except Exception as fault:  # noqa: BLE001 - no exception may escape into the shard's apply loop
-            reply = internal_error(call.connection, call.args, fault)
+            return internal_error(call.connection, call.args, fault)
+
+    def _answer(self, reply: Reply) -> None:
+        call = self._call
+        if self._holds:
+            self.client.flow.clear(HELD)
         if self._log is not None:
             self._log(reply)
         call.batch.put(call.token, reply)

@@ -28,7 +28,8 @@ _RUNNING: Final = errors.query_running()
 class IndexQueryCall(FanOutCall):
     """Polls the shards on which the query is slow (`respkv.shard.state.slow_queries`).
 
-    While a shard is building the index, the query is repeated until the request timeout.
+    While a shard is building the index, or the shards' results are for different definitions, the query is repeated
+    until the request timeout.
     """
 
     __slots__ = ("_began_at", "_gate", "_slots", "_ticket", "_timekeeper")
@@ -53,14 +54,16 @@ class IndexQueryCall(FanOutCall):
     def done(self) -> None:
         waited_s = self._timekeeper.clock.now() - self._began_at
         failures = [each for each in self._values if isinstance(each, RespError) and each != _RUNNING]
-        if failures and all(map(errors.is_index_building, failures)) and waited_s < self._router.handles[0].timeout_s:
-            self._after(POLL_S_MAX, self._repeat)
-        elif not failures and _RUNNING in self._values:
+        if not failures and _RUNNING in self._values:
             self._after(min(POLL_S_MAX, max(POLL_S_MIN, waited_s / 10)) if self._ticket else 0, self._poll)
+            return
+        self._values = [*failures] or self._values  # a shard's error is the reply, even while others are running
+        reply = self._merged()
+        if errors.is_index_not_ready(reply) and waited_s < self._router.handles[0].timeout_s:
+            self._after(POLL_S_MAX, self._repeat)
         else:
-            self._values = [*failures] or self._values
             self._timekeeper.waited(self.client, self._call.spec, self._call.args, waited_s)
-            super().done()
+            self._answer(reply)
 
     def _after(self, delay_s: float, step: Callable[[], None]) -> None:
         if self.client.closing:

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from respkv.raft.messages import APPEND
+from respkv.shard.protocol.messages import READ
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.search.support import CREATE, RED, add_red, found, indexes_of, red, stall_indexing
 from tests.sim.cluster import Sim
@@ -163,3 +164,17 @@ def test_a_script_on_the_cluster_port_cannot_query_only_its_own_shard(sim: Sim) 
             assert found(reply) == keys
         else:
             assert "FT.SEARCH is not allowed from a script on cluster-port" in str(reply)
+
+
+def test_the_results_of_two_definitions_are_not_merged() -> None:
+    with Sim(shards=3) as sim:
+        sim.connect("a").pipeline(CREATE, "FT.CREATE new PREFIX 1 new: SCHEMA color TAG", "FT.ALIASADD live docs")
+        add_red(sim, 9)
+        keys = add_red(sim, 9, "new:")
+        sim.wait_caught_up()
+        requests = sim.hold(READ, sources="b", targets="c")
+        waiting = sim.send("b", RED.replace("docs", "live"))
+        sim.run(0.05)
+        assert sim.call("a", "FT.ALIASUPDATE live new") == b"OK"
+        requests.release()
+        assert found(waiting.reply()) == keys
