@@ -11,7 +11,7 @@ from itertools import compress
 from typing import TYPE_CHECKING
 
 from respkv.keyspace.db import Db
-from respkv.keyspace.suspension import Suspender
+from respkv.keyspace.suspension import SLICE_S, Suspender
 from respkv.keyspace.system import buckets_of, client_key
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.search import catalog
@@ -141,9 +141,16 @@ class Indexes:
             if indexer is not None and indexer.has_work and indexer.pin is None:
                 with failing_on_bugs(indexer):
                     indexer.advance(contents, self._suspender.check)
+        self._free_dropped()
+
+    def _free_dropped(self) -> None:
+        """Frees dropped indexes for one time slice. Going on would keep the others, and so the writes, waiting."""
+        until = self._suspender.now() + SLICE_S
         while self._releasing:
-            for _ in self._releasing.pop():
-                self._suspender.check()
+            for _ in self._releasing[-1]:
+                if self._suspender.now() >= until:
+                    return
+            self._releasing.pop()
 
     def indexer_of(self, definition: Definition) -> Indexer:
         indexer = self.indexers[definition]

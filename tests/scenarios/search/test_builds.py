@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import count, repeat
 
 import pytest
 
@@ -109,3 +110,15 @@ def test_a_dropped_index_leaves_no_work_on_any_replica(sim: Sim) -> None:
     assert sim.call("a", "FT.DROPINDEX docs") == b"OK"
     sim.run(0.5)
     assert not any(indexes_of(sim, name).has_work or indexes_of(sim, name).memory_bytes for name in "abc")
+
+
+def test_writes_do_not_wait_until_a_large_dropped_index_is_freed(sim: Sim) -> None:
+    sim.connect("a").pipeline(CREATE, "FT.CREATE large PREFIX 1 other: SCHEMA color TAG")
+    sim.run(0.5)
+    indexes = indexes_of(sim, "a")
+    (large,) = (each.index for each in indexes.started if each.definition.name == b"large")
+    large.release, indexes._suspender.now = lambda: repeat(None), count(step=0.001).__next__
+    assert sim.call("a", "FT.DROPINDEX large") == b"OK"
+    sim.run(0.2)
+    add_red(sim, 11)
+    assert sim.call("a", "HSET doc:x color red") == 1
