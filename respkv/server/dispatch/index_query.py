@@ -41,17 +41,19 @@ class IndexQueryCall(FanOutCall):
         self._began_at = timekeeper.clock.now()
 
     def submit(self, parts: list[Part]) -> None:
+        """Starts the query from the beginning, without a ticket."""
         self._ticket, self._slots = b"", self._router.shard_of_slot
         super().submit(parts)
 
     def _send(self, handle: ShardHandle, token: int, args: list[bytes]) -> None:
         query = wrap_like(args, [QUERY_OP, self._ticket, *command_of(args)[1]])
-        if self._ticket:  # the client's earlier writes are done
+        if self._ticket:  # a poll need not follow the client's earlier writes, which are done
             handle.read(self, token, query)
         else:
             super()._send(handle, token, query)
 
     def done(self) -> None:
+        """Called whenever all shards have replied. Polls, repeats the query, or answers the client."""
         waited_s = self._timekeeper.clock.now() - self._began_at
         failures = [each for each in self._values if isinstance(each, RespError) and each != _RUNNING]
         if not failures and _RUNNING in self._values:
@@ -66,8 +68,9 @@ class IndexQueryCall(FanOutCall):
             self._answer(reply)
 
     def _after(self, delay_s: float, step: Callable[[], None]) -> None:
+        """Holds the client, and takes `step` after the delay once the gate is open."""
         if self.client.closing:
-            super().done()
+            self._answer(errors.try_again("the connection was closed before the query ended"))
         else:
             self._hold_client()
             asyncio.get_running_loop().call_later(delay_s, self._gate.run, step)
@@ -76,6 +79,7 @@ class IndexQueryCall(FanOutCall):
         self.submit(self._router.split(self._strategy, self._call.args, self._router.owning_handles))
 
     def _poll(self) -> None:
+        """Asks again the shards that are still running, and keeps the results of the others."""
         if self._router.shard_of_slot is not self._slots:  # results from before and after a handover do not add up
             self._repeat()
             return

@@ -187,3 +187,11 @@ def test_writes_to_any_number_of_keys_do_not_wait_for_it() -> None:
         assert is_pinned(sim)
         assert colors(slow.reply()) == dict.fromkeys(keys, "red")
         assert red(sim) == keys[:30]
+
+
+def test_it_ends_with_an_error_when_its_user_is_deleted(sim: Sim) -> None:
+    sim.call("a", "ACL SETUSER alice on >secret +@all ~doc:*")
+    sim.wait_caught_up()
+    slow = begin(sim, "AUTH alice secret", SLOW)
+    assert sim.call("a", "ACL DELUSER alice") == 1
+    assert "the connection was closed before the query ended" in str(slow.replies(2)[1])
