@@ -84,12 +84,14 @@ class Indexer:
             self.pending.update((key, None) for key in keys if key.startswith(prefixes))
 
     def on_slots_changed(self) -> None:
+        """Call it after the hidden slots have changed. A staged large hash may be complete now."""
         staged, self._staged = self._staged, set()
         self.mark(staged)
         self._hidden = None
         self.unpin()
 
     def unpin(self) -> None:
+        """Removes the pin. If its query has not ended, that query's next check raises `PinLost`."""
         if self.pin is not None:
             self.pin.is_lost, self.pin = True, None
 
@@ -253,13 +255,14 @@ class Indexer:
         self.mark(self._unreadable)
         self._index_applied(self.pending, applied, check)
         for key in self._unreadable:
-            applied.indexable(self.definition, key)  # raises
+            applied.indexable(self.definition, key)  # raises `Damaged` again
         if db.batch is not None:
             self._index_uncommitted(db, [*self._due_keys(db.now_ms), *db.batch.changes], check)
         elif next(self._due_keys(db.now_ms), None) is not None:
             raise ReadNeedsLog
 
     def _index_uncommitted(self, db: Db, keys: list[bytes], check: Check) -> None:
+        """Indexes `keys` as the execution sees them. They stay pending, because its entry may never be committed."""
         contents, prefixes = Contents(db.engine, db), self.definition.prefixes
         for key in keys:
             if key.startswith(prefixes) and client_key(key)[0] == 0 and not (db.hidden and db.hidden.covers(key)):

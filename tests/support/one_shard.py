@@ -38,7 +38,7 @@ def writing(db: Db, indexes: Indexes | None = None) -> Iterator[None]:
         if indexes is not None:
             if RECORDS_BUCKET in columns.buckets:
                 indexes.load_definitions()
-            indexes.note(columns)
+            indexes.after_apply(columns)
 
 
 class OneShard:

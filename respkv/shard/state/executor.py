@@ -432,6 +432,7 @@ class Executor:
             host.user = outer
 
     def _run_query(self, args: list[bytes], db: Db) -> Reply:
+        """Tries a query briefly, or with a ticket polls for it (`respkv.shard.state.slow_queries`)."""
         ticket, command, is_read = args[1], args[2:], self._db.batch is None
 
         def run_in_place() -> Reply:

@@ -102,6 +102,7 @@ class IndexAccess:
                 self._indexes.on_work()
 
     def _use(self, indexer: Indexer, db: Db, timeout_ms: int | None) -> Iterator[View]:
+        """Opens an index briefly or in place. If it must catch up, a slow query loses its pin to a query in place."""
         check, is_current = self._brief or db.suspender.check, db.batch is None and indexer.is_current(db.now_ms)
         if not is_current:
             if self._brief is not None and (indexer.queries or indexer.pin is not None):
@@ -119,6 +120,7 @@ class IndexAccess:
             indexer.queries -= 1
 
     def _pin(self, indexer: Indexer, db: Db, timeout_ms: int | None, suspend: Check) -> Iterator[View]:
+        """Opens an index in the background. Writes wait only until it has caught up."""
         pin = indexer.pin = Pin(indexer.index, indexer.pending, db, suspend)
         try:
             _catch_up(indexer, db, pin.check)

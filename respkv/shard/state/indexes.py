@@ -51,6 +51,7 @@ class Indexes:
 
     @property
     def started(self) -> list[Indexer]:
+        """The indexers that exist. The others need no marks, because their build will scan all keys."""
         return [indexer for indexer in self.indexers.values() if indexer is not None]
 
     # -- applied entries
@@ -64,14 +65,14 @@ class Indexes:
             self.indexers = indexers
 
     def before_apply(self, columns: Columns) -> None:
-        """Takes the records of an entry that is about to be applied."""
+        """Lets each pin keep the documents that the entry with the records `columns` is about to change."""
         for indexer in self.started:
             if indexer.pin is not None:
                 with suppress(StorageError, OSError), failing_on_bugs(indexer):  # the query then loses its pin
                     indexer.pin.keep(columns.keys)
 
-    def note(self, columns: Columns) -> None:
-        """Takes the records of an entry that was just applied."""
+    def after_apply(self, columns: Columns) -> None:
+        """Marks the keys of the entry just applied as pending. A flush of database 0 discards all indexes."""
         if columns.fields and columns.fields[0] == CLEAR_FIELD:
             cleared = columns.keys[: columns.fields.count(CLEAR_FIELD)]
             if any(client_key(key)[0] == 0 for key in cleared):  # the empty key, for all databases, is among these
@@ -87,7 +88,7 @@ class Indexes:
         for indexer in self.started:
             indexer.on_slots_changed()
 
-    def succeed(self, predecessor: Indexes) -> None:
+    def take_over(self, predecessor: Indexes) -> None:
         """Takes over freeing the indexes of a storage engine that has been replaced."""
         self._releasing += predecessor._releasing
         self._release(predecessor.started)
@@ -135,6 +136,7 @@ class Indexes:
         self.is_suspended = False
 
     def _work(self) -> None:
+        """Advances each index by one step. Definitions may change whenever it is suspended."""
         contents = Contents(self._db.engine)
         for definition in list(self.indexers):
             indexer = self.indexer_of(definition) if definition in self.indexers else None

@@ -106,7 +106,7 @@ class Machine:
         machine = type(self)(engine, self._unix_ms, self.clock, self.settings, self.lookups)
         machine.time = self.time.for_engine(engine)
         machine._advance_clock()
-        machine.indexes.succeed(self.indexes)
+        machine.indexes.take_over(self.indexes)
         return machine
 
     def reader(self) -> Machine:
@@ -239,7 +239,7 @@ class Machine:
         if columns.fields and RECORDS_BUCKET in columns.buckets:
             self._internal_records_applied(columns, result)
         if self.indexes.indexers:
-            self.indexes.note(columns)
+            self.indexes.after_apply(columns)
         if self.db.observer is not None:
             self.db.observer.committed(term)
 

@@ -64,7 +64,7 @@ class SlowQueries:
         return reply
 
     def advance(self, *, may_begin: bool) -> None:
-        """Works for up to one time slice."""
+        """Works for up to one time slice. No query `may_begin` while background indexing is in the middle of a step."""
         polled_since = self._now() - ABANDONED_AFTER_S
         self._queries = {ticket: query for ticket, query in self._queries.items() if query.polled_at > polled_since}
         if self._running is None:
