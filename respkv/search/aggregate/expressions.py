@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 from lark import Lark, Token, Transformer, UnexpectedInput, v_args
 
@@ -196,7 +196,7 @@ class ExpressionParser:
         self._bytes += len(text)
         if self._bytes > EXPRESSION_BYTES_MAX:
             raise exceeded(f"{EXPRESSION_BYTES_MAX} bytes of expressions", "shorten them")
-        parser = _parser().parse_interactive(text.decode("latin-1"))
+        parser: Any = _parser().parse_interactive(text.decode("latin-1"))
         token = None
         try:
             for token in parser.iter_parse():  # noqa: B007 - the last token locates an unexpected end
@@ -205,7 +205,7 @@ class ExpressionParser:
                     raise exceeded(f"{EXPRESSION_TOKENS_MAX} tokens in expressions", "shorten them")
             expression: Expression = parser.feed_eof(token)
         except UnexpectedInput as error:
-            offset = error.pos_in_stream or 0
-            near = printable(text[offset : offset + 20])
+            offset = error.pos_in_stream
+            near = printable(text[offset:][:20])
             raise errors.generic(f"Syntax error in an expression at offset {offset} near '{near}'") from None
         return expression
