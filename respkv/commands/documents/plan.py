@@ -72,7 +72,7 @@ class Plan:
 
     def put(self, location: Location, value: Json, replaced: Json) -> None:
         """Replaces the value `replaced`, or adds a member if that is `ABSENT`."""
-        growth_bytes = self._measure(value, len(location))
+        growth_bytes = self._measure(value, len(location) or None)  # `parse` has checked a whole document
         if not location:
             growth_bytes -= self._size_bytes
         elif replaced is ABSENT:
@@ -92,12 +92,15 @@ class Plan:
     def append(self, location: Location, text: str) -> None:
         self._add(self._measure(text) - len(b'""'), "append", location, text)
 
-    def _measure(self, value: Json, depth: int = 0) -> int:
-        """Returns the printed size of `value`, which must fit below `depth` arrays and objects."""
+    def _measure(self, value: Json, depth: int | None = None) -> int:
+        """Returns the printed size of `value`. If `depth` is given, it must fit below that many arrays and objects."""
         text = serialize(value)
         self.budget.spend(len(text) // _BYTES_PER_WORK)
-        may_be_too_deep = depth and depth + text.count(b"[") + text.count(b"{") > DEPTH_MAX
-        if may_be_too_deep and depth + depth_of(value, self._db.suspender.check) > DEPTH_MAX:
+        if (
+            depth is not None
+            and depth + text.count(b"[") + text.count(b"{") > DEPTH_MAX
+            and depth + depth_of(value, self._db.suspender.check) > DEPTH_MAX
+        ):
             raise too_deep()
         return len(text)
 

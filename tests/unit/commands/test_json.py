@@ -290,6 +290,16 @@ def test_a_write_cannot_exceed_the_limit_on_depth(shard: OneShard, line: str) ->
     assert encode(shard("JSON.RESP k"), 3)
 
 
+@pytest.mark.parametrize("line", [b"JSON.ARRAPPEND k $ ", b"JSON.ARRINSERT k $ 0 "])
+def test_an_array_at_the_root_counts_toward_the_limit_on_depth(shard: OneShard, line: bytes) -> None:
+    deepest = b"[" * (DEPTH_MAX - 1) + b"]" * (DEPTH_MAX - 1)
+    shard("JSON.SET k $ []")
+    assert shard(line + deepest) == [1]
+    refusal = shard(line + b"[%b]" % deepest)
+    assert shard([b"RESTORE", b"copy", b"0", shard("DUMP k")]) == OK
+    assert "recursion limit exceeded" in refusal.text
+
+
 def test_a_write_cannot_exceed_the_limit_on_size(shard: OneShard) -> None:
     padding = b"x" * (DOCUMENT_BYTES_MAX - len(TEXT) - 1)
     assert shard([b"JSON.STRAPPEND", b"k", b"s", b'"%b"' % padding]) == len(padding) + 2
