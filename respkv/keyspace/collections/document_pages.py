@@ -10,12 +10,14 @@ The image is the document as compact JSON text. A delta has one line of JSON for
 | `[size, 3, location, text]`                   | appends to a string                             |
 
 `size` is the length of the document's text after the operation. A full chain is replaced by one joined delta
-(`respkv.storage.delta`) while that is much smaller than the image, so a large document is rarely rewritten.
+(`respkv.storage.delta`) while that is much smaller than the image, so a large document is rarely rewritten. An image is
+also written once the deltas would be slow to replay: a short operation may copy a whole string or array.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from sys import getsizeof
 from typing import Any, Final
 
 import msgspec
@@ -35,6 +37,8 @@ _IMAGE_BYTES_PER_DELTA: Final = 4096  # reading a delta takes less time than par
 _LONG_DELTAS_MAX: Final = 512  # Bitcask copies a chain's locations whenever it grows
 _JOINED_DIVISOR: Final = 16  # a joined delta is at most this fraction of the image
 _SHRUNK_DIVISOR: Final = 2  # a document that shrinks below this fraction of its image is rewritten, to free the space
+_COPIED_BYTES_MAX: Final = 2 << 30  # a few tenths of a second, in a replay that cannot be suspended
+_POINTER_BYTES: Final = 8
 _PARSED_BYTES: Final = {b",": 60, b"{": 200, b"[": 90}
 """The memory of a parsed document beyond its text, for each occurrence of these characters."""
 _UNPARSED: Final = object()
@@ -53,6 +57,7 @@ class Document(Page):
         value: the parsed document, or `_UNPARSED`.
         expansion: the estimated memory of `value` for each byte of text; 0 while it is not parsed.
         history: the operations of all stored deltas, from which a joined delta is built; None if there are none.
+        copied_bytes: the memory that the operations since the stored image have copied, and a replay copies again.
     """
 
     size_bytes: int
@@ -61,6 +66,7 @@ class Document(Page):
     expansion: float = 0.0
     history: bytearray | None = None
     stale: bytes = b""
+    copied_bytes: int = 0
 
     def __len__(self) -> int:
         return 1  # never empty, and never split
@@ -110,7 +116,8 @@ class Document(Page):
         line = serialize(operation) + b"\n" if self.base_bytes > SMALL_BYTES else b""  # later changes modify the values
         self._apply(*operation)
         self.delta_bytes += len(line)
-        if line and self.delta_bytes <= self.base_bytes <= _SHRUNK_DIVISOR * self.size_bytes:
+        is_compact = self.delta_bytes <= self.base_bytes <= _SHRUNK_DIVISOR * self.size_bytes
+        if line and is_compact and self.copied_bytes <= _COPIED_BYTES_MAX:
             self.note(line)
         else:
             self.log, self.base_bytes = (), 0
@@ -124,10 +131,14 @@ class Document(Page):
             parent[step] = arguments[0]
         elif code == REMOVE:
             del parent[step]
+            if type(parent) is list:
+                self.copied_bytes += _POINTER_BYTES * (len(parent) - step)
         elif code == SPLICE:
             start, removed, items = arguments
+            self.copied_bytes += _POINTER_BYTES * max(0, len(parent[step]) - start - removed)
             parent[step][start : start + removed] = items
         else:
+            self.copied_bytes += getsizeof(parent[step])
             parent[step] += arguments[0]
         self.value, self.text, self.size_bytes = holder[0], b"", size_bytes
 
@@ -148,6 +159,7 @@ class Document(Page):
                 return make_record((JSON, flagged(expire_ms, joined=True), bytes(history)))
         image = self.image()
         self.base_bytes, self.delta_bytes, self.deltas, self.history = len(image), 0, 0, None
+        self.copied_bytes = 0
         if self.expansion:
             self.expansion = _expansion(image)
         return make_record((JSON, expire_ms, image))

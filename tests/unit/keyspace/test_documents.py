@@ -123,6 +123,24 @@ def test_a_document_that_shrinks_frees_its_space(shard: OneShard) -> None:
     assert shard("MEMORY USAGE k") < 2000
 
 
+@pytest.mark.parametrize("shard", ["bitcask"], indirect=True)
+@pytest.mark.parametrize(
+    ("line", "is_rewritten"),
+    [('JSON.STRAPPEND k text "x"', True), ("JSON.ARRPOP k array 0", True), ("JSON.ARRINSERT k array 0 1", True),
+     ("JSON.ARRPOP k array", False), ("JSON.ARRAPPEND k array 1", False)],
+)  # fmt: skip
+def test_deltas_that_are_slow_to_replay_are_replaced_by_an_image(
+    shard: OneShard, line: str, is_rewritten: bool
+) -> None:
+    """A slow change copies 2 MiB, so 1,024 of them are the limit. Loading the document does not reset the count."""
+    shard([b"JSON.SET", b"k", b"$", serialize({"text": "x" * (2 << 20), "array": [0] * (1 << 18)})])
+    for count in range(1100):
+        shard(line)
+        if count == 100:
+            shard.db.pages.clear()
+    assert (shard.db.collection(DocumentValue, b"k").root.history.count(b"\n") < 100) == is_rewritten
+
+
 @pytest.mark.parametrize("shard", ["bitcask"], indirect=True)  # the records do not depend on the engine
 @pytest.mark.parametrize(
     ("item_count", "average_bytes_max"), [(10_000, 800), pytest.param(100_000, 1500, marks=pytest.mark.slow)]
