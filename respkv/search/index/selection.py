@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 
 from pyroaring import BitMap
@@ -45,15 +46,17 @@ class Selection:
     def evidence(self, number: int) -> Evidence:
         if not self._clauses:
             return Evidence()
-        terms = {text: text.terms_of(number) for text in self._texts}
+        counts = {text: Counter(text.terms_of(number)) for text in self._texts}
         hits: dict[bytes, tuple[bytes, float, float]] = {}
         for clause in self._clauses:
             if number not in clause.numbers:
                 continue
             frequencies: dict[bytes, float] = {}
             for text in clause.fields:
-                for name in filter(None, map(clause.names.get, terms[text])):
-                    frequencies[name] = frequencies.get(name, 0.0) + text.field.weight
+                # In order, so that the sum of floats is the same on every node.
+                for term in sorted(counts[text].keys() & clause.names.keys()):
+                    name = clause.names[term]
+                    frequencies[name] = frequencies.get(name, 0.0) + text.field.weight * counts[text][term]
             for name, frequency in frequencies.items():
                 if clause.weight and frequency:
                     hits[name] = name, clause.weight + (hits[name][1] if name in hits else 0.0), frequency

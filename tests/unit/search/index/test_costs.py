@@ -5,12 +5,14 @@ from __future__ import annotations
 import gc
 import random
 import tracemalloc
+from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from respkv.search.index import Index
 from respkv.search.index.postings import no_check
-from respkv.search.query.tree import Tags
+from respkv.search.query.tree import Or, Tags, Term
 from tests.support.indexes import new_index, put
 
 DECLARATION = "SCHEMA id TAG group TAG n NUMERIC t TEXT SORTABLE"
@@ -64,6 +66,21 @@ def test_a_selective_query_does_as_much_work_in_a_large_index(index: Index) -> N
         return len(checks)
 
     assert checks_in(index) == checks_in(fill(new_index(DECLARATION), 20))
+
+
+def test_scoring_reads_a_document_once_however_many_terms_the_query_has() -> None:
+    class Terms(list[bytes]):
+        def __iter__(self) -> Iterator[bytes]:
+            passes.append(1)
+            return super().__iter__()
+
+    words, passes = [f"word{number}" for number in range(50)], list[int]()
+    index = new_index("SCHEMA t TEXT", a={"t": " ".join(words * 2)})
+    selection = index.select(Or(tuple(map(Term, words))), index.numbers, no_check, scorer="BM25")
+    [text] = index._texts
+    text.terms_of = Mock(return_value=Terms(text.terms_of(0)))
+    assert [frequency for _, _, frequency in selection.evidence(0).hits] == [2] * len(words)
+    assert len(passes) == 1
 
 
 def test_an_index_is_released_in_steps() -> None:
