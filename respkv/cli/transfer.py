@@ -196,7 +196,7 @@ def failed(error: Exception) -> int:
     text = str(error)
     if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
         text += "; --replace overwrites existing keys and functions, and --keep-existing keeps them"
-    elif "already exists (FT." in text:
+    elif "already exists (FT." in text or "conflicts with an existing" in text:
         text += "; --replace overwrites existing search indexes and aliases, and --keep-existing keeps them"
     elif text.startswith("NOAUTH"):
         text = with_login_hint(text)

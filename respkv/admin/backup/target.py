@@ -46,7 +46,7 @@ def check_target(target: Address, selection: Selection, contents: Contents, *, a
                     f"the target has another version of the function library '{printable(name)}'; {_EXISTING_REMEDY}"
                 )
     if contents.declarations and not allows_existing:
-        declared = {command[1]: command for command in declarations_at(target) or ()}
+        declared = {command[1]: command for command in declarations_at(target)}
         for command in contents.declarations:
             if declared.get(command[1], command) != command:
                 raise ClientError(

@@ -52,7 +52,7 @@ def copy_file(
     tally = tally or Tally()
     is_in_range, checked = cache(partial(has_database, nodes, tunables)), 0
     existing_libraries = cache(lambda: {rdb.dump_libraries([code]) for code in libraries_at(nodes[0])})
-    existing_declarations = cache(lambda: set(declarations_at(nodes[0]) or ()))
+    existing_declarations = cache(lambda: set(declarations_at(nodes[0])))
 
     def is_selected(key: Key) -> bool:
         return only_database in (None, key.position.database)

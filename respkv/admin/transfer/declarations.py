@@ -32,6 +32,7 @@ FOREIGN_INDEXES: Final = (
     "the source has search indexes in a format that respkv cannot read; their documents are imported, but the indexes "
     "and their aliases must be created again with FT.CREATE and FT.ALIASADD"
 )
+_WITHOUT_SEARCH: Final = ("unknown command", "need cluster version")  # the errors of a server that can have no index
 
 
 def declarations_of(db: Db) -> list[Command]:
@@ -40,21 +41,28 @@ def declarations_of(db: Db) -> list[Command]:
     return indexes + [(ALIAS_ADD, alias, name) for alias, name in catalog.aliases(db).items()]
 
 
-def declarations_at(node: Address) -> list[Command] | None:
-    """The declarations of a running server, or None if it lists an index whose declaration cannot be read."""
+def declarations_at(node: Address, warn: Callable[[str], None] = lambda _text: None) -> list[Command]:
+    """The declarations of a running server. `warn` reports the indexes whose declarations cannot be read."""
     indexes: list[Command] = []
     aliases: list[Command] = []
+    has_foreign = False
     with ReadingPipeline(node) as server:
         names = server.ask([("FT._LIST",)])[0]
         if not isinstance(names, list):
+            if not any(text in str(names) for text in _WITHOUT_SEARCH):
+                warn(f"search indexes are not copied, if the source has any: {printable(names)}")
             return []
         for name in names:
             reply = server.ask([("FT.INFO", name)])[0]
-            info = dict(zip(reply[::2], reply[1::2], strict=False)) if isinstance(reply, list) else {}
-            if b"create_command" not in info:
-                return None
-            indexes.append(tuple(info[b"create_command"]))
-            aliases += [(ALIAS_ADD, alias, name) for alias in info[b"aliases"]]
+            if not isinstance(reply, list):
+                warn(f"the search index '{printable(name)}' is not copied: {printable(reply)}")
+            elif b"create_command" in (info := dict(zip(reply[::2], reply[1::2], strict=False))):
+                indexes.append(tuple(info[b"create_command"]))
+                aliases += [(ALIAS_ADD, alias, name) for alias in info[b"aliases"]]
+            else:
+                has_foreign = True
+    if has_foreign:
+        warn(FOREIGN_INDEXES)
     return indexes + aliases
 
 

@@ -26,6 +26,13 @@ from respkv.keyspace.values import KEY_BYTES_MAX
 OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key, library, index or alias that the target already has."""
 
+_REMOVALS: Final = {
+    "Index already exists": "FT.DROPINDEX",
+    "Alias conflicts with an existing index name": "FT.DROPINDEX",
+    "Alias already exists": "FT.ALIASDEL",
+    "Index name conflicts with an existing alias": "FT.ALIASDEL",
+}
+"""For each error that says that the name of an index or alias is taken, the command that frees the name."""
 _STAGING_MARK: Final = b":respkv-import:"
 
 
@@ -81,26 +88,26 @@ class Restorer:
         return is_new
 
     def _declare(self, item: Declaration) -> None:
-        name, *words = item.command
-        replaces = self._on_existing == "replace"
-        if replaces and name != CREATE:
-            self._target.add(0, ("FT.ALIASUPDATE", *words), item.position)
-            return
-        tolerates_existing = self._on_existing != "fail" or item.position.at <= self._repeated_until
-        existing = []
+        command, replaces = item.command, self._on_existing == "replace"
+        if replaces and command[0] != CREATE:
+            command = b"FT.ALIASUPDATE", *command[1:]
+        conflicts = []
 
         def on_reply(reply: Any) -> bool:
-            if str(reply).endswith("already exists"):
-                existing.append(item)
-                return tolerates_existing
-            return not isinstance(reply, hiredis.ReplyError)
+            if not isinstance(reply, hiredis.ReplyError):
+                return True
+            conflicts.append(error := str(reply).removeprefix("ERR "))
+            if self._on_existing == "fail":
+                return error.endswith("already exists") and item.position.at <= self._repeated_until
+            # An alias has no index if an existing alias was kept in place of that index.
+            return error in _REMOVALS or (not replaces and "is an alias itself" in error)
 
-        self._target.add(0, item.command, item.position, on_reply=on_reply)
+        self._target.add(0, command, item.position, on_reply=on_reply)
         self._target.flush()
-        if existing and replaces:
-            self._target.add(0, ("FT.DROPINDEX", words[0]), item.position)
-            self._target.add(0, item.command, item.position)
-        elif existing and self._on_existing == "keep":
+        if conflicts and replaces:
+            self._target.add(0, (_REMOVALS[conflicts[-1]], command[1]), item.position)
+            self._target.add(0, command, item.position)
+        elif conflicts and self._on_existing == "keep":
             self._tally.kept_declarations += 1
 
     def _restore_string(self, key: Key, value: bytes) -> None:

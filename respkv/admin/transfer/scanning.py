@@ -17,7 +17,7 @@ import hiredis
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.comparing import batches, databases, keys_of
 from respkv.admin.transfer.copying import OnProgress
-from respkv.admin.transfer.declarations import FOREIGN_INDEXES, declarations_at
+from respkv.admin.transfer.declarations import declarations_at
 from respkv.admin.transfer.files import FileError, Output, Writer
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.keyspace import rdb
@@ -58,9 +58,7 @@ def write_snapshot(
         writer.add_libraries(libraries)
     else:
         warn(f"functions are not copied, if the source has any: {libraries}")
-    if (declarations := declarations_at(masters[0])) is None:
-        warn(FOREIGN_INDEXES)
-    writer.add_declarations(declarations or ())
+    writer.add_declarations(declarations_at(masters[0], warn))
     writer.close()
 
 
