@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import reduce
+from operator import getitem
+from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import JSON_MSET
 from respkv.commands.documents.common import (
+    deepest_first,
     existing_plan,
     json_rewrite,
     json_write,
@@ -21,12 +24,13 @@ from respkv.documents.paths import Location, Match, Path, compile_path, follow
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MODULE
-from respkv.keyspace.suspension import sorted_in_chunks
+from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import JSON
 from respkv.reply import OK, Reply
 from respkv.search.words import unsupported
 
-_SET_COMPLEXITY = "O(M + N) for a value of size M and N values that the path visits"
+_SET_COMPLEXITY: Final = "O(M + N) for a value of size M and N values that the path visits"
+_REMOVED_SINGLY_MAX: Final = 1000  # each removal moves the rest of its array, so beyond this the array is replaced
 
 
 def _condition(options: list[bytes]) -> bytes:
@@ -184,10 +188,22 @@ def json_merge(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return OK if targets else None
 
 
-def _removal_order(match: Match) -> tuple[int, int]:
-    """In descending order of this key, no removal moves a later one."""
-    location = match[0]
-    return len(location), location[-1] if isinstance(location[-1], int) else 0
+def _plan_removals(db: Db, plan: Plan, matches: list[Match]) -> None:
+    """Plans the removal of matches that do not enclose each other, in an order in which none moves a later one."""
+    by_parent: dict[Location, dict[Any, Json]] = {}
+    for location, value in matches:
+        plan.budget.spend()
+        by_parent.setdefault(location[:-1], {})[location[-1]] = value
+    for parent in deepest_first(by_parent, db):
+        removed = by_parent[parent]
+        is_array = isinstance(next(iter(removed)), int)
+        if is_array and len(removed) > _REMOVED_SINGLY_MAX:
+            array = reduce(getitem, parent, plan.content())
+            chunks = in_chunks(enumerate(array), db.suspender.check)
+            plan.put(parent, [value for chunk in chunks for index, value in chunk if index not in removed], array)
+        else:
+            for step in sorted(removed, reverse=True) if is_array else removed:
+                plan.remove((*parent, step), removed[step])
 
 
 @json_rewrite("JSON.FORGET", arity=-2, access="RW delete", summary="The same as JSON.DEL", syntax="key [path]")
@@ -206,8 +222,7 @@ def json_del(db: Db, args: list[bytes], ctx: Context) -> Reply:
             return 0
         # As in Redis, deleting everything in the root deletes the key.
         if sum(len(location) == 1 for location, _ in matches) < len(plan.content()):
-            for location, value in sorted_in_chunks(matches, check, _removal_order, descends=True):
-                plan.remove(location, value)
+            _plan_removals(db, plan, matches)
     if not plan.apply(b"json.del"):
         db.delete(args[1])
         db.notify(MODULE, b"json.del", args[1])

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from respkv import errors
 from respkv.commands.core.table import all_specs
 from respkv.documents.codec import DEPTH_MAX, DOCUMENT_BYTES_MAX, parse, serialize
+from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.events import MODULE, Observer
 from respkv.reply import OK, RespError, Simple
 from respkv.resp.encoder import encode
@@ -298,6 +299,15 @@ def test_an_array_at_the_root_counts_toward_the_limit_on_depth(shard: OneShard, 
     refusal = shard(line + b"[%b]" % deepest)
     assert shard([b"RESTORE", b"copy", b"0", shard("DUMP k")]) == OK
     assert "recursion limit exceeded" in refusal.text
+
+
+def test_many_elements_of_one_array_are_deleted_in_one_change(shard: OneShard) -> None:
+    """Deleting them one by one takes quadratic time. The deletions inside the other elements must survive."""
+    shard([b"JSON.SET", b"k", b"$", serialize([0, [0, [0, 1], {"a": 0, "b": 2}] * 1500, 3])])
+    with patch.object(DocumentValue, "remove", autospec=True, side_effect=DocumentValue.remove) as remove:
+        assert shard("JSON.DEL k $..[?(@==0)]") == 1 + 3 * 1500
+    assert remove.call_count == 1 + 2 * 1500
+    assert shard("JSON.GET k") == serialize([[[1], {"b": 2}] * 1500, 3])
 
 
 def test_a_write_cannot_exceed_the_limit_on_size(shard: OneShard) -> None:
