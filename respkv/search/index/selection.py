@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass, field
 
 from pyroaring import BitMap
@@ -42,11 +41,15 @@ class Selection:
     _keys: Keys
     _texts: list[TextIndex]
     _clauses: list[Clause] = field(default_factory=list)
+    _terms: set[bytes] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._terms = {term for clause in self._clauses for term in clause.names}
 
     def evidence(self, number: int) -> Evidence:
         if not self._clauses:
             return Evidence()
-        counts = {text: Counter(text.terms_of(number)) for text in self._texts}
+        counts = {text: self._counts(text, number) for text in self._texts}
         hits: dict[bytes, tuple[bytes, float, float]] = {}
         for clause in self._clauses:
             if number not in clause.numbers:
@@ -64,6 +67,13 @@ class Selection:
             return Evidence()
         length = sum([text.field.weight * text.length_of(number) for text in self._texts], 0.0)
         return Evidence(length, tuple(sorted(hits.values())))
+
+    def _counts(self, text: TextIndex, number: int) -> dict[bytes, int]:
+        """How often a document has each term of the query in one field."""
+        counts: dict[bytes, int] = {}
+        for term in filter(self._terms.__contains__, text.terms_of(number)):
+            counts[term] = counts.get(term, 0) + 1
+        return counts
 
     def best(self, count: int, check: Check) -> list[int]:
         """The `count` documents with the highest scores, ties by key."""
