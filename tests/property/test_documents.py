@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from respkv.documents.codec import serialize
+from respkv.documents.paths import Location
 from respkv.keyspace.collections.applied import Applied
-from respkv.keyspace.collections.documents import DocumentValue, Location
+from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
 from respkv.storage.delta import JOINED
 from tests.support.engines import compact

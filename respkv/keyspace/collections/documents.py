@@ -5,12 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.documents.codec import Json, serialize
+from respkv.documents.paths import Location
 from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE, SPLICE, Document
 from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import JSON
-
-Location = tuple[str | int, ...]
 
 
 class DocumentValue(Collection):
