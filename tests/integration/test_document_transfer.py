@@ -14,8 +14,9 @@ import redis
 from respkv import cli
 from respkv.admin.client import Address
 from respkv.admin.transfer import files
-from respkv.admin.transfer.declarations import CREATE, declarations_at
+from respkv.admin.transfer.declarations import CREATE
 from respkv.admin.transfer.following import Following
+from respkv.admin.transfer.indexes import declarations_at
 from respkv.admin.transfer.replication import Write
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.scanning import write_snapshot

@@ -9,7 +9,7 @@ from respkv.admin.backup.restoring import Contents, Selection
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import gather
 from respkv.admin.transfer.copying import libraries_at
-from respkv.admin.transfer.declarations import declarations_at
+from respkv.admin.transfer.indexes import declarations_at
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.source import is_cluster
 from respkv.keyspace.system import DATABASES_MAX

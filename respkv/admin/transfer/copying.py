@@ -8,8 +8,9 @@ from mmap import ACCESS_READ, mmap
 from typing import IO, Final
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer.declarations import CREATE, declarations_at
+from respkv.admin.transfer.declarations import CREATE
 from respkv.admin.transfer.files import Declaration, FileError, Item, Key, Position, check, read
+from respkv.admin.transfer.indexes import declarations_at
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.restorer import Restorer
 from respkv.admin.transfer.tally import Tally

@@ -7,22 +7,15 @@ their own *foreign indexes* in private formats, which respkv skips.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
-import hiredis
 import msgspec
 
-from respkv.admin.client import Address
-from respkv.admin.transfer.pipeline import ReadingPipeline
-from respkv.admin.transfer.target import OutcomeUnknown, Target
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import BadFormat
-from respkv.printable import printable
 from respkv.search import catalog
 from respkv.search.declaring import create_command
 
-T = TypeVar("T")
 Command = tuple[bytes, ...]
 
 AUX_FIELD: Final = b"respkv-search"
@@ -32,38 +25,12 @@ FOREIGN_INDEXES: Final = (
     "the source has search indexes in a format that respkv cannot read; their documents are imported, but the indexes "
     "and their aliases must be created again with FT.CREATE and FT.ALIASADD"
 )
-_WITHOUT_SEARCH: Final = ("unknown command", "need cluster version")  # the errors of a server that can have no index
 
 
 def declarations_of(db: Db) -> list[Command]:
     """The declarations of a shard's indexes, followed by those of its aliases."""
     indexes = [tuple(create_command(definition)) for definition in catalog.definitions(db)]
     return indexes + [(ALIAS_ADD, alias, name) for alias, name in catalog.aliases(db).items()]
-
-
-def declarations_at(node: Address, warn: Callable[[str], None] = lambda _text: None) -> list[Command]:
-    """The declarations of a running server. `warn` reports the indexes whose declarations cannot be read."""
-    indexes: list[Command] = []
-    aliases: list[Command] = []
-    has_foreign = False
-    with ReadingPipeline(node) as server:
-        names = server.ask([("FT._LIST",)])[0]
-        if not isinstance(names, list):
-            if not any(text in str(names) for text in _WITHOUT_SEARCH):
-                warn(f"search indexes are not copied, if the source has any: {printable(names)}")
-            return []
-        for name in names:
-            reply = server.ask([("FT.INFO", name)])[0]
-            if not isinstance(reply, list):
-                warn(f"the search index '{printable(name)}' is not copied: {printable(reply)}")
-            elif b"create_command" in (info := dict(zip(reply[::2], reply[1::2], strict=False))):
-                indexes.append(tuple(info[b"create_command"]))
-                aliases += [(ALIAS_ADD, alias, name) for alias in info[b"aliases"]]
-            else:
-                has_foreign = True
-    if has_foreign:
-        warn(FOREIGN_INDEXES)
-    return indexes + aliases
 
 
 def encode(command: Command) -> bytes:
@@ -79,33 +46,3 @@ def decode(value: bytes) -> Command:
     if len(command) < 3 or command[0] not in (CREATE, ALIAS_ADD):
         raise BadFormat
     return command
-
-
-def changes_indexes(command: Sequence[bytes]) -> bool:
-    """Whether a replicated command is a search command without keys. Suggestions are keys of a module type."""
-    return command[0].startswith(b"FT.") and not command[0].startswith(b"FT.SUG")
-
-
-def is_without_effect(error: str) -> bool:
-    """Whether the error of a replicated search command needs no report.
-
-    Its change was either made before, since every master of a cluster replicates it, or concerns a foreign index.
-    """
-    return any(text in error for text in ("already exists", "Duplicate field", "no such index", "does not exist"))
-
-
-def replay_index_change(target: Target[T | None], command: Sequence[bytes], warn: Callable[[str], None]) -> None:
-    """Executes a replicated search command. Its failure loses no data, so the import continues with a warning."""
-
-    def on_reply(reply: object) -> bool:
-        if isinstance(reply, hiredis.ReplyError) and not is_without_effect(str(reply)):
-            warn(f"skipping `{printable(b' '.join(command[:2])[:100])}`, which the target rejects: {printable(reply)}")
-        return True
-
-    while True:
-        try:
-            target.add(0, command, None, on_reply=on_reply)
-            target.flush()
-            return
-        except OutcomeUnknown:
-            target.reconnect()

@@ -24,8 +24,8 @@ from typing import Final, Self
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.deadlines import NEVER, Deadlines
-from respkv.admin.transfer.declarations import changes_indexes, replay_index_change
 from respkv.admin.transfer.files import Declaration, Item, Library
+from respkv.admin.transfer.indexes import changes_indexes, replay_index_change
 from respkv.admin.transfer.pieces import restoring
 from respkv.admin.transfer.protocol import interpreting
 from respkv.admin.transfer.replication import START_AGAIN, Replication, Write

@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 
 from respkv.admin.transfer import aof, files
 from respkv.admin.transfer.copying import OnProgress
-from respkv.admin.transfer.declarations import changes_indexes, is_without_effect
 from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
+from respkv.admin.transfer.indexes import changes_indexes, is_without_effect
 from respkv.admin.transfer.pieces import STRING_CODE, restoring
 from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
 from respkv.admin.transfer.scratch import FROZEN_MS, ScratchShard

@@ -17,8 +17,8 @@ import hiredis
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.comparing import batches, databases, keys_of
 from respkv.admin.transfer.copying import OnProgress
-from respkv.admin.transfer.declarations import declarations_at
 from respkv.admin.transfer.files import FileError, Output, Writer
+from respkv.admin.transfer.indexes import declarations_at
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.values import VALKEY_VERSION

@@ -9,7 +9,8 @@ import hiredis
 import pytest
 
 from respkv.admin.transfer import files
-from respkv.admin.transfer.declarations import AUX_FIELD, FOREIGN_INDEXES, encode, replay_index_change
+from respkv.admin.transfer.declarations import AUX_FIELD, FOREIGN_INDEXES, encode
+from respkv.admin.transfer.indexes import replay_index_change
 from respkv.admin.transfer.replay import Part, convert
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.unsupported import Unsupported
