@@ -63,7 +63,11 @@ def version_of(payload: bytes) -> int:
 
 
 def _without_footer(
-    payload: bytes, value_bytes_max: int, items_max: int = UNLIMITED, check: Check = never_suspend
+    payload: bytes,
+    value_bytes_max: int,
+    items_max: int = UNLIMITED,
+    check: Check = never_suspend,
+    before_parsing: Callable[[int], None] = never_suspend,
 ) -> Reader:
     """Verifies the footer and returns a reader for the rest of the payload. The reader decodes at most
     `value_bytes_max` bytes and `items_max` compactly encoded elements, and calls `check` periodically so that the
@@ -75,7 +79,14 @@ def _without_footer(
     if version not in _VERSIONS or crc64(memoryview(payload)[:-8]) != checksum:
         raise BadChecksum
     return Reader(
-        payload, 0, end, version=version, available_bytes=value_bytes_max, available_items=items_max, check=check
+        payload,
+        0,
+        end,
+        version=version,
+        available_bytes=value_bytes_max,
+        available_items=items_max,
+        check=check,
+        before_parsing=before_parsing,
     )
 
 
@@ -110,8 +121,7 @@ def load(
         BadDocument: a kind of BadFormat that says what is wrong with a document.
         TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` compactly encoded elements.
     """
-    source = _without_footer(payload, value_bytes_max, items_max, check)
-    source.before_parsing = before_parsing
+    source = _without_footer(payload, value_bytes_max, items_max, check, before_parsing)
     value = decode_value(source.take(1)[0], source)
     if not value.content and type(value.content) is not bytes:
         raise BadFormat

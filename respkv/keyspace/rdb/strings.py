@@ -105,13 +105,14 @@ class Reader:
         available_bytes: int,
         available_items: int = UNLIMITED,
         check: Check = never_suspend,
+        before_parsing: Callable[[int], None] = never_suspend,
     ) -> None:
         self.at = at
         self.version = version
         self.available_bytes = available_bytes
         self.available_items = available_items
         self.check = check
-        self.before_parsing: Callable[[int], None] = never_suspend
+        self.before_parsing = before_parsing
         self.longest_bytes = 0
         self._data = data
         self._end = end

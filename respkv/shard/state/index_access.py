@@ -37,14 +37,10 @@ TIMEOUT_MS_MAX: Final = 60_000
 
 
 class IndexAccess:
-    """Implements `ctx.indexes` for one state machine. `host` describes the client whose command is being executed.
-
-    Attributes:
-        background: if the state machine runs a query in the background, the check that suspends it.
-    """
+    """Implements `ctx.indexes` for one state machine. `host` describes the client whose command is being executed."""
 
     def __init__(self, indexes: Indexes, host: ScriptHost, server: ScriptServer) -> None:
-        self.background: Check | None = None
+        self._background: Check | None = None
         self._brief: Check | None = None
         self._indexes = indexes
         self._host = host
@@ -60,6 +56,15 @@ class IndexAccess:
             yield
         finally:
             self._brief = None
+
+    @contextmanager
+    def in_background(self, suspend: Check) -> Iterator[None]:
+        """Within the block, a query pins its index, and `suspend` is its check."""
+        self._background = suspend
+        try:
+            yield
+        finally:
+            self._background = None
 
     def authorize(self, definition: Definition, args: list[bytes], *, writes: bool = False) -> None:
         """Raises RespError unless the client's user may read, or also write, every key that the index may hold."""
@@ -93,10 +98,10 @@ class IndexAccess:
         if _is_far_from_built(indexer, db) and indexer.unbuilt_keys > unbuilt_keys_max:
             raise errors.index_building(printable(definition.name), indexer.progress)
         try:
-            if self.background is None:
+            if self._background is None:
                 yield from self._use(indexer, db, timeout_ms)
             else:
-                yield from self._pin(indexer, db, timeout_ms, self.background)
+                yield from self._pin(indexer, db, timeout_ms, self._background)
         finally:
             if indexer.has_work:
                 self._indexes.on_work()

@@ -133,8 +133,9 @@ class Machine:
     def _run_in_background(self, query: list[bytes], check: Check) -> Reply:
         """Executes a slow query as of the last applied entry. `check` suspends it."""
         reader = self._new_reader()
-        reader.db.now_ms, reader._executor.index_access.background = self.engine.clock_ms, check
-        return reader._executor.run_bounded(query)
+        reader.db.now_ms = self.engine.clock_ms
+        with reader._executor.index_access.in_background(check):
+            return reader._executor.run_bounded(query)
 
     @property
     def applied(self) -> int:

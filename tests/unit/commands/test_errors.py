@@ -20,6 +20,7 @@ SAMPLES = {
     "bytes": HOSTILE,
     "Sequence[bytes]": [HOSTILE, HOSTILE],
     "str": "text",
+    "bool": True,
     "int": 7,
     "float": 0.5,
     "RespError": RespError("ERR x"),
@@ -29,7 +30,7 @@ SAMPLES = {
 @pytest.mark.parametrize("name", FACTORIES)
 def test_an_error_is_one_line_with_a_code(name: str) -> None:
     fn: Callable[..., RespError] = FACTORIES[name]
-    error = fn(*[SAMPLES[parameter.annotation] for parameter in inspect.signature(fn).parameters.values()])
+    error = fn(**{name: SAMPLES[each.annotation] for name, each in inspect.signature(fn).parameters.items()})
     code = error.text.split(" ", 1)[0]
     assert code.isupper()
     assert code.isalpha()
