@@ -14,6 +14,7 @@ from respkv.search.schema import AnyField, Component, Definition, Metric, Numeri
 from respkv.search.words import Words, unsupported
 
 NAME_BYTES_MAX: Final = 1024
+PATHS_BYTES_MAX: Final = 16 << 10
 """The limit on the name of an index, alias or field, and on a field's identifier, a prefix and a stop word."""
 FIELDS_MAX: Final = 256
 PREFIXES_MAX: Final = 64
@@ -146,6 +147,11 @@ def _with_fields(definition: Definition, words: Words) -> Definition:
         if field.name in fields:
             raise errors.generic(f"Duplicate field in schema - {printable(field.name)}")
         fields[field.name] = field
+    if definition.on_json:
+        if sum(len(field.identifier) for field in fields.values()) > PATHS_BYTES_MAX:  # compiling cannot be suspended
+            raise errors.generic(f"the paths of an index may have at most {PATHS_BYTES_MAX} bytes in all")
+        for field in fields.values():
+            compile_path(field.identifier)
     return msgspec.structs.replace(definition, fields=tuple(fields.values()))
 
 
@@ -160,8 +166,6 @@ def _field(words: Words, on_json: bool) -> AnyField:
     if kind is None:
         raise errors.generic(f"Invalid field type for field `{printable(name)}`")
     words.take("SCHEMA")
-    if on_json:
-        compile_path(identifier)
     attributes = _vector_attributes(words) if kind is VectorField else {}
     if kind is TagField and on_json:
         attributes["separator"] = b""
