@@ -16,7 +16,10 @@ from respkv.storage.engine import Reader
 
 
 class Indexable(NamedTuple):
-    """The part of a document that an index needs. It is valid until the time `due_ms`, or forever if that is 0."""
+    """The part of a document that an index needs. It is valid until the time `due_ms`, or forever if that is 0.
+
+    For an applied JSON document, `content` is its unparsed page, which then belongs to the caller.
+    """
 
     content: Any
     due_ms: int
@@ -38,11 +41,14 @@ class Contents:
         """The time by which keys and hash fields expire."""
         return self._engine.clock_ms if self._db is None else self._db.now_ms
 
+    def _is_changed(self, key: bytes) -> bool:
+        batch = None if self._db is None else self._db.batch
+        return batch is not None and (key in batch.changes or bool(batch.cleared))
+
     def _find(self, key: bytes) -> tuple[Collection | None, int]:
         """Returns the unexpired collection under `key`, and its expiry."""
-        db = self._db
-        if db is not None and db.batch is not None and (key in db.batch.changes or db.batch.cleared):
-            return db.any_collection(key, whole=False), db.expire_at_ms(key)
+        if self._db is not None and self._is_changed(key):
+            return self._db.any_collection(key, whole=False), self._db.expire_at_ms(key)
         expire_ms = self._engine.expiry(key) or 0
         return None if 0 < expire_ms <= self.now_ms else self._applied.find(key), expire_ms
 
@@ -50,7 +56,12 @@ class Contents:
         """Returns None if `key` is not a document of the definition's type."""
         value, expire_ms = self._find(key)
         if definition.on_json:
-            return Indexable(value.content(), expire_ms) if isinstance(value, DocumentValue) else None
+            if not isinstance(value, DocumentValue):
+                return None
+            if self._is_changed(key):
+                return Indexable(value.content(), expire_ms)
+            self._applied.pages.drop(key)
+            return Indexable(value.root, expire_ms)
         if not isinstance(value, HashValue):
             return None
         names = [field.identifier for field in definition.fields]

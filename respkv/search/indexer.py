@@ -12,13 +12,14 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Iterator
 from itertools import compress, count, takewhile
-from typing import Final
+from typing import Any, Final
 
 import structlog
 from pyroaring import BitMap
 from sortedcontainers import SortedList
 
 from respkv import errors
+from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.db import Db
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import SlotSet
@@ -28,7 +29,8 @@ from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
 from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.contents import Contents
-from respkv.search.index import Index, NotIndexable
+from respkv.search.index import Entry, Index, NotIndexable
+from respkv.search.parsed import ParsedDocuments
 from respkv.search.pin import Pin
 from respkv.search.schema import Definition
 from respkv.storage.errors import Damaged
@@ -64,6 +66,7 @@ class Indexer:
         self.queries = 0
         self.pin: Pin | None = None
         self._db = db
+        self._parsed = ParsedDocuments()
         self._scan = None if is_empty else db.engine.scan(buckets_of(0))
         self._scanned: dict[bytes, None] = {}  # found by the scan, and not indexed yet
         self._examined = 0  # by the scan
@@ -129,7 +132,7 @@ class Indexer:
 
     @property
     def memory_bytes(self) -> int:
-        own_bytes = _DOCUMENT_BYTES * len(self.index) + _DUE_BYTES * len(self._due)
+        own_bytes = _DOCUMENT_BYTES * len(self.index) + _DUE_BYTES * len(self._due) + self._parsed.memory_bytes
         return self.index.memory_bytes + own_bytes + _KEY_BYTES * (len(self.pending) + len(self.failures))
 
     # -- indexing
@@ -185,7 +188,7 @@ class Indexer:
             return
         self._in_progress = key
         try:
-            entry = self.index.analyze(found.content, check)
+            entry = self._analyze(found.content, check)
         except (NotIndexable, RespError) as reason:
             if self._in_progress is key:
                 self._remove(key)
@@ -198,7 +201,14 @@ class Indexer:
             if self._in_progress is key:  # else it belongs to work that took over, and may be suspended too
                 self._in_progress = None
 
+    def _analyze(self, content: Any, check: Check) -> Entry:
+        if not isinstance(content, Document):
+            return self.index.analyze(content, check)
+        with self._parsed.content(content) as value:
+            return self.index.analyze(value, check)
+
     def _remove(self, key: bytes) -> None:
+        self._parsed.discard(key)
         self.failures.pop(key, None)
         number = self.index.remove(key)
         if number is not None:

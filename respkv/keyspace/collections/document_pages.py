@@ -53,7 +53,7 @@ class Document(Page):
     Attributes:
         size_bytes: the length of the document's current text.
         text: the text, or b"" if the document has changed since it was last serialized.
-        stale: the stored image while `history` has yet to be applied to it, which parsing does; otherwise b"".
+        stored_image: the stored image while `history` has yet to be applied to it, which parsing does; otherwise b"".
         value: the parsed document, or `_UNPARSED`.
         expansion: the estimated memory of `value` for each byte of text; 0 while it is not parsed.
         history: the operations of all stored deltas, from which a joined delta is built; None if there are none.
@@ -65,7 +65,7 @@ class Document(Page):
     value: Any = _UNPARSED
     expansion: float = 0.0
     history: bytearray | None = None
-    stale: bytes = b""
+    stored_image: bytes = b""
     copied_bytes: int = 0
 
     def __len__(self) -> int:
@@ -73,33 +73,45 @@ class Document(Page):
 
     @property
     def memory_bytes(self) -> int:
-        return PAGE_BYTES + len(self.text or self.stale) + self.delta_bytes + int(self.size_bytes * self.expansion)
+        return (
+            PAGE_BYTES + len(self.text or self.stored_image) + self.delta_bytes + int(self.size_bytes * self.expansion)
+        )
 
     def rekeyed(self, key: bytes) -> Page:
-        return Document(JSON, key, self.size_bytes, self.text, self.value, self.expansion, self.history, self.stale)
+        return Document(
+            JSON, key, self.size_bytes, self.text, self.value, self.expansion, self.history, self.stored_image
+        )
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Document:
-        image, deltas = records[0].value, [record.value for record in records[1:] if record.value]
-        page = cls(JSON, key, len(image), image, base_bytes=len(image))
+        text, deltas = records[0].value, [record.value for record in records[1:] if record.value]
+        page = cls(JSON, key, len(text), text, base_bytes=len(text))
         if deltas:
             history = page.history = bytearray().join(deltas)
             page.deltas, page.delta_bytes = len(deltas), len(history) + DELTA_BYTES * len(deltas)
             start = history.rfind(b"\n", 0, -1) + len(b"\n[")
-            page.size_bytes, page.text, page.stale = int(history[start : history.index(b",", start)]), b"", image
+            page.size_bytes = int(history[start : history.index(b",", start)])
+            page.text, page.stored_image = b"", text
         return page
 
-    def parse(self) -> None:
-        """Sets `value`, unless the document is parsed already."""
+    def parse(self, earlier: Document | None = None) -> None:
+        """Sets `value`, unless the document is parsed already.
+
+        `earlier` is a parsed version with the same stored image. Its value is taken over if it only lacks deltas.
+        """
         if self.expansion:
             return
-        text, history = (self.stale, self.history) if self.stale else (self.text, None)
-        self.value, self.expansion, self.stale = _decode(text), _expansion(text), b""
+        text, history = (self.stored_image, self.history) if self.stored_image else (self.text, None)
+        if earlier is not None and earlier.history and history and history.startswith(earlier.history):
+            self.value, self.expansion, history = earlier.value, earlier.expansion, history[len(earlier.history) :]
+        else:
+            self.value, self.expansion = _decode(text), _expansion(text)
+        self.stored_image = b""
         for operation in _decode_lines(history) if history else ():
             self._apply(*operation)
 
     def image(self) -> bytes:
-        if self.stale:
+        if self.stored_image:
             self.parse()
         if not self.text:
             self.text = serialize(self.value)
@@ -108,7 +120,7 @@ class Document(Page):
     def replace(self, text: bytes) -> None:
         """Replaces the whole document. The next record will be an image."""
         self.size_bytes, self.text, self.value, self.expansion = len(text), text, _UNPARSED, 0.0
-        self.log, self.base_bytes, self.stale = (), 0, b""
+        self.log, self.base_bytes, self.stored_image = (), 0, b""
 
     def change(self, growth_bytes: int, code: int, location: Iterable[str | int], *arguments: Any) -> None:
         """Applies an operation to the parsed document and logs it. `growth_bytes` is its effect on `size_bytes`."""
