@@ -373,7 +373,7 @@ def test_an_intact_archive(source, cli):
     assert data["gaps"] == data["bad_objects"] == []
     output = cli("backup", "verify", source.path)
     assert ", 0 bad" in output
-    assert output.endswith(": 20 keys\n")
+    assert output.endswith(": 24 keys\n")
 
 
 @one_engine
@@ -459,7 +459,7 @@ def test_the_trial_restore_tolerates_the_deletion_of_its_base_copy(copy):
     outdated = Catalog.read(archive_at(copy))
     del outdated.bases[1:]
     apply_retention(copy)
-    assert trial_restore(archive_at(copy), outdated, Mock(), Mock())[1].key_count == 20
+    assert trial_restore(archive_at(copy), outdated, Mock(), Mock())[1].key_count == 24
 
 
 @one_engine
