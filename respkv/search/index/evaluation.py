@@ -35,6 +35,12 @@ _TYPE_NAMES: Final[dict[type, str]] = {
     TextIndex: "TEXT",
     VectorIndex: "VECTOR",
 }
+_QUERY_FORMS: Final = {
+    "TAG": "@field:{tag}",
+    "NUMERIC": "@field:[min max]",
+    "TEXT": "@field:word",
+    "VECTOR": "*=>[KNN k @field $vector]",
+}
 _COST_RANKS: Final[dict[type, int]] = {tree.Tags: 0, tree.Missing: 0, tree.Term: 1, tree.Affix: 1, tree.VectorRange: 3}
 _DEFAULT_COST_RANK: Final = 2
 
@@ -45,7 +51,11 @@ def find_field(fields: dict[bytes, FieldIndex], name: bytes, kind: type[F]) -> F
     if found is None:
         raise errors.generic(f"Unknown field `{printable(name[:128])}`")
     if not isinstance(found, kind):
-        raise errors.generic(f"Expected a {_TYPE_NAMES[kind]} field `{printable(name[:128])}`")
+        actual = _TYPE_NAMES[type(found)]
+        raise errors.generic(
+            f"Expected a {_TYPE_NAMES[kind]} field `{printable(name[:128])}`, "
+            f"but it is a {actual} field, which is queried as {_QUERY_FORMS[actual]}"
+        )
     return found
 
 

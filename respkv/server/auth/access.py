@@ -305,7 +305,7 @@ class Access:
             if user is None or not user.allows_prefix(spec, args, prefix, writes):
                 entry = Entry(KEY, TOPLEVEL, prefix + b"*", name, b"", self._clock.unix_s())
                 self.denials.add(entry, self._live.config.acllog_max_len)
-                return RespError("NOPERM User does not have the required permissions to query the index")
+                return RespError(_MAY_NOT_CHANGE_INDEX if writes else _MAY_NOT_QUERY_INDEX)
         return None
 
     def _log_denial(
@@ -314,6 +314,16 @@ class Access:
         entry = Entry(denial.reason, context, object, user, self._line_of(connection, command), self._clock.unix_s())
         self.denials.add(entry, self._live.config.acllog_max_len)
 
+
+# These do not name the prefix, because the user may not be allowed to read the definition.
+_MAY_NOT_QUERY_INDEX: Final = (
+    "NOPERM User does not have the required permissions to query the index: "
+    "read access to all keys of its prefixes, or to all keys if it has none"
+)
+_MAY_NOT_CHANGE_INDEX: Final = (
+    "NOPERM User does not have the required permissions to create or change the index: "
+    "read and write access to all keys of its prefixes, or to all keys if it has none"
+)
 
 _REASONS: Final = {
     DATABASE: "no permission to access the database",

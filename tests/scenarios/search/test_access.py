@@ -79,6 +79,15 @@ def test_an_alias_an_aggregation_and_an_index_of_all_keys_are_checked_too(sim: S
     assert b"doc:*" in [entry[entry.index(b"object") + 1] for entry in sim.call("a", "ACL LOG")]
 
 
+def test_a_denial_names_the_missing_access_but_not_the_prefix(sim: Sim) -> None:
+    query = str(log_in(sim, "+@all ~mine:*")(RED))
+    assert "to query the index: read access" in query
+    assert "doc:" not in query
+    reader = log_in(sim, "+@all ~mine:* %R~doc:*")
+    for command in ("FT.DROPINDEX docs", "FT.CREATE all SCHEMA color TAG"):
+        assert "to create or change the index: read and write access" in str(reader(command)), command
+
+
 def test_permission_to_read_all_keys_covers_an_index_without_a_prefix(sim: Sim) -> None:
     sim.call("a", "FT.CREATE all SCHEMA color TAG")
     keys = add_red(sim, 2)

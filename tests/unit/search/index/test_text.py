@@ -95,8 +95,8 @@ def test_verbatim_turns_stemming_off(index: Index) -> None:
     ("query", "error"),
     [
         ("absent @unknown:fox", "Unknown field `unknown`"),
-        ("@tag:fox", "Expected a TEXT field"),
-        ("@title:{fox}", "Expected a TAG field"),
+        ("@tag:fox", "Expected a TEXT field `tag`, but it is a TAG field, which is queried as @field:{tag}"),
+        ("@title:{fox}", "Expected a TAG field `title`, but it is a TEXT field, which is queried as @field:word"),
         ("@title:[1 2]", "Expected a NUMERIC field"),
         ('@title:""', "INDEXEMPTY"),
         ('@tag:{""}', "INDEXEMPTY"),
