@@ -63,6 +63,8 @@ class Words:
 
     def counted(self, option: str) -> list[bytes]:
         """Consumes a count and that many arguments, and returns those."""
+        if self and not self.peek().isdigit():
+            raise errors.generic(f"Bad arguments for {option}: expected the number of its arguments first")
         count = self.integer(option)
         if count > len(self._args) - self._at:
             raise errors.generic(f"Bad arguments for {option}: expected {count} arguments")

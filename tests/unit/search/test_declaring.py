@@ -105,6 +105,7 @@ def test_an_unsupported_feature_is_refused_by_name(text: str, feature: str) -> N
         (f"SCHEMA a VECTOR HNSW 8 {FLAT} EF_RUNTIME {declaring.EF_MAX + 1}", "EF_RUNTIME: expected an integer"),
         (f"SCHEMA {'a' * 1025} TAG", "1 to 1024 bytes"),
         ("ON JSON SCHEMA " + " ".join(f"$.{'a' * 1000}{number} TAG" for number in range(17)), "16384 bytes in all"),
+        ("PREFIX app: SCHEMA a TAG", "PREFIX: expected the number of its arguments first"),
         (f"PREFIX 65 {'a ' * 65} SCHEMA a TAG", "at most 64"),
         ("SCHEMA " + " ".join(f"f{number} TAG" for number in range(257)), "limited to 256 fields"),
     ],
