@@ -48,7 +48,7 @@ NEWER := command_docs redis_8 import_export
 ROCKSDB := $(addprefix tests/compat/test_, \
 	differential.py::test_replies_match_redis differential.py::test_replicas_end_in_the_same_state_as_redis \
 	differential.py::test_every_node_of_a_cluster_matches_redis transactions.py hashes_and_sets.py) \
-	tests/property/test_migration.py \
+	tests/property/test_migration.py tests/property/test_search.py \
 	tests/scenarios/cluster/test_changes_under_load.py::test_a_cluster_grows_and_shrinks_under_load
 
 SEED ?= 0
