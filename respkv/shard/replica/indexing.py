@@ -7,12 +7,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+import structlog
+
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
     from respkv.shard.handle import ShardHandle
     from respkv.shard.state.machine import Machine
+
+log = structlog.get_logger()
 
 
 def _has_work(machine: Machine) -> bool:
@@ -24,6 +28,7 @@ class IndexingTask:
 
     def __init__(self, handle: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
         self._task: asyncio.Task[None] | None = None
+        self._is_building = False
         self._handle = handle
         self._worker = worker
         self._fatal = fatal
@@ -50,11 +55,18 @@ class IndexingTask:
         try:
             with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
                 while _has_work(machine):
+                    self._log_build(indexes.is_building)
                     await self._worker.pause()
                     if not indexes.is_in_use:
                         indexes.advance()
                         machine.slow_queries.advance(may_begin=not indexes.is_suspended)
                     if self._handle.leader_role is not None and self._handle.leader_role.has_waiting_writes:
                         self._handle.wake()
+                self._log_build(is_building=False)
         except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)
+
+    def _log_build(self, is_building: bool) -> None:
+        if is_building != self._is_building:
+            self._is_building = is_building
+            log.info("index_build_started" if is_building else "index_build_finished", shard=self._handle.shard)

@@ -26,9 +26,13 @@ def test_a_query_waits_for_a_build_that_writes_overtake(sim: Sim) -> None:
     sim.run(0.3)
     assert sim.connect("c").pipeline(f"DEL {keys.pop()}", "HSET doc:x color red") == [1, 1]
     assert sim.info("a", "search")["search_indexing"] == "1"
+    assert sim.events("index_build_started", on="a", shard=0)
+    assert not sim.events("index_build_finished", on="a")
     resume()
     assert (found(waiting.reply()), waiting.reply()) == ([*keys, "doc:x"], b"PONG")
     assert sim.info("a", "search")["search_indexing"] == "0"
+    sim.run(0.01)
+    assert len(sim.events("index_build_finished", on="a", shard=0)) == 1
 
 
 def test_a_query_fails_if_a_build_outlasts_the_request_timeout(sim: Sim) -> None:
