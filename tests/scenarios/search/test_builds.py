@@ -74,7 +74,7 @@ def test_writes_wait_while_too_many_keys_are_pending(sim: Sim) -> None:
 
 
 def test_a_corrupt_document_fails_the_query_until_it_is_replaced() -> None:
-    with Sim(nodes=1, read_cache_bytes=0) as sim:
+    with Sim(nodes=1, engine="bitcask", read_cache_bytes=0) as sim:
         keys = add_red(sim, 3)
         sim.call("a", ["HSET", "doc:0", "filler", b"x" * 9000])
         sim.run(1)

@@ -19,7 +19,7 @@ def fill_with_terms(sim: Sim) -> tuple[int, int]:
 
 
 def test_index_memory_counts_toward_maxmemory() -> None:
-    with Sim(nodes=1) as sim:
+    with Sim(nodes=1, engine="bitcask") as sim:
         keys_bytes, index_bytes = fill_with_terms(sim)
         assert index_bytes > 5 * keys_bytes
         sim.call("a", f"CONFIG SET maxmemory {keys_bytes + index_bytes // 2}")
@@ -32,7 +32,7 @@ def test_index_memory_counts_toward_maxmemory() -> None:
 
 
 def test_eviction_stops_once_the_index_is_small_enough() -> None:
-    with Sim(nodes=1) as sim:
+    with Sim(nodes=1, engine="bitcask") as sim:
         limit_bytes = sum(fill_with_terms(sim)) // 2
         sim.call("a", f"CONFIG SET maxmemory-policy allkeys-random maxmemory {limit_bytes}")
         sim.run(3)
