@@ -112,6 +112,17 @@ def test_a_write_that_was_queried_but_never_committed_leaves_no_trace() -> None:
         assert red(sim) == keys
 
 
+def test_a_query_waits_for_a_committed_transaction_that_a_shard_has_not_applied() -> None:
+    with Sim(shards=3) as sim:
+        sim.call("a", CREATE)
+        sim.run(1)
+        sim.send("a", "MULTI", "HSET doc:{a} color red", "HSET doc:{g} color red", "EXEC")
+        sim.run_until("decision_committed")
+        sim.kill("a")
+        assert sim.replica("b", 1).machine.locks.are_held
+        assert red(sim, "b") == ["doc:{a}", "doc:{g}"]
+
+
 def test_a_replica_indexes_a_snapshot() -> None:
     with Sim(**SMALL_FILES) as sim:
         sim.call("a", CREATE)
