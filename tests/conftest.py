@@ -93,6 +93,14 @@ def _restore_garbage_collector() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _keep_priority() -> Iterator[None]:
+    """Stops an export in the test's process from lowering its priority, which all later tests' nodes would inherit."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "nice", lambda _increment: 0)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _default_signals_in_children() -> None:
     """Restores default signal handling in child processes when pytest runs under `nohup` or as a background job.
 
