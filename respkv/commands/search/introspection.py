@@ -11,8 +11,9 @@ from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import EVERYWHERE, FanOut, Part, SlotOf
 from respkv.commands.core.table import command
+from respkv.commands.search.reads import Header, IndexRead, definition_to_read
 from respkv.keyspace.db import Db
-from respkv.reply import OrderedSet, Reply, RespError
+from respkv.reply import OrderedSet, Reply
 from respkv.search import catalog, describing
 from respkv.search.schema import Definition
 
@@ -20,8 +21,11 @@ TAG_VALUES_MAX: Final = 100_000
 """The most tags that FT.TAGVALS returns. Merging the replies of the shards cannot be suspended."""
 
 
-def _too_many_tags() -> RespError:
-    return errors.generic(f"FT.TAGVALS returns at most {TAG_VALUES_MAX} tags; use FT.AGGREGATE with a narrower query")
+def _check_tag_count(count: int) -> None:
+    if count > TAG_VALUES_MAX:
+        raise errors.generic(
+            f"FT.TAGVALS returns at most {TAG_VALUES_MAX} tags; use FT.AGGREGATE with a narrower query"
+        )
 
 
 class _Listing(FanOut):
@@ -31,31 +35,33 @@ class _Listing(FanOut):
         return OrderedSet(sorted(set.intersection(*(set(reply.items) for reply in replies))))
 
 
-class _Info(FanOut):
-    """The strategy for FT.INFO."""
+class _Info(IndexRead):
+    """FT.INFO."""
 
-    iterates_keyspace = True
+    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+        return describing.describe(definition, catalog.aliases_of(db, definition), ctx.indexes.status(db, definition))
 
-    def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        return describing.merged(replies)
-
-
-class _TagValues(FanOut):
-    """The strategy for FT.TAGVALS."""
-
-    iterates_keyspace = True
-
-    def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        tags = dict.fromkeys(chain.from_iterable(reply.items for reply in replies))  # keeps sorted runs, unlike a set
-        return OrderedSet(sorted(tags)) if len(tags) <= TAG_VALUES_MAX else _too_many_tags()
+    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
+        return describing.merged(results)
 
 
-def _to_read(db: Db, args: list[bytes], ctx: Context) -> Definition:
-    definition = catalog.find(db, args[1])
-    ctx.indexes.authorize(definition, args)
-    return definition
+class _TagValues(IndexRead):
+    """FT.TAGVALS."""
+
+    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+        with ctx.indexes.open(db, definition) as view:
+            tags = list(islice(view.index.tag_values(args[2], view.visible, view.check), TAG_VALUES_MAX + 1))
+        _check_tag_count(len(tags))
+        return OrderedSet(tags)
+
+    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
+        tags = dict.fromkeys(chain.from_iterable(each.items for each in results))  # keeps sorted runs, unlike a set
+        _check_tag_count(len(tags))
+        return OrderedSet(sorted(tags))
 
 
+_INFO: Final = _Info()
+_TAG_VALUES: Final = _TagValues()
 _read = partial(command, flags="readonly module", group="search", since="8.0.0")
 
 
@@ -66,28 +72,23 @@ def ft_list(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 @_read("FT.ALIASLIST", arity=2, fan_out=EVERYWHERE, summary="List the aliases of a search index", syntax="index")
 def ft_aliaslist(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    definition = _to_read(db, args, ctx)
+    definition = definition_to_read(db, args[1], args, ctx)
     catalog.require_name(definition, args[1])
     return OrderedSet(catalog.aliases_of(db, definition))
 
 
-@_read("FT.INFO", arity=2, fan_out=_Info(), summary="Describe a search index", syntax="index")
+@_read("FT.INFO", arity=2, fan_out=_INFO, summary="Describe a search index", syntax="index")
 def ft_info(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    definition = _to_read(db, args, ctx)
-    return describing.describe(definition, catalog.aliases_of(db, definition), ctx.indexes.status(db, definition))
+    return _INFO.execute(db, args, ctx)
 
 
 @_read(
     "FT.TAGVALS",
     arity=3,
-    fan_out=_TagValues(),
+    fan_out=_TAG_VALUES,
     summary="List the distinct tags of a TAG field",
     complexity="O(N) for N tags",
     syntax="index field",
 )
 def ft_tagvals(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    with ctx.indexes.open(db, _to_read(db, args, ctx)) as view:
-        tags = list(islice(view.index.tag_values(args[2], view.visible, view.check), TAG_VALUES_MAX + 1))
-    if len(tags) > TAG_VALUES_MAX:
-        raise _too_many_tags()
-    return OrderedSet(tags)
+    return _TAG_VALUES.execute(db, args, ctx)

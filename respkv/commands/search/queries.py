@@ -1,36 +1,24 @@
-"""FT.SEARCH and FT.AGGREGATE.
-
-With several shards, the client's node sends each one the command with `_PART` before its arguments. The shard then
-replies with a checksum of the index definition and its encoded shard result, and not with the final reply.
-"""
+"""FT.SEARCH and FT.AGGREGATE."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from typing import Any, Final
-from zlib import crc32
 
 import msgspec
 
-from respkv import errors
 from respkv.commands.core.context import Context
-from respkv.commands.core.fanout import FanOut, Part, SlotOf
 from respkv.commands.core.table import command
+from respkv.commands.search.reads import Header, IndexRead
 from respkv.keyspace.db import Db
-from respkv.printable import printable
-from respkv.reply import Reply, RespError
-from respkv.search import catalog
-
-_PART: Final = b"\0part"
+from respkv.reply import Reply
+from respkv.search.schema import Definition
 
 
-class _Query(FanOut):
+class _Query(IndexRead):
     """A command that the module `name` implements with the functions `parse`, `run` and `reply`."""
-
-    iterates_keyspace = True
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -39,35 +27,18 @@ class _Query(FanOut):
     def _module(self) -> Any:
         return import_module(self._name)
 
-    def execute(self, db: Db, args: list[bytes], ctx: Context) -> Reply:
-        module, is_part = self._module, args[1] == _PART
-        request = module.parse([args[0], *args[2:]] if is_part else args)
-        definition = catalog.find(db, request.index)
-        ctx.indexes.authorize(definition, args)
+    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+        module = self._module
+        request = module.parse(args)
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
-            result = module.run(request, replace(view, is_only_shard=not is_part))
-        if is_part:
-            return [crc32(msgspec.msgpack.encode(definition)), msgspec.msgpack.encode(result)]
-        reply: Reply = module.reply(request, [result])
+            result = module.run(request, replace(view, is_only_shard=header is None))
+        reply: Reply = module.reply(request, [result]) if header is None else msgspec.msgpack.encode(result)
         return reply
 
-    def split(
-        self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
-    ) -> list[Part]:
-        part = args if len(shards) == 1 else [args[0], _PART, *args[1:]]
-        return [(shard, part) for shard in shards]
-
-    def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        if len(parts) == 1:
-            return super().join(args, parts, replies, slot_of)
+    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
         module = self._module
-        if len({checksum for checksum, _ in replies}) > 1:
-            return errors.index_changed(printable(args[1]))
-        results = [msgspec.msgpack.decode(result, type=module.ShardResult) for _, result in replies]
-        try:
-            reply: Reply = module.reply(module.parse(args), results)
-        except RespError as error:
-            return error.with_traceback(None)
+        decoded = [msgspec.msgpack.decode(result, type=module.ShardResult) for result in results]
+        reply: Reply = module.reply(module.parse(args), decoded)
         return reply
 
 

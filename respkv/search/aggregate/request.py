@@ -42,7 +42,6 @@ _UNSUPPORTED: Final = frozenset(
 class Request:
     """A parsed FT.AGGREGATE. `scorer` is None without ADDSCORES. `merge_point` is at most `len(steps)`."""
 
-    index: bytes
     query: Node
     steps: tuple[Step, ...]
     merge_point: int
@@ -61,11 +60,11 @@ class Request:
 
 
 def parse(args: list[bytes]) -> Request:
-    """Parses the whole command. Raises RespError."""
+    """Parses the whole command except the index's name. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer steps or parameters")
-    words, steps = Words(args, 1), _StepParser()
-    index, text = words.take("the index"), words.take("the query")
+    words, steps = Words(args, 2), _StepParser()
+    text = words.take("the query")
     params: dict[bytes, bytes] = {}
     dialect, verbatim, adds_scores, scorer, timeout_ms = 1, False, False, "BM25STD", None
     while words:
@@ -91,9 +90,7 @@ def parse(args: list[bytes]) -> Request:
         # Each shard finds its own nearest documents, and only the nearest of all those may reach the steps.
         plan.insert(0, Arrange((SortKey(query.alias),), count=query.count, is_nearest=True))
     merge_point = next((at for at, step in enumerate(plan) if _needs_all_shards(step, adds_scores)), len(plan))
-    return Request(
-        index, query, tuple(plan), merge_point, dialect, verbatim, scorer if adds_scores else None, timeout_ms
-    )
+    return Request(query, tuple(plan), merge_point, dialect, verbatim, scorer if adds_scores else None, timeout_ms)
 
 
 def _needs_all_shards(step: Step, adds_scores: bool) -> bool:

@@ -28,7 +28,6 @@ class Request:
         returned: the source of each field of RETURN, by its name in the reply. It is empty for all fields.
     """
 
-    index: bytes
     query: Node = field(default_factory=Everything)
     dialect: int = 1
     verbatim: bool = False
@@ -53,11 +52,11 @@ class Request:
 
 
 def parse(args: list[bytes]) -> Request:
-    """Parses the whole command. Raises RespError."""
+    """Parses the whole command except the index's name. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer keys or parameters")
-    words = Words(args, 1)
-    request, text = Request(words.take("the index")), words.take("the query")
+    words = Words(args, 2)
+    request, text = Request(), words.take("the query")
     params: dict[bytes, bytes] = {}
     fields: tuple[bytes, ...] = ()
     while words:

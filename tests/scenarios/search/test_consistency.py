@@ -177,15 +177,16 @@ def test_a_script_on_the_cluster_port_cannot_query_only_its_own_shard(sim: Sim) 
             assert "FT.SEARCH is not allowed from a script on cluster-port" in str(reply)
 
 
-def test_the_results_of_two_definitions_are_not_merged() -> None:
+@pytest.mark.parametrize("command", [RED.replace("docs", "live"), "FT.TAGVALS live color", "FT.INFO live"])
+def test_the_results_of_two_definitions_are_not_merged(command: str) -> None:
     with Sim(shards=3) as sim:
         sim.connect("a").pipeline(CREATE, "FT.CREATE new PREFIX 1 new: SCHEMA color TAG", "FT.ALIASADD live docs")
-        add_red(sim, 9)
-        keys = add_red(sim, 9, "new:")
+        sim.connect("a").pipeline(*(f"HSET doc:{number} color red,old" for number in range(20)))
+        add_red(sim, 9, "new:")
         sim.wait_caught_up()
-        requests = sim.hold(READ, sources="b", targets="c")
-        waiting = sim.send("b", RED.replace("docs", "live"))
+        before, requests = sim.call("b", command), sim.hold(READ, sources="b", targets="c")
+        waiting = sim.send("b", command)
         sim.run(0.05)
         assert sim.call("a", "FT.ALIASUPDATE live new") == b"OK"
         requests.release()
-        assert found(waiting.reply()) == keys
+        assert waiting.reply() == sim.call("b", command) != before

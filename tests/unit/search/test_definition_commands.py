@@ -109,7 +109,8 @@ def test_tagvals_is_limited_on_a_shard_and_after_merging(shard: OneShard) -> Non
         shard(f"HSET doc:{start} tag " + ",".join(map(str, range(start, start + step))))
     most = shard("FT.TAGVALS index tag")
     assert len(most.items) == TAG_VALUES_MAX
-    assert "at most 100000 tags" in strategy.merge([], [], [most, OrderedSet([b"more"])], len).text
+    with pytest.raises(RespError, match="at most 100000 tags"):
+        strategy.combine([], [most, OrderedSet([b"more"])])
     shard("HSET doc:more tag more")
     assert "at most 100000 tags" in shard("FT.TAGVALS index tag").text
 

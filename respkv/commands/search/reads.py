@@ -1,0 +1,89 @@
+"""The fan-out strategy of the commands that read the contents of a search index.
+
+With several shards, the client's node sends each one the command with a `Header` in place of the index's name. The
+shard then replies with a checksum of the index definition and its shard result, and not with the final reply. The
+checksums keep the node from merging results from before and after a change such as FT.ALIASUPDATE.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+
+from respkv import errors
+from respkv.commands.core.context import Context
+from respkv.commands.core.fanout import FanOut, Part, SlotOf
+from respkv.keyspace.db import Db
+from respkv.printable import printable
+from respkv.reply import Reply, RespError
+from respkv.search import catalog
+from respkv.search.schema import Definition
+
+_MARK: Final = b"\0part"
+
+
+class Header(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """Names the index in a fan-out part."""
+
+    index: bytes
+
+    def parts(self, args: list[bytes], shards: Sequence[int]) -> list[Part]:
+        part = [args[0], _MARK + msgspec.msgpack.encode(self), *args[2:]]
+        return [(shard, part) for shard in shards]
+
+
+def header_of(args: list[bytes]) -> Header | None:
+    """Returns None if the command is not a fan-out part."""
+    if not args[1].startswith(_MARK):
+        return None
+    try:
+        return msgspec.msgpack.decode(args[1].removeprefix(_MARK), type=Header)
+    except msgspec.DecodeError:
+        return None  # a client's name for an index
+
+
+def definition_to_read(db: Db, name: bytes, args: list[bytes], ctx: Context) -> Definition:
+    """Raises RespError if there is no such index, or if the client's user may not read it."""
+    definition = catalog.find(db, name)
+    ctx.indexes.authorize(definition, args)
+    return definition
+
+
+class IndexRead(FanOut, ABC):
+    """A command whose first argument names an index. Its handler calls `execute`."""
+
+    iterates_keyspace = True
+
+    @abstractmethod
+    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+        """Returns the shard result, or without a `header` the final reply."""
+
+    @abstractmethod
+    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
+        """Returns the final reply, given the result of each shard. Raises RespError."""
+
+    def execute(self, db: Db, args: list[bytes], ctx: Context) -> Reply:
+        header = header_of(args)
+        definition = definition_to_read(db, args[1] if header is None else header.index, args, ctx)
+        if header is None:
+            return self.read(db, definition, args, ctx, None)
+        return [crc32(msgspec.msgpack.encode(definition)), self.read(db, definition, args, ctx, header)]
+
+    def split(
+        self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
+    ) -> list[Part]:
+        return [(shards[0], args)] if len(shards) == 1 else Header(args[1]).parts(args, shards)
+
+    def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
+        if len(parts) == 1:
+            return super().join(args, parts, replies, slot_of)
+        if len({checksum for checksum, _ in replies}) > 1:
+            return errors.index_changed(printable(args[1]))
+        try:
+            return self.combine(args, [result for _, result in replies])
+        except RespError as error:
+            return error.with_traceback(None)
