@@ -11,7 +11,15 @@ from tests.support import aggregation
 
 
 class Shards(aggregation.Shards):
+    """`rounds` is the number that the last request took."""
+
     module = searching
+    rounds = 0
+
+    def _run(self, args: list[bytes]) -> Any:
+        parsed, statistics = super()._run(args), searching.statistics_for_second_round(self.results)
+        self.rounds = 1 if statistics is None else 2
+        return parsed if statistics is None else super()._run(args, statistics)
 
 
 def vector(*components: float) -> bytes:

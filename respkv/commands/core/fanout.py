@@ -62,6 +62,13 @@ class FanOut:
         """Combines the replies when no part has failed."""
         return _reply(replies[0])
 
+    def follow_up(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
+        """Returns the parts to execute next, if any, after `join` has returned an error.
+
+        Only a query of a search index is followed up, and only outside of transactions and scripts.
+        """
+        return []
+
 
 def _reply(reply: Any) -> Reply:
     """Casts the untyped reply of a part to Reply."""

@@ -41,7 +41,7 @@ class _Info(IndexRead):
     def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
         return describing.describe(definition, catalog.aliases_of(db, definition), ctx.indexes.status(db, definition))
 
-    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
         return describing.merged(results)
 
 
@@ -54,7 +54,7 @@ class _TagValues(IndexRead):
         _check_tag_count(len(tags))
         return OrderedSet(tags)
 
-    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
         tags = dict.fromkeys(chain.from_iterable(each.items for each in results))  # keeps sorted runs, unlike a set
         _check_tag_count(len(tags))
         return OrderedSet(sorted(tags))

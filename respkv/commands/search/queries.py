@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -10,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from respkv.commands.core.context import Context
+from respkv.commands.core.fanout import Part
 from respkv.commands.core.table import command
 from respkv.commands.search.reads import Header, IndexRead
 from respkv.keyspace.db import Db
@@ -27,22 +29,41 @@ class _Query(IndexRead):
     def _module(self) -> Any:
         return import_module(self._name)
 
+    def _parse(self, args: list[bytes], header: Header | None) -> Any:
+        return self._module.parse(args)
+
+    def _decode(self, result: bytes) -> Any:
+        return msgspec.msgpack.decode(result, type=self._module.ShardResult)
+
     def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
         module = self._module
-        request = module.parse(args)
+        request = self._parse(args, header)
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
             result = module.run(request, replace(view, is_only_shard=header is None))
         reply: Reply = module.reply(request, [result]) if header is None else msgspec.msgpack.encode(result)
         return reply
 
-    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
-        module = self._module
-        decoded = [msgspec.msgpack.decode(result, type=module.ShardResult) for result in results]
-        reply: Reply = module.reply(module.parse(args), decoded)
+    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
+        reply: Reply = self._module.reply(self._parse(args, header), list(map(self._decode, results)))
         return reply
 
 
-_SEARCH: Final = _Query("respkv.search.searching")
+class _Search(_Query):
+    """FT.SEARCH, which may take a second round (`respkv.search.searching`)."""
+
+    def _parse(self, args: list[bytes], header: Header | None) -> Any:
+        return self._module.parse(args, None if header is None else header.statistics)
+
+    def follow_up(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
+        if len(parts) == 1:
+            return []
+        statistics = self._module.statistics_for_second_round([self._decode(result) for _, result in replies])
+        if statistics is None:
+            return []
+        return Header(args[1], statistics, checksum=replies[0][0]).parts(args, [shard for shard, _ in parts])
+
+
+_SEARCH: Final = _Search("respkv.search.searching")
 _AGGREGATE: Final = _Query("respkv.search.aggregate")
 _query = partial(command, arity=-3, flags="readonly", group="search", since="8.0.0", complexity="O(N)")
 

@@ -27,9 +27,16 @@ _MARK: Final = b"\0part"
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Names the index in a fan-out part."""
+    """Names the index in a fan-out part.
+
+    Attributes:
+        statistics: in the second round of FT.SEARCH, the encoded statistics of all shards.
+        checksum: that of the definition to which `statistics` belong.
+    """
 
     index: bytes
+    statistics: bytes | None = None
+    checksum: int | None = None
 
     def parts(self, args: list[bytes], shards: Sequence[int]) -> list[Part]:
         part = [args[0], _MARK + msgspec.msgpack.encode(self), *args[2:]]
@@ -63,7 +70,7 @@ class IndexRead(FanOut, ABC):
         """Returns the shard result, or without a `header` the final reply."""
 
     @abstractmethod
-    def combine(self, args: list[bytes], results: list[Any]) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
         """Returns the final reply, given the result of each shard. Raises RespError."""
 
     def execute(self, db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -71,7 +78,10 @@ class IndexRead(FanOut, ABC):
         definition = definition_to_read(db, args[1] if header is None else header.index, args, ctx)
         if header is None:
             return self.read(db, definition, args, ctx, None)
-        return [crc32(msgspec.msgpack.encode(definition)), self.read(db, definition, args, ctx, header)]
+        checksum = crc32(msgspec.msgpack.encode(definition))
+        if header.checksum not in (None, checksum):
+            raise errors.index_changed(printable(header.index))
+        return [checksum, self.read(db, definition, args, ctx, header)]
 
     def split(
         self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
@@ -84,6 +94,6 @@ class IndexRead(FanOut, ABC):
         if len({checksum for checksum, _ in replies}) > 1:
             return errors.index_changed(printable(args[1]))
         try:
-            return self.combine(args, [result for _, result in replies])
+            return self.combine(args, [result for _, result in replies], header_of(parts[0][1]))
         except RespError as error:
             return error.with_traceback(None)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -20,6 +20,9 @@ from respkv.search.words import unsupported
 _K1: Final = 1.2
 _B: Final = 0.75
 _USES_TERMS: Final = {"BM25STD": True, "BM25": True, "DOCSCORE": False}
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+_Weight = Annotated[float, msgspec.Meta(ge=0)]
 
 
 class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -35,7 +38,7 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
     hits: tuple[tuple[bytes, float, float], ...] = ()
 
 
-class Statistics(msgspec.Struct, frozen=True, array_like=True):
+class Statistics(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The counts that scores depend on. They are integers, so that their sums do not depend on the order of shards.
 
     Attributes:
@@ -48,9 +51,9 @@ class Statistics(msgspec.Struct, frozen=True, array_like=True):
 
     document_score: float = 1.0
     has_terms: bool = False
-    documents: int = 0
-    lengths: tuple[tuple[float, int], ...] = ()
-    frequencies: dict[bytes, int] = {}
+    documents: _Count = 0
+    lengths: tuple[tuple[_Weight, _Count], ...] = ()
+    frequencies: dict[bytes, _Count] = {}
 
 
 def uses_terms(scorer: str) -> bool:
@@ -85,7 +88,7 @@ def score(evidence: Evidence, statistics: Statistics) -> float:
     saturation = _K1 * (1 - _B + (_B * evidence.length * documents / total_length if total_length else 0))
     total = 0.0
     for name, weight, frequency in evidence.hits:
-        having = statistics.frequencies[name]
+        having = statistics.frequencies.get(name, 0)  # a term may be newer than the statistics
         rarity = math.log(1 + (documents - having + 0.5) / (having + 0.5))
         total += weight * rarity * frequency * (_K1 + 1) / (frequency + saturation)
     total *= statistics.document_score

@@ -75,8 +75,8 @@ class Selection:
             counts[term] = counts.get(term, 0) + 1
         return counts
 
-    def best(self, count: int, check: Check) -> list[int]:
-        """The `count` documents with the highest scores, ties by key."""
+    def best(self, count: int, check: Check, statistics: Statistics | None = None) -> list[int]:
+        """The `count` documents with the highest scores, ties by key. The default `statistics` are the index's."""
         if count <= 0:
             return []
         if not self._clauses:
@@ -84,6 +84,6 @@ class Selection:
 
         def score_of(number: int) -> float:
             check()  # the cost depends on the length of the document
-            return score(self.evidence(number), self.statistics)
+            return score(self.evidence(number), statistics or self.statistics)
 
         return self._keys.first_by(self.numbers, score_of, count, check, descending=True)

@@ -17,11 +17,12 @@ from pyroaring import BitMap
 from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
 from respkv.search.index import Selection
 from respkv.search.index.scoring import Evidence, score
+from respkv.search.searching import limits
 from respkv.search.view import View
 
 
-def contenders(selection: Selection, count: int, view: View) -> list[int]:
-    """The documents that fewer than `count` others dominate, in the order of their scores on this shard."""
+def contenders(selection: Selection, count: int, view: View) -> list[int] | None:
+    """The documents that fewer than `count` others dominate, or None if they exceed `count` by over `SURPLUS_MAX`."""
     equals: defaultdict[Evidence, list[int]] = defaultdict(list)
     scores: dict[Evidence, float] = {}
     for number in selection.numbers:
@@ -30,34 +31,35 @@ def contenders(selection: Selection, count: int, view: View) -> list[int]:
         if evidence not in scores:
             scores[evidence] = score(evidence, selection.statistics)
     by_score = sorted_in_chunks(list(equals), view.check, scores.__getitem__, descends=True)
-    band, kept = _Band(), {}
+    band = _Band()
     # In this order, a document comes after all those that dominate it.
     for evidence in sorted_in_chunks(by_score, view.check, lambda each: each.length if each.hits else math.inf):
         view.check()
         if (room := count - band.dominating(evidence)) > 0:
             numbers = (number for chunk in in_chunks(equals[evidence], view.check) for number in chunk)
-            kept[evidence] = nsmallest(room, numbers, key=view.index.key_of)
-            band.add(evidence, kept[evidence])
-    return [number for chunk in in_chunks(by_score, view.check) for each in chunk for number in kept.get(each, ())]
+            band.add(evidence, nsmallest(room, numbers, key=view.index.key_of))
+            if len(band.numbers) > count + limits.SURPLUS_MAX:
+                return None
+    return list(band.numbers)
 
 
 class _Band:
     """The contenders found so far, by the name of a term and then by its weight and frequency."""
 
     def __init__(self) -> None:
-        self._all = BitMap()
+        self.numbers = BitMap()
         self._having: defaultdict[bytes, defaultdict[tuple[float, float], BitMap]] = defaultdict(
             lambda: defaultdict(BitMap)
         )
 
     def add(self, evidence: Evidence, numbers: list[int]) -> None:
-        self._all.update(numbers)
+        self.numbers.update(numbers)
         for name, weight, frequency in evidence.hits:
             self._having[name][weight, frequency].update(numbers)
 
     def dominating(self, evidence: Evidence) -> int:
         """How many contenders have at least the terms of `evidence`."""
-        found = self._all
+        found = self.numbers
         for name, weight, frequency in evidence.hits:
             having = self._having[name].items()
             found = found & BitMap.union(

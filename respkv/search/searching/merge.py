@@ -18,11 +18,20 @@ _decode_fields: Final = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 _ID, _SCORE, _SORT_KEY, _FIELDS, _VALUES = map(Simple, b"id score sortkey extra_attributes values".split())
 
 
+def statistics_for_second_round(results: list[ShardResult]) -> bytes | None:
+    """Returns the encoded statistics of all shards, or None if no second round is needed."""
+    if all(result.hits is not None for result in results):
+        return None
+    return msgspec.msgpack.encode(scoring.combined([result.statistics for result in results]))
+
+
 def reply(request: Request, results: list[ShardResult]) -> Reply:
-    """Takes one result from each shard. Raises RespError if the page exceeds a limit."""
+    """Takes one result from each shard. Raises RespError if the page exceeds a limit or needs a second round."""
+    if any(result.hits is None for result in results):
+        raise limits.too_many_contenders()
     total = sum(result.total for result in results)
-    statistics = scoring.combined([result.statistics for result in results])
-    hits = sorted([hit for result in results for hit in result.hits], key=attrgetter("key"))
+    statistics = request.statistics or scoring.combined([result.statistics for result in results])
+    hits = sorted([hit for result in results for hit in result.hits or ()], key=attrgetter("key"))
     if isinstance(request.query, Nearest):
         total = min(total, request.query.count)
         hits = sorted(hits, key=attrgetter("distance"))[:total]

@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+import msgspec
+
 from respkv import errors
 from respkv.search.declaring import read_language
-from respkv.search.index.scoring import uses_terms
+from respkv.search.index.scoring import Statistics, uses_terms
 from respkv.search.query.parser import parse_number, parse_query, read_params
 from respkv.search.query.tree import Everything, Node, Range
 from respkv.search.searching.limits import ARGUMENTS_MAX, FIELDS_MAX, FILTERS_MAX, exceeded
@@ -26,6 +28,7 @@ class Request:
     Attributes:
         keys: the keys of INKEYS, or None for all documents.
         returned: the source of each field of RETURN, by its name in the reply. It is empty for all fields.
+        statistics: in a second round, those by which all shards and the client's node compute scores.
     """
 
     query: Node = field(default_factory=Everything)
@@ -44,6 +47,7 @@ class Request:
     with_sort_keys: bool = False
     returned: dict[bytes, bytes] = field(default_factory=dict)
     timeout_ms: int | None = None
+    statistics: Statistics | None = None
 
     @property
     def end(self) -> int:
@@ -51,12 +55,12 @@ class Request:
         return self.offset + self.count if self.count else 0
 
 
-def parse(args: list[bytes]) -> Request:
-    """Parses the whole command except the index's name. Raises RespError."""
+def parse(args: list[bytes], statistics: bytes | None = None) -> Request:
+    """Parses the whole command except the index's name, and the statistics of a second round. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer keys or parameters")
     words = Words(args, 2)
-    request, text = Request(), words.take("the query")
+    request, text = Request(statistics=None if statistics is None else _decoded(statistics)), words.take("the query")
     params: dict[bytes, bytes] = {}
     fields: tuple[bytes, ...] = ()
     while words:
@@ -73,6 +77,13 @@ def parse(args: list[bytes]) -> Request:
             _read_option(request, words)
     request.query = parse_query(text, params, request.dialect, fields)
     return request
+
+
+def _decoded(statistics: bytes) -> Statistics:
+    try:
+        return msgspec.msgpack.decode(statistics, type=Statistics)
+    except msgspec.DecodeError:
+        raise errors.syntax() from None
 
 
 def _read_option(request: Request, words: Words) -> None:

@@ -44,10 +44,10 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
 
 
 class ShardResult(msgspec.Struct, array_like=True):
-    """`total` counts the shard's matching documents. `hits` are in no particular order."""
+    """`total` counts the shard's matching documents. `hits` are unordered, or None if a second round is needed."""
 
     total: int
-    hits: list[Hit]
+    hits: list[Hit] | None
     statistics: Statistics
 
 
@@ -111,39 +111,41 @@ class _Search:
         selection = self._selection
         count = min(self._request.end, len(selection.numbers))
         limits.check_position(count)
-        required, surplus = self._candidates(count) if count else ([], [])
-        hits: list[Hit] = []
-        size_bytes = 0
-        for hit in map(self._hit, required + surplus):
-            size_bytes += hit.size_bytes
-            if size_bytes > limits.RESULT_BYTES_MAX:
-                if len(hits) < len(required):
-                    raise limits.too_large()
-                break
-            hits.append(hit)
+        if self._needs_contenders(count):
+            numbers = contenders(selection, count, self._view)
+            hits = None if numbers is None else self._hits(numbers)
+        elif (hits := self._hits(self._candidates(count) if count else [])) is None:
+            raise limits.too_large()
         return ShardResult(len(selection.numbers), hits, selection.statistics)
 
     # --- order
 
-    def _candidates(self, count: int) -> tuple[list[int], list[int]]:
-        """The documents that must be returned, and further contenders that are returned if they fit."""
+    @property
+    def _depends_on_terms(self) -> bool:
+        return self._selection.statistics.has_terms and self._selection.statistics.document_score > 0
+
+    def _needs_contenders(self, count: int) -> bool:
+        """Whether the best `count` documents depend on statistics that this shard does not have."""
+        request = self._request
+        is_by_score = self._nearest is None and request.sort_by is None and self._depends_on_terms
+        has_statistics = self._view.is_only_shard or request.statistics is not None
+        return is_by_score and not has_statistics and 0 < count < len(self._selection.numbers)
+
+    def _candidates(self, count: int) -> list[int]:
+        """The documents that may be among the first `count` of all shards."""
         request, selection, view = self._request, self._selection, self._view
-        depends_on_terms = selection.statistics.has_terms and selection.statistics.document_score > 0
         if self._nearest is not None:
             assert isinstance(request.query, Nearest)
             by_distance = request.sort_by == request.query.alias and not request.descending
-            if by_distance or (request.sort_by is None and not depends_on_terms):
-                return self._first(self._nearest.get, count, descending=False), []
+            if by_distance or (request.sort_by is None and not self._depends_on_terms):
+                return self._first(self._nearest.get, count, descending=False)
             # Any of these may be displaced by a nearer document of another shard.
-            return list(selection.numbers), []
+            return list(selection.numbers)
         if request.sort_by is None:
-            if view.is_only_shard or not depends_on_terms or count == len(selection.numbers):
-                return selection.best(count, view.check), []
-            found = contenders(selection, count, view)
-            return found[:count], found[count : count + limits.SURPLUS_MAX]
+            return selection.best(count, view.check, request.statistics)
         if self._sort_field is None or _is_loaded_to_sort(self._sort_field):
-            return self._first(self._sort_value, count, descending=request.descending), []
-        return view.index.first(selection.numbers, self._sort_field, count, request.descending, view.check), []
+            return self._first(self._sort_value, count, descending=request.descending)
+        return view.index.first(selection.numbers, self._sort_field, count, request.descending, view.check)
 
     def _first(self, value_of: Callable[[int], SortValue], count: int, *, descending: bool) -> list[int]:
         def ranked() -> Iterator[tuple[bytes, bytes, int]]:
@@ -163,6 +165,17 @@ class _Search:
         return text and text[: limits.SORTED_TEXT_BYTES_MAX]
 
     # --- loading
+
+    def _hits(self, numbers: list[int]) -> list[Hit] | None:
+        """Returns None if they exceed the limit on the size of a result."""
+        hits: list[Hit] = []
+        size_bytes = 0
+        for hit in map(self._hit, numbers):
+            size_bytes += hit.size_bytes
+            if size_bytes > limits.RESULT_BYTES_MAX:
+                return None
+            hits.append(hit)
+        return hits
 
     def _hit(self, number: int) -> Hit:
         self._view.check()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from respkv import errors
@@ -29,7 +30,7 @@ class IndexQueryCall(FanOutCall):
     """Polls the shards on which the query is slow (`respkv.shard.state.slow_queries`).
 
     While a shard is building the index, or the shards' results are for different definitions, the query is repeated
-    until the request timeout.
+    until the request timeout. It also runs the second round of FT.SEARCH (`FanOut.follow_up`).
     """
 
     __slots__ = ("_began_at", "_gate", "_slots", "_ticket", "_timekeeper")
@@ -63,6 +64,8 @@ class IndexQueryCall(FanOutCall):
         reply = self._merged()
         if errors.is_index_not_ready(reply) and waited_s < self._router.handles[0].timeout_s:
             self._after(POLL_S_MAX, self._repeat)
+        elif isinstance(reply, RespError) and not failures and (parts := self._follow_up()):
+            self._after(0, partial(self._continue_with, parts))
         else:
             self._timekeeper.waited(self.client, self._call.spec, self._call.args, waited_s)
             self._answer(reply)
@@ -78,9 +81,23 @@ class IndexQueryCall(FanOutCall):
     def _repeat(self) -> None:
         self.submit(self._router.split(self._strategy, self._call.args, self._router.owning_handles))
 
+    @property
+    def _has_handover(self) -> bool:
+        """Whether slots have moved since `submit`. Results from before and after that do not add up."""
+        return self._router.shard_of_slot is not self._slots
+
+    def _follow_up(self) -> list[Part]:
+        return self._strategy.follow_up(self._call.args, self._parts, self._values)
+
+    def _continue_with(self, parts: list[Part]) -> None:
+        if self._has_handover:
+            self._repeat()
+        else:
+            self.submit(parts)
+
     def _poll(self) -> None:
         """Asks again the shards that are still running, and keeps the results of the others."""
-        if self._router.shard_of_slot is not self._slots:  # results from before and after a handover do not add up
+        if self._has_handover:
             self._repeat()
             return
         self._ticket = self._ticket or random.randbytes(16)

@@ -110,7 +110,7 @@ def test_tagvals_is_limited_on_a_shard_and_after_merging(shard: OneShard) -> Non
     most = shard("FT.TAGVALS index tag")
     assert len(most.items) == TAG_VALUES_MAX
     with pytest.raises(RespError, match="at most 100000 tags"):
-        strategy.combine([], [most, OrderedSet([b"more"])])
+        strategy.combine([], [most, OrderedSet([b"more"])], None)
     shard("HSET doc:more tag more")
     assert "at most 100000 tags" in shard("FT.TAGVALS index tag").text
 

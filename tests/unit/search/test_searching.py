@@ -9,6 +9,7 @@ from typing import Any
 from zlib import crc32
 
 import pytest
+from msgspec.msgpack import encode
 
 from respkv.reply import OK, RespError, Simple
 from respkv.search.searching import limits
@@ -204,7 +205,9 @@ def texts(count: int, words: list[bytes]) -> dict[bytes, dict[bytes, bytes]]:
 @pytest.mark.parametrize(
     "query", ["red", "red|blue|fox", "~red ~blue", "red (red|b*)=>{$weight: 3}", "red|blue=>{$weight: 0}", "foxes -red"]
 )
-def test_the_best_documents_do_not_depend_on_the_number_of_shards(query: str) -> None:
+@pytest.mark.parametrize("surplus_max", [limits.SURPLUS_MAX, 0])
+def test_the_best_documents_do_not_depend_on_the_number_of_shards(query: str, surplus_max: int, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "SURPLUS_MAX", surplus_max)
     hashes = texts(300, b"red blue black fox foxes pad".split())
     one, several = (Shards("t TEXT", hashes, count) for count in (1, 4))
     for limit in ("0 1", "0 10", "25 10"):
@@ -225,6 +228,7 @@ def skewed() -> Shards:
 def test_a_shard_returns_documents_that_are_best_only_by_the_combined_statistics() -> None:
     search = skewed()
     assert keys_of(search("red|blue LIMIT 0 20")) == keys_of(search("blue LIMIT 0 20"))
+    assert search.rounds == 1
 
 
 def test_a_shard_loads_few_documents_for_a_small_page() -> None:
@@ -237,8 +241,25 @@ def test_a_shard_loads_few_documents_for_a_small_page() -> None:
 
 
 @pytest.mark.parametrize(("limit", "value"), [("SURPLUS_MAX", 1), ("RESULT_BYTES_MAX", 1700)])
-def test_surplus_contenders_are_bounded_and_never_fail_a_search(limit: str, value: int, monkeypatch) -> None:
-    search = skewed()
+def test_too_many_contenders_take_a_second_round(limit: str, value: int, monkeypatch) -> None:
+    search, line = skewed(), "red|blue WITHSCORES LIMIT 0 2"
+    expected = search(line).resp2
     monkeypatch.setattr(limits, limit, value)
-    assert len(keys_of(search("red|blue LIMIT 0 2")).split()) == 2
-    assert [len(result.hits) for result in search.results] == [3, 3, 3]
+    assert (search(line).resp2, search.rounds) == (expected, 2)
+    assert [len(result.hits) for result in search.results] == [2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("part", "error"),
+    [
+        (b"\xc1", "no such index"),
+        (b"\x94\xc4\x03idx\xc0\xc0" + b"\x91" * 100_000, "no such index"),
+        (encode([b"idx", b"\xc1"]), "syntax error"),
+        (encode([b"idx", encode([1.0, True, -5])]), "syntax error"),
+        (encode([b"idx", None, 1]), "was changed during the query"),
+    ],
+    ids=["header", "nesting", "statistics", "count", "checksum"],
+)
+def test_a_name_that_resembles_a_fan_out_part_gets_an_error(shard: OneShard, part: bytes, error: str) -> None:
+    assert shard("FT.CREATE idx SCHEMA t TEXT") == OK
+    assert error in error_of(shard([b"FT.SEARCH", b"\0part" + part, b"red"]))

@@ -1,0 +1,81 @@
+"""A ranking over several shards is exact, also if it needs a second round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from respkv.search.searching import limits
+from respkv.server.dispatch.index_query import IndexQueryCall
+from tests.scenarios.search.support import slow_down_queries
+from tests.sim.cluster import Sim
+
+SEARCH = "FT.SEARCH live red|bl* NOCONTENT LIMIT 0 2 TIMEOUT 0"
+# `red` is the rarer word on shard 0, but `blue` is in the whole index.
+TEXTS = {"{a}": ["blue"] * 6 + ["red"] * 3, "{g}": ["red"] * 20}
+BEST = [29, b"doc:{a}0", b"doc:{a}1"]
+
+
+@pytest.fixture
+def sim(monkeypatch) -> Iterator[Sim]:
+    monkeypatch.setattr(limits, "SURPLUS_MAX", 0)
+    with Sim(shards=3) as sim:
+        wire = sim.connect("a")
+        wire.pipeline("FT.CREATE docs PREFIX 1 doc: SCHEMA t TEXT", "FT.ALIASADD live docs")
+        for tag, texts in TEXTS.items():
+            wire.pipeline(*(f"HSET doc:{tag}{number} t {text}" for number, text in enumerate(texts)))
+        assert sim.shard_of("{a}") != sim.shard_of("{g}")
+        yield sim
+
+
+@pytest.mark.parametrize("cluster_view", [False, True])
+def test_the_page_is_that_of_the_combined_statistics(sim: Sim, cluster_view: bool) -> None:
+    assert [sim.connect(name, cluster_view=cluster_view)(SEARCH) for name in "abc"] == [BEST] * 3
+
+
+def test_both_rounds_may_be_slow_and_keep_their_place_in_a_pipeline(sim: Sim) -> None:
+    slow_down_queries(sim.replica(sim.leader(0)))
+    assert sim.connect("b").pipeline(SEARCH, "DEL doc:{a}0") == [BEST, 1]
+
+
+def test_a_transaction_or_script_fails_instead_of_ranking_wrongly(sim: Sim) -> None:
+    (queued,) = sim.connect("b").pipeline("MULTI", SEARCH, "EXEC")[-1]
+    scripted = sim.call("b", ["EVAL", "return redis.call(unpack(ARGV))", 0, *SEARCH.split()])
+    for reply in (queued, scripted):
+        assert "for a ranking in a transaction or script; send it as a separate command" in str(reply)
+
+
+def between_rounds(sim: Sim, monkeypatch, change: Callable[[], object]) -> Any:
+    """Returns the reply to `SEARCH`, whose second round begins after `change`."""
+    held = []
+    with monkeypatch.context() as patch:
+        patch.setattr(IndexQueryCall, "_continue_with", lambda *arguments: held.append(arguments))
+        wire = sim.send("b", SEARCH)
+        sim.run_until(lambda: held)
+    change()
+    sim.act("b", lambda: IndexQueryCall._continue_with(*held[0]))
+    return wire.reply()
+
+
+def test_the_second_round_finds_a_term_that_the_statistics_lack(sim: Sim, monkeypatch) -> None:
+    reply = between_rounds(sim, monkeypatch, lambda: sim.call("a", "HSET doc:new t black"))
+    assert reply == [30, b"doc:new", b"doc:{a}0"]
+
+
+def test_the_hits_are_merged_by_the_statistics_that_the_shards_were_given(sim: Sim, monkeypatch) -> None:
+    writes = [f"HSET doc:{{two}}{number} t blue" for number in range(40)]  # makes `red` the rarer word
+    assert between_rounds(sim, monkeypatch, lambda: sim.connect("a").pipeline(*writes)) == [69, *BEST[1:]]
+
+
+def test_the_statistics_are_not_used_for_another_index(sim: Sim, monkeypatch) -> None:
+    writes = ["HSET new:1 t blue", "HSET new:2 t blue", "HSET new:3 t red"]
+    sim.connect("a").pipeline("FT.CREATE new PREFIX 1 new: SCHEMA t TEXT", *writes)
+    assert between_rounds(sim, monkeypatch, lambda: sim.call("a", "FT.ALIASUPDATE live new")) == [3, b"new:3", b"new:1"]
+
+
+def test_the_query_starts_again_if_slots_have_moved_to_a_new_shard(sim: Sim, monkeypatch) -> None:
+    sim.connect("a").pipeline(*(f"HSET doc:{number} t red" for number in range(40)))
+    reply = between_rounds(sim, monkeypatch, lambda: sim.operate("ADD-SHARD 3"))
+    assert reply == [69, *BEST[1:]]
