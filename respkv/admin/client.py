@@ -133,10 +133,14 @@ class Address:
 
 
 class Client:
-    """A connection, opened by the constructor. Any method may raise ClientError; discard the connection then."""
+    """A connection, opened by the constructor. Any method may raise ClientError.
+
+    After an error without a `code`, such as a timeout, every command fails: a late reply could pass for its own.
+    """
 
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
         self._reader = hiredis.Reader()
+        self._failure = ""
         # Appended to connection errors until the first reply. Peer and TLS ports close on a plain command.
         self._hint = f"; check that {address} is a client port, not a peer port, and use rediss:// if it needs TLS"
         if address.tls is not None:
@@ -168,6 +172,8 @@ class Client:
 
     def send(self, data: bytes) -> None:
         """Sends commands that are already encoded, without waiting."""
+        if self._failure:
+            raise ClientError(self._failure)
         try:
             self._socket.sendall(data)
         except OSError as error:
@@ -185,16 +191,20 @@ class Client:
                     self._reader.feed(data)
                     self._hint = ""
                 else:
-                    raise ClientError(f"the server closed the connection{self._hint}")
+                    raise self._fail(f"the server closed the connection{self._hint}")
         except OSError as error:
             raise self._no_answer(error) from None
         except hiredis.ProtocolError as error:
-            raise ClientError(f"not a Redis server: {error}") from None
+            raise self._fail(f"not a Redis server: {error}") from None
         return found
 
     def _no_answer(self, error: OSError) -> ClientError:
         hint = self._hint if isinstance(error, (ConnectionError, ssl.SSLError)) else ""
-        return ClientError(f"no answer: {describe_error(error)}{hint}")
+        return self._fail(f"no answer: {describe_error(error)}{hint}")
+
+    def _fail(self, reason: str) -> ClientError:
+        self._failure = reason
+        return ClientError(reason)
 
     def text(self, *args: str | bytes) -> str:
         """Sends one command and returns its string reply, decoded."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Final
@@ -197,6 +197,16 @@ def _address_in(line: str, first: Address) -> Address:
     return replace(first, host=host.strip("[]") or first.host, port=int(port))
 
 
+@contextmanager
+def _ignoring_refusal() -> Iterator[None]:
+    """Suppresses an error reply, but not a failure of the connection."""
+    try:
+        yield
+    except ClientError as error:
+        if not error.code:
+            raise
+
+
 def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
     """Queries one node. On failure, the result's `error` holds the reason. Only INFO has to be permitted.
 
@@ -204,7 +214,7 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
     """
     try:
         with Client(address) as client:
-            with suppress(ClientError):
+            with _ignoring_refusal():
                 client.call("CLIENT", "SETNAME", CLIENT_NAME)
             info = parse_info(client.text("INFO", "everything"))
             name, shards = info.get("node", str(address)), parse_shards(info)
@@ -212,11 +222,11 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
             status.commands_sent = [*(["auth"] if address.password else []), "client setname", "info"]
             if lists_nodes:
                 status.commands_sent.append("cluster nodes")
-                with suppress(ClientError):
+                with _ignoring_refusal():
                     status.cluster_nodes = client.text("CLUSTER", "NODES").splitlines()
             if slow:
                 status.commands_sent.append("slowlog get")
-                with suppress(ClientError):
+                with _ignoring_refusal():
                     entries = client.call("SLOWLOG", "GET", str(slow))
                     status.slow = entries if isinstance(entries, list) else []
     except ClientError as error:
