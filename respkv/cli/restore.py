@@ -15,7 +15,7 @@ from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.points import NotRestorable, Point
-from respkv.admin.backup.restoring import Contents, Restore, Selection
+from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
 from respkv.admin.backup.target import check_target
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
 from respkv.admin.backup.verifying import check_objects, trial_restore
@@ -49,7 +49,7 @@ class Request:
     at_us: int | None
     before_flush: bool
     timeline: int | None
-    selection: Selection
+    scope: RestoreScope
 
 
 def time_of(at: str | None, *, before_flush: bool) -> int | None:
@@ -64,7 +64,7 @@ def time_of(at: str | None, *, before_flush: bool) -> int | None:
 
 def selection_of(
     database: int | None, match: str | None, *, with_functions: bool | None, with_users: bool
-) -> Selection:
+) -> RestoreScope:
     """Raises ConfigError."""
     if database is not None and database not in range(DATABASES_MAX):
         raise ConfigError("--database", f"must be between 0 and {DATABASES_MAX - 1}")
@@ -72,7 +72,7 @@ def selection_of(
         raise ConfigError("--match", "is empty; omit it to restore all keys")
     if with_functions is None:
         with_functions = database is None and match is None
-    return Selection(database, None if match is None else os.fsencode(match), with_functions, with_users)
+    return RestoreScope(database, None if match is None else os.fsencode(match), with_functions, with_users)
 
 
 def _now_us() -> int:
@@ -87,8 +87,8 @@ def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
     exit_on_signals()
     try:
         archive, catalog, point = _choose(request)
-        with creating(path, warn, replaces=replaces, is_private=request.selection.with_users) as output:
-            contents = _write(Restore(archive, catalog, point, request.selection, warn), SyncedWriter(output))
+        with creating(path, warn, replaces=replaces, is_private=request.scope.with_users) as output:
+            contents = _write(Restore(archive, catalog, point, request.scope, warn), SyncedWriter(output))
     except _FAILURES as error:
         return _failed(error)
     say(f"{counted(contents.key_count, 'key')} written to {path}")
@@ -96,19 +96,19 @@ def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
 
 
 def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing: bool) -> int:
-    selection, allows_existing = request.selection, replaces or keeps_existing
-    address = target_address(url, selection.database)
+    scope, allows_existing = request.scope, replaces or keeps_existing
+    address = target_address(url, scope.database)
     exit_on_signals()
     try:
         archive, catalog, point = _choose(request)
-        check_target(address, selection, Contents(), allows_existing=allows_existing)
+        check_target(address, scope, Contents(), allows_existing=allows_existing)
         with restoring.in_temporary_directory():
             file = tempfile.TemporaryFile()  # noqa: SIM115 - closed below
         with file.raw:  # closing `file` would try again to write what a full disk has refused
             with restoring.in_temporary_directory():
-                contents = _write(Restore(archive, catalog, point, selection, warn, _now_us() // 1000), file)
+                contents = _write(Restore(archive, catalog, point, scope, warn, _now_us() // 1000), file)
                 file.flush()
-            check_target(address, selection, contents, allows_existing=allows_existing)
+            check_target(address, scope, contents, allows_existing=allows_existing)
             job = Import(
                 nodes_of(address), Unsupported(print_error, skips=False), replaces, keeps_existing, None, Tally(),
                 Tunables.from_environment(),
@@ -148,7 +148,7 @@ def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
 
 
 def _before_flush(catalog: Catalog, request: Request) -> Point:
-    burst = points.before_flush(catalog, request.selection.database, request.timeline, _now_us(), warn)
+    burst = points.before_flush(catalog, request.scope.database, request.timeline, _now_us(), warn)
     when = format_time(burst.point.time_us)
     if burst.flush_count == 1:
         say(f"the newest flush was at {when}")

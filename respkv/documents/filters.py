@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from respkv.documents.codec import Json
 from respkv.documents.patterns import contains_pattern
-from respkv.documents.selectors import Budget, Evaluation, Node, Selector, children
+from respkv.documents.selectors import Budget, JsonNode, PathEvaluation, Selector, children
 
 _ORDERS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 _NUMBERS: Final = (int, float)
@@ -21,14 +21,14 @@ _CHARACTERS_PER_WORK: Final = 4096
 
 
 class Condition(Protocol):
-    def holds(self, candidate: Json, evaluation: Evaluation) -> bool: ...
+    def holds(self, candidate: Json, evaluation: PathEvaluation) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Filter:
     condition: Condition
 
-    def select(self, node: Node, evaluation: Evaluation) -> Iterator[Node]:
+    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
         for child in children(node):
             if self.condition.holds(child[0], evaluation):
                 yield child
@@ -38,7 +38,7 @@ class Filter:
 class Constant:
     value: Json
 
-    def values(self, candidate: Json, evaluation: Evaluation) -> list[Json]:
+    def values(self, candidate: Json, evaluation: PathEvaluation) -> list[Json]:
         return [self.value]
 
 
@@ -49,7 +49,7 @@ class Reference:
     is_from_root: bool
     selectors: tuple[Selector, ...]
 
-    def values(self, candidate: Json, evaluation: Evaluation) -> list[Json]:
+    def values(self, candidate: Json, evaluation: PathEvaluation) -> list[Json]:
         if not self.is_from_root:
             return [node[0] for node in evaluation.nodes(self.selectors, candidate)]
         if id(self) not in evaluation.from_root:
@@ -64,7 +64,7 @@ Operand = Constant | Reference
 class Exists:
     operand: Operand
 
-    def holds(self, candidate: Json, evaluation: Evaluation) -> bool:
+    def holds(self, candidate: Json, evaluation: PathEvaluation) -> bool:
         evaluation.spend()
         return bool(self.operand.values(candidate, evaluation))
 
@@ -73,7 +73,7 @@ class Exists:
 class Not:
     condition: Condition
 
-    def holds(self, candidate: Json, evaluation: Evaluation) -> bool:
+    def holds(self, candidate: Json, evaluation: PathEvaluation) -> bool:
         evaluation.spend()
         return not self.condition.holds(candidate, evaluation)
 
@@ -85,7 +85,7 @@ class Junction:
     combine: Callable[[Iterable[bool]], bool]
     conditions: tuple[Condition, ...]
 
-    def holds(self, candidate: Json, evaluation: Evaluation) -> bool:
+    def holds(self, candidate: Json, evaluation: PathEvaluation) -> bool:
         return self.combine(each.holds(candidate, evaluation) for each in self.conditions)
 
 
@@ -95,7 +95,7 @@ class Comparison:
     symbol: str
     right: Operand
 
-    def holds(self, candidate: Json, evaluation: Evaluation) -> bool:
+    def holds(self, candidate: Json, evaluation: PathEvaluation) -> bool:
         evaluation.spend()
         rights = self.right.values(candidate, evaluation)
         for left in self.left.values(candidate, evaluation) if rights else ():
@@ -104,7 +104,7 @@ class Comparison:
                     return True
         return False
 
-    def _holds_for(self, left: Any, right: Any, evaluation: Evaluation) -> bool:
+    def _holds_for(self, left: Any, right: Any, evaluation: PathEvaluation) -> bool:
         if self.symbol == "==":
             return are_equal(left, right, evaluation)
         if not _are_comparable(left, right, evaluation) or type(left) in (dict, list):

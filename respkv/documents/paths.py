@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 
 from respkv import errors
 from respkv.documents.codec import Json
-from respkv.documents.selectors import NAME, Evaluation, Location, Selector, Steps, resolve
+from respkv.documents.selectors import NAME, Location, PathEvaluation, Selector, Steps, resolve
 
 __all__ = ["Location", "Match", "Path", "compile_path"]
 
@@ -46,14 +46,14 @@ class Path:
         if self.steps is not None:
             match = follow(document, self.steps)
             return [] if match is None else [match[1]]
-        return [node[0] for node in Evaluation(document, check).nodes(self._selectors, document)]
+        return [node[0] for node in PathEvaluation(document, check).nodes(self._selectors, document)]
 
     def matches(self, document: Json, check: Callable[[], None]) -> list[Match]:
         """Like `values`, with the location of each. Locations may repeat, and one may be inside another."""
         if self.steps is not None:
             match = follow(document, self.steps)
             return [] if match is None else [match]
-        evaluation = Evaluation(document, check)
+        evaluation = PathEvaluation(document, check)
         return [(evaluation.location(node), node[0]) for node in evaluation.nodes(self._selectors, document)]
 
 

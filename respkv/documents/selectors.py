@@ -14,7 +14,7 @@ from respkv import errors
 from respkv.documents.codec import Json
 
 Location: TypeAlias = tuple[str | int, ...]
-Node: TypeAlias = tuple[Any, Any, Any]
+JsonNode: TypeAlias = tuple[Any, Any, Any]
 """A value, its name or index in its parent, and the parent's node. The last two are None at the root."""
 
 NAME: Final = r"[-\w`~+#%$^\/:]+"
@@ -26,7 +26,7 @@ _CHECK_EVERY: Final = 1000
 
 
 class Selector(Protocol):
-    def select(self, node: Node, evaluation: Evaluation) -> Iterator[Node]: ...
+    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]: ...
 
 
 class Budget:
@@ -49,7 +49,7 @@ class Budget:
             self._check()
 
 
-class Evaluation(Budget):
+class PathEvaluation(Budget):
     """One evaluation of a path, including the paths in its filters."""
 
     __slots__ = ("from_root", "root")
@@ -60,9 +60,9 @@ class Evaluation(Budget):
         self.from_root: dict[int, list[Json]] = {}
         """The matches of the `$` paths in filters, by the `id` of the path. They are the same for every candidate."""
 
-    def nodes(self, selectors: Sequence[Selector], start: Json) -> list[Node]:
+    def nodes(self, selectors: Sequence[Selector], start: Json) -> list[JsonNode]:
         """Applies `selectors` in turn, from `start`."""
-        nodes: list[Node] = [(start, None, None)]
+        nodes: list[JsonNode] = [(start, None, None)]
         for selector in selectors:
             parents, nodes = nodes, []
             for parent in parents:
@@ -76,7 +76,7 @@ class Evaluation(Budget):
                 break
         return nodes
 
-    def location(self, node: Node) -> Location:
+    def location(self, node: JsonNode) -> Location:
         steps = []
         while node[2] is not None:
             steps.append(node[1])
@@ -85,7 +85,7 @@ class Evaluation(Budget):
         return tuple(reversed(steps))
 
 
-def children(node: Node) -> Iterator[Node]:
+def children(node: JsonNode) -> Iterator[JsonNode]:
     value = node[0]
     if type(value) is dict:
         for name, child in value.items():
@@ -114,7 +114,7 @@ class Steps:
 
     steps: tuple[str | int, ...]
 
-    def select(self, node: Node, evaluation: Evaluation) -> Iterator[Node]:
+    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
         evaluation.spend(len(self.steps) - 1)
         for step in self.steps:
             if (found := resolve(node[0], step)) is not None:
@@ -129,7 +129,7 @@ class Slice:
     stop: int | None
     stride: int | None
 
-    def select(self, node: Node, evaluation: Evaluation) -> Iterator[Node]:
+    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
         if type(node[0]) is list:
             for index in range(len(node[0]))[self.start : self.stop : self.stride]:
                 yield node[0][index], index, node
@@ -138,7 +138,7 @@ class Slice:
 class Wildcard:
     """`*`"""
 
-    def select(self, node: Node, evaluation: Evaluation) -> Iterator[Node]:
+    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
         return children(node)
 
 
@@ -148,7 +148,7 @@ class Descent:
 
     selector: Selector
 
-    def select(self, node: Node, evaluation: Evaluation) -> Iterator[Node]:
+    def select(self, node: JsonNode, evaluation: PathEvaluation) -> Iterator[JsonNode]:
         pending = [iter((node,))]
         while pending:
             for descendant in pending[-1]:

@@ -33,7 +33,7 @@ from respkv.storage.errors import EngineUnavailable, StorageError
 
 
 @dataclass(frozen=True)
-class Selection:
+class RestoreScope:
     """What a restore includes. A `database` or `pattern` of None selects all.
 
     Search indexes and their aliases are included if all keys of database 0 are.
@@ -65,18 +65,18 @@ class Contents:
 
 
 class Restore:
-    """Restores the `selection` of `point`. The objects that it finds to be bad are added to `catalog`.
+    """Restores the `scope` of `point`. The objects that it finds to be bad are added to `catalog`.
 
     Keys that had expired at the point are left out, and so are those that have expired by `now_ms`.
     """
 
     def __init__(
-        self, archive: Archive, catalog: Catalog, point: Point, selection: Selection, warn: Warn, now_ms: int = 0
+        self, archive: Archive, catalog: Catalog, point: Point, scope: RestoreScope, warn: Warn, now_ms: int = 0
     ) -> None:
         self._archive = archive
         self._catalog = catalog
         self._point = point
-        self._selection = selection
+        self._scope = scope
         self._warn = warn
         self._now_ms = now_ms
         self._contents = Contents()
@@ -134,19 +134,19 @@ class Restore:
         self._point = Point(remaining[-1], time_us)
 
     def _begin(self, output: Output, first_shard: Machine) -> Writer:
-        if self._selection.with_users:
+        if self._scope.with_users:
             self._contents.users = _users_of(first_shard.db)
         writer = Writer(output, aux={AUX_FIELD: self._contents.users} if self._contents.users else {})
-        if self._selection.with_functions:
+        if self._scope.with_functions:
             writer.add_libraries(payload := first_shard.scripts.libraries.dump())
             self._contents.libraries = libraries_in(payload)
-        if not self._selection.database and self._selection.pattern is None:
+        if not self._scope.database and self._scope.pattern is None:
             self._contents.declarations = declarations_of(first_shard.db)
             writer.add_declarations(self._contents.declarations)
         return writer
 
     def _keys(self, db: Db, point_ms: int) -> Iterator[tuple[int, bytes, int, bytes]]:
-        only, matches = self._selection.database, key_matcher(self._selection.pattern or b"*")
+        only, matches = self._scope.database, key_matcher(self._scope.pattern or b"*")
         for key in live_keys(db, point_ms, lambda database, name: only in (None, database) and bool(matches(name))):
             database, name, expire_ms, payload = key
             if payload[0] == EXPIRING_HASH and (last_ms := _last_field_expiry_ms(db.database(database), name)):

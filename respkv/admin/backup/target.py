@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from respkv.admin.backup.restoring import Contents, Selection
+from respkv.admin.backup.restoring import Contents, RestoreScope
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import gather
 from respkv.admin.transfer.copying import libraries_at
@@ -20,20 +20,20 @@ _LIBRARY_NAME: Final = re.compile(rb"""[^\n]*?\s["']?name=["']?(\w+)""", re.IGNO
 _EXISTING_REMEDY: Final = "--keep-existing adds only what the target lacks, and --replace overwrites what it has"
 
 
-def check_target(target: Address, selection: Selection, contents: Contents, *, allows_existing: bool) -> None:
+def check_target(target: Address, scope: RestoreScope, contents: Contents, *, allows_existing: bool) -> None:
     """Raises ClientError if `target` cannot take `contents`, or has selected keys and `allows_existing` is not set."""
     with ReadingPipeline(target) as server:
         server.checked([("DBSIZE",)])  # needs a login, and a leader for each shard
         if is_cluster(target) and len(gather(target)) > 1:
             raise ClientError(f"{target} is a port for cluster clients; give --url the standalone port")
-        for database in range(DATABASES_MAX) if selection.database is None else (selection.database,):
+        for database in range(DATABASES_MAX) if scope.database is None else (scope.database,):
             if database and not server.select(database):
-                if database == selection.database or database in contents.databases:
+                if database == scope.database or database in contents.databases:
                     raise ClientError(
                         f"the target has no database {database}; raise its `databases` option, or choose another "
                         "with --database"
                     )
-            elif not allows_existing and (name := _first_key(server, selection.pattern or b"*")) is not None:
+            elif not allows_existing and (name := _first_key(server, scope.pattern or b"*")) is not None:
                 raise ClientError(
                     f"the target is not empty: database {database} has the key '{printable(name[:60])}'; "
                     f"{_EXISTING_REMEDY}"

@@ -14,7 +14,7 @@ from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, BadObject, BaseIndex
 from respkv.admin.backup.points import NotRestorable, Point, Warn, newest_point
-from respkv.admin.backup.restoring import Contents, Restore, Selection
+from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
 from respkv.admin.transfer.copying import OnProgress
 
 _READS_IN_FLIGHT: Final = 4  # each holds one object in memory
@@ -57,7 +57,7 @@ def trial_restore(archive: Archive, catalog: Catalog, on_progress: OnProgress, w
         point, known = newest_point(catalog, None, warn), dict(catalog.bad)
         try:
             with Path(os.devnull).open("wb") as nowhere:
-                return point, Restore(archive, catalog, point, Selection(), warn).write(nowhere, on_progress)
+                return point, Restore(archive, catalog, point, RestoreScope(), warn).write(nowhere, on_progress)
         except NotRestorable:
             current, tries_left = Catalog.read(archive), tries_left - 1
             base = point.period.base_for(point.time_us).folder

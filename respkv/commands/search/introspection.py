@@ -11,7 +11,7 @@ from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import EVERYWHERE, FanOut, Part, SlotOf
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import Header, IndexRead, definition_to_read
+from respkv.commands.search.reads import IndexHeader, IndexRead, definition_to_read
 from respkv.keyspace.db import Db
 from respkv.reply import OrderedSet, Reply
 from respkv.search import catalog, describing
@@ -38,23 +38,27 @@ class _Listing(FanOut):
 class _Info(IndexRead):
     """FT.INFO."""
 
-    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+    def read(
+        self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
+    ) -> Reply:
         return describing.describe(definition, catalog.aliases_of(db, definition), ctx.indexes.status(db, definition))
 
-    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
         return describing.merged(results)
 
 
 class _TagValues(IndexRead):
     """FT.TAGVALS."""
 
-    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+    def read(
+        self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
+    ) -> Reply:
         with ctx.indexes.open(db, definition) as view:
             tags = list(islice(view.index.tag_values(args[2], view.visible, view.check), TAG_VALUES_MAX + 1))
         _check_tag_count(len(tags))
         return OrderedSet(tags)
 
-    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
         tags = dict.fromkeys(chain.from_iterable(each.items for each in results))  # keeps sorted runs, unlike a set
         _check_tag_count(len(tags))
         return OrderedSet(sorted(tags))

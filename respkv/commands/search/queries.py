@@ -13,13 +13,13 @@ import msgspec
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import Part
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import Header, IndexRead
+from respkv.commands.search.reads import IndexHeader, IndexRead
 from respkv.keyspace.db import Db
 from respkv.reply import Reply
 from respkv.search.schema import Definition
 
 
-class _Query(IndexRead):
+class _QueryCommand(IndexRead):
     """A command that the module `name` implements with the functions `parse`, `run` and `reply`."""
 
     def __init__(self, name: str) -> None:
@@ -29,13 +29,15 @@ class _Query(IndexRead):
     def _module(self) -> Any:
         return import_module(self._name)
 
-    def _parse(self, args: list[bytes], header: Header | None) -> Any:
+    def _parse(self, args: list[bytes], header: IndexHeader | None) -> Any:
         return self._module.parse(args)
 
     def _decode(self, result: bytes) -> Any:
         return msgspec.msgpack.decode(result, type=self._module.ShardResult)
 
-    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+    def read(
+        self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
+    ) -> Reply:
         module = self._module
         request = self._parse(args, header)
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
@@ -43,15 +45,15 @@ class _Query(IndexRead):
         reply: Reply = module.reply(request, [result]) if header is None else msgspec.msgpack.encode(result)
         return reply
 
-    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
         reply: Reply = self._module.reply(self._parse(args, header), list(map(self._decode, results)))
         return reply
 
 
-class _Search(_Query):
+class _SearchCommand(_QueryCommand):
     """FT.SEARCH, which may take a second round (`respkv.search.searching`)."""
 
-    def _parse(self, args: list[bytes], header: Header | None) -> Any:
+    def _parse(self, args: list[bytes], header: IndexHeader | None) -> Any:
         return self._module.parse(args, None if header is None else header.statistics)
 
     def follow_up(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
@@ -60,11 +62,11 @@ class _Search(_Query):
         statistics = self._module.statistics_for_second_round([self._decode(result) for _, result in replies])
         if statistics is None:
             return []
-        return Header(args[1], statistics, checksum=replies[0][0]).parts(args, [shard for shard, _ in parts])
+        return IndexHeader(args[1], statistics, checksum=replies[0][0]).parts(args, [shard for shard, _ in parts])
 
 
-_SEARCH: Final = _Search("respkv.search.searching")
-_AGGREGATE: Final = _Query("respkv.search.aggregate")
+_SEARCH: Final = _SearchCommand("respkv.search.searching")
+_AGGREGATE: Final = _QueryCommand("respkv.search.aggregate")
 _query = partial(command, arity=-3, flags="readonly", group="search", since="8.0.0", complexity="O(N)")
 
 

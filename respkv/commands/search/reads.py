@@ -1,6 +1,6 @@
 """The fan-out strategy of the commands that read the contents of a search index.
 
-With several shards, the client's node sends each one the command with a `Header` in place of the index's name. The
+With several shards, the client's node sends each one the command with a `IndexHeader` in place of the index's name. The
 shard then replies with a checksum of the index definition and its shard result, and not with the final reply. The
 checksums keep the node from merging results from before and after a change such as FT.ALIASUPDATE.
 """
@@ -26,7 +26,7 @@ from respkv.search.schema import Definition
 _MARK: Final = b"\0part"
 
 
-class Header(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class IndexHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """Names the index in a fan-out part.
 
     Attributes:
@@ -43,12 +43,12 @@ class Header(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
         return [(shard, part) for shard in shards]
 
 
-def header_of(args: list[bytes]) -> Header | None:
+def header_of(args: list[bytes]) -> IndexHeader | None:
     """Returns None if the command is not a fan-out part."""
     if not args[1].startswith(_MARK):
         return None
     try:
-        return msgspec.msgpack.decode(args[1].removeprefix(_MARK), type=Header)
+        return msgspec.msgpack.decode(args[1].removeprefix(_MARK), type=IndexHeader)
     except msgspec.DecodeError:
         return None  # a client's name for an index
 
@@ -66,11 +66,13 @@ class IndexRead(FanOut, ABC):
     iterates_keyspace = True
 
     @abstractmethod
-    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Header | None) -> Reply:
+    def read(
+        self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
+    ) -> Reply:
         """Returns the shard result, or without a `header` the final reply."""
 
     @abstractmethod
-    def combine(self, args: list[bytes], results: list[Any], header: Header | None) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
         """Returns the final reply, given the result of each shard. Raises RespError."""
 
     def execute(self, db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -86,7 +88,7 @@ class IndexRead(FanOut, ABC):
     def split(
         self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
     ) -> list[Part]:
-        return [(shards[0], args)] if len(shards) == 1 else Header(args[1]).parts(args, shards)
+        return [(shards[0], args)] if len(shards) == 1 else IndexHeader(args[1]).parts(args, shards)
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         if len(parts) == 1:

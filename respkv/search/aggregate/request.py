@@ -25,7 +25,7 @@ from respkv.search.aggregate.steps import (
 )
 from respkv.search.index.scoring import uses_terms
 from respkv.search.query.parser import parse_query, read_params
-from respkv.search.query.tree import Nearest, Node
+from respkv.search.query.tree import Nearest, Query
 from respkv.search.words import Words, unsupported
 
 _SORT_KEYS_MAX: Final = 8
@@ -42,7 +42,7 @@ _UNSUPPORTED: Final = frozenset(
 class Request:
     """A parsed FT.AGGREGATE. `scorer` is None without ADDSCORES. `merge_point` is at most `len(steps)`."""
 
-    query: Node
+    query: Query
     steps: tuple[Step, ...]
     merge_point: int
     dialect: int

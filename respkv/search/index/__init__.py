@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from respkv.search.index.extraction import NotIndexable
     from respkv.search.index.selection import Selection
 
-__all__ = ["Index", "Entry", "NotIndexable", "Selection"]
+__all__ = ["Entry", "Index", "NotIndexable", "Selection"]
 
 if not TYPE_CHECKING:
 

@@ -13,14 +13,14 @@ from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import Check
 from respkv.printable import printable
 from respkv.search.index import scoring
-from respkv.search.index.evaluation import Evaluation, find_field
+from respkv.search.index.evaluation import QueryEvaluation, find_field
 from respkv.search.index.extraction import NotIndexable, check_count
 from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex, NumericIndex, TagIndex, VectorIndex
 from respkv.search.index.keys import Keys
 from respkv.search.index.language import Language
 from respkv.search.index.selection import Selection
 from respkv.search.index.text import TextIndex
-from respkv.search.query.tree import Node
+from respkv.search.query.tree import Query
 from respkv.search.schema import AnyField, Definition, NumericField, TagField, TextField
 
 Entry = list[Analyzed | None]
@@ -151,7 +151,7 @@ class Index:
 
     def select(
         self,
-        query: Node,
+        query: Query,
         among: BitMap,
         check: Check,
         *,
@@ -166,7 +166,7 @@ class Index:
         """
         is_scored = scorer is not None and scoring.uses_terms(scorer)
         rules = self._language if language is None else Language(replace(self.definition, language=language))
-        evaluation = Evaluation(self._fields, self._keys, rules, check, verbatim=verbatim, is_scored=is_scored)
+        evaluation = QueryEvaluation(self._fields, self._keys, rules, check, verbatim=verbatim, is_scored=is_scored)
         numbers = BitMap(evaluation.matches(query, among) or (), optimize=False)
         statistics = scoring.Statistics(
             self.definition.score,

@@ -63,7 +63,7 @@ def _empty_not_indexed() -> RespError:
     return errors.generic("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")
 
 
-class Evaluation:
+class QueryEvaluation:
     """The evaluation of one query. It collects `distances`, and if `is_scored`, `clauses` and `frequencies`."""
 
     def __init__(
@@ -87,7 +87,7 @@ class Evaluation:
         self._is_scored = is_scored
         self._expansions = 0
 
-    def matches(self, node: tree.Node, among: BitMap) -> BitMap | None:
+    def matches(self, node: tree.Query, among: BitMap) -> BitMap | None:
         """The documents of `among` that `node` selects, which the caller must not modify.
 
         Returns None for a node that has only stopwords. Such a node is left out of the expression around it.

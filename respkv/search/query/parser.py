@@ -15,7 +15,7 @@ from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.query import tree
 from respkv.search.query.grammar import NAMES, TAG_PARTS, parse_tree, syntax_error, unescape
-from respkv.search.query.tree import Node
+from respkv.search.query.tree import Query
 from respkv.search.words import Words, unsupported
 
 QUERY_BYTES_MAX: Final = 256 << 10
@@ -54,7 +54,7 @@ _DIALECT_2: Final = _Precedence(
 )
 
 
-def parse_query(text: bytes, params: dict[bytes, bytes], dialect: int, fields: tuple[bytes, ...] = ()) -> Node:
+def parse_query(text: bytes, params: dict[bytes, bytes], dialect: int, fields: tuple[bytes, ...] = ()) -> Query:
     """Parses a query whose words are searched only in `fields`, if any are given. Raises RespError."""
     if len(text) > QUERY_BYTES_MAX:
         raise _too_long()
@@ -102,10 +102,10 @@ class _Builder:
 
     # --- operators
 
-    def group(self, expression: Any, scope: Scope) -> Node:
+    def group(self, expression: Any, scope: Scope) -> Query:
         return self._expression(deque(expression.children), 0, scope)
 
-    def _expression(self, items: deque[Any], power: int, scope: Scope) -> Node:
+    def _expression(self, items: deque[Any], power: int, scope: Scope) -> Query:
         """Consumes an operand, and the operators that bind more tightly than `power` with their operands."""
         self._depth += 1
         if self._depth > DEPTH_MAX:
@@ -121,7 +121,7 @@ class _Builder:
         self._depth -= 1
         return node
 
-    def _prefixed(self, items: deque[Any], scope: Scope) -> Node:
+    def _prefixed(self, items: deque[Any], scope: Scope) -> Query:
         item = items.popleft()
         kind = _kind(item)
         if kind == "SCOPE":
@@ -146,7 +146,7 @@ class _Builder:
 
     # --- operands
 
-    def _operand(self, item: Any, kind: str, scope: Scope) -> Node:
+    def _operand(self, item: Any, kind: str, scope: Scope) -> Query:
         match kind:
             case "expression":
                 return self.group(item, scope)
@@ -167,8 +167,8 @@ class _Builder:
                 raise unsupported("wildcard matching (w'pattern')")
         return self._text(item, scope)
 
-    def _text(self, token: Token, scope: Scope) -> Node:
-        node: Node
+    def _text(self, token: Token, scope: Scope) -> Query:
+        node: Query
         if _kind(token) == "PHRASE":
             node = tree.Phrase(token[1:-1], scope or ())
             self._counted(NAMES.findall(token))
@@ -204,7 +204,7 @@ class _Builder:
             elif symbol:
                 raise _error(token, "expected tags separated by |; escape punctuation and spaces with a backslash")
 
-    def _brackets(self, field: bytes, arguments: list[Token]) -> Node:
+    def _brackets(self, field: bytes, arguments: list[Token]) -> Query:
         first = arguments[0]
         if first.upper() == "VECTOR_RANGE" and len(arguments) == 3:
             self._require_dialect_2(first, "VECTOR_RANGE")
@@ -221,7 +221,7 @@ class _Builder:
         value = self._number(first, first)
         return tree.Range(field, value, value)
 
-    def _comparison(self, compared: Token, argument: Token) -> Node:
+    def _comparison(self, compared: Token, argument: Token) -> Query:
         self._require_dialect_2(compared, "a comparison")
         [name] = NAMES.findall(compared)
         field, operator, value = _name(name), compared[1 + len(name) :].lstrip(), self._number(argument, argument)
@@ -234,7 +234,7 @@ class _Builder:
 
     # --- KNN and attributes
 
-    def nearest(self, selected: Node, item: Any) -> Node:
+    def nearest(self, selected: Query, item: Any) -> Query:
         *arguments, attributes = item.children
         self._require_dialect_2(arguments[0], "KNN")
         if arguments[0].upper() != "KNN" or len(arguments) < 4 or len(arguments) % 2 or arguments[2][0] != "@":
@@ -244,7 +244,7 @@ class _Builder:
         options = list(zip(arguments[4::2], arguments[5::2], strict=True))
         return self._with_attributes(node, options + (_attributes(attributes) if attributes else []))
 
-    def _with_attributes(self, node: Node, attributes: list[tuple[Token, Token]]) -> Node:
+    def _with_attributes(self, node: Query, attributes: list[tuple[Token, Token]]) -> Query:
         weight = None
         if isinstance(node, tree.Weighted):
             weight, node = node.weight, node.child
@@ -341,7 +341,7 @@ def _is_star(item: Any) -> bool:
     return _kind(item) == "STAR"
 
 
-def _join(operator: type[tree.And | tree.Or], left: Node, right: Node) -> Node:
+def _join(operator: type[tree.And | tree.Or], left: Query, right: Query) -> Query:
     first, second = (each.children if isinstance(each, operator) else (each,) for each in (left, right))
     return operator(first + second)
 

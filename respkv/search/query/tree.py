@@ -11,53 +11,53 @@ from typing import Literal
 import msgspec
 
 
-class Node(msgspec.Struct, frozen=True):
+class Query(msgspec.Struct, frozen=True):
     """An expression that selects documents."""
 
 
-class Everything(Node, frozen=True):
+class Everything(Query, frozen=True):
     """`*`"""
 
 
-class And(Node, frozen=True):
+class And(Query, frozen=True):
     """`a b`"""
 
-    children: tuple[Node, ...]
+    children: tuple[Query, ...]
 
 
-class Or(Node, frozen=True):
+class Or(Query, frozen=True):
     """`a | b`"""
 
-    children: tuple[Node, ...]
+    children: tuple[Query, ...]
 
 
-class Not(Node, frozen=True):
+class Not(Query, frozen=True):
     """`-a`"""
 
-    child: Node
+    child: Query
 
 
-class Optional(Node, frozen=True):
+class Optional(Query, frozen=True):
     """`~a` selects every document, and raises the score of those that `child` selects."""
 
-    child: Node
+    child: Query
 
 
-class Weighted(Node, frozen=True):
+class Weighted(Query, frozen=True):
     """`(a) => {$weight: 2}` multiplies the score that `child` contributes."""
 
-    child: Node
+    child: Query
     weight: float
 
 
-class Term(Node, frozen=True):
+class Term(Query, frozen=True):
     """`word`, which also matches the terms with the same stem. `text` is one term, even if it has punctuation."""
 
     text: str
     fields: tuple[bytes, ...] = ()
 
 
-class Phrase(Node, frozen=True):
+class Phrase(Query, frozen=True):
     """`"some words"`: adjacent terms in this order, without stemming. `""` matches an empty field.
 
     `text` keeps its escapes, so that it can be split into terms like the text of a document.
@@ -67,7 +67,7 @@ class Phrase(Node, frozen=True):
     fields: tuple[bytes, ...] = ()
 
 
-class Affix(Node, frozen=True):
+class Affix(Query, frozen=True):
     """`pre*`, `*suffix` or `*infix*`, as a text term or as one of the values of `Tags`."""
 
     text: str
@@ -75,14 +75,14 @@ class Affix(Node, frozen=True):
     fields: tuple[bytes, ...] = ()
 
 
-class Tags(Node, frozen=True):
+class Tags(Query, frozen=True):
     """`@field:{a | b*}`"""
 
     field: bytes
     values: tuple[str | Affix, ...]
 
 
-class Range(Node, frozen=True):
+class Range(Query, frozen=True):
     """`@field:[low (high]`, or a comparison such as `@field>=1`."""
 
     field: bytes
@@ -92,13 +92,13 @@ class Range(Node, frozen=True):
     excludes_high: bool = False
 
 
-class Missing(Node, frozen=True):
+class Missing(Query, frozen=True):
     """`ismissing(@field)`"""
 
     field: bytes
 
 
-class VectorRange(Node, frozen=True):
+class VectorRange(Query, frozen=True):
     """`@field:[VECTOR_RANGE radius $vector]`. If `alias` is set, the results hold the distance under that name."""
 
     field: bytes
@@ -108,10 +108,10 @@ class VectorRange(Node, frozen=True):
     epsilon: float | None = None
 
 
-class Nearest(Node, frozen=True):
+class Nearest(Query, frozen=True):
     """`filter=>[KNN count @field $vector AS alias]`, which is valid only as the root."""
 
-    filter: Node
+    filter: Query
     count: int
     field: bytes
     vector: bytes

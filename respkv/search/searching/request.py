@@ -11,7 +11,7 @@ from respkv import errors
 from respkv.search.declaring import read_language
 from respkv.search.index.scoring import Statistics, uses_terms
 from respkv.search.query.parser import parse_number, parse_query, read_params
-from respkv.search.query.tree import Everything, Node, Range
+from respkv.search.query.tree import Everything, Query, Range
 from respkv.search.searching.limits import ARGUMENTS_MAX, FIELDS_MAX, FILTERS_MAX, exceeded
 from respkv.search.words import Words, unsupported
 
@@ -31,7 +31,7 @@ class Request:
         statistics: in a second round, those by which all shards and the client's node compute scores.
     """
 
-    query: Node = field(default_factory=Everything)
+    query: Query = field(default_factory=Everything)
     dialect: int = 1
     verbatim: bool = False
     language: str | None = None

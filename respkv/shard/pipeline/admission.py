@@ -18,7 +18,7 @@ from respkv.shard.protocol.operations import growth_of
 from respkv.shard.protocol.runs import Ops, Run
 from respkv.shard.state.restriction import Restriction
 
-__all__ = ["Admission", "Level", "Restriction", "Resource", "growth_of_runs", "reduce", "strictest"]
+__all__ = ["Admission", "Level", "Resource", "Restriction", "growth_of_runs", "reduce", "strictest"]
 
 Resource = Literal["disk", "files", "memory", "shard"]
 """What can cause writes to be refused. "files" means that the data files use too many file descriptors, and "shard"

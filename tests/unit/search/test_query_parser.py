@@ -14,11 +14,11 @@ from respkv.search.query.tree import (
     Everything,
     Missing,
     Nearest,
-    Node,
     Not,
     Optional,
     Or,
     Phrase,
+    Query,
     Range,
     Tags,
     Term,
@@ -32,7 +32,7 @@ NOTHING = Not(Everything())
 A, B, C = Term("a"), Term("b"), Term("c")
 
 
-def parse(text: str, dialect: int = 2, fields: tuple[bytes, ...] = ()) -> Node:
+def parse(text: str, dialect: int = 2, fields: tuple[bytes, ...] = ()) -> Query:
     return parse_query(text.encode(), PARAMS, dialect, fields)
 
 
@@ -80,7 +80,7 @@ def parse(text: str, dialect: int = 2, fields: tuple[bytes, ...] = ()) -> Node:
         ),
     ],
 )
-def test_a_query_becomes_its_syntax_tree(text: str, expected: Node) -> None:
+def test_a_query_becomes_its_syntax_tree(text: str, expected: Query) -> None:
     assert parse(text) == expected
 
 

@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from respkv.search.index.vectors.base import Vector, Vectors
 from respkv.search.schema import VectorField
 
-__all__ = ["open_vectors", "is_available", "Vectors", "Vector"]
+__all__ = ["Vector", "Vectors", "is_available", "open_vectors"]
 
 _BLAS_THREADS = "OPENBLAS_NUM_THREADS"
 
