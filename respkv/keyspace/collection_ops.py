@@ -13,6 +13,7 @@ from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.pages import Fields, Items, Page
 from respkv.keyspace.collections.values import C, Collection
+from respkv.keyspace.suspension import Suspender
 from respkv.keyspace.values import HASH, TREE_FLAG
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.keyspace.write_txn import WriteTxn
@@ -116,10 +117,13 @@ class CollectionOps(WriteTxn):
         if self._changes is not None:
             self._changes.retain(key, size)
 
-    def before_parsing(self, text_bytes: int) -> None:
-        """Call this before parsing `text_bytes` of JSON. It announces a slow step if the text is large."""
+    def before_parsing(self, text_bytes: int, suspender: Suspender | None = None) -> None:
+        """Call this before parsing `text_bytes` of JSON. It announces a slow step if the text is large.
+
+        Work outside the shard's executions passes its own `suspender`.
+        """
         if text_bytes * _PARSING_COST >= self.tunables.slow_load_bytes:
-            self.suspender.before_slow_step()
+            (suspender or self.suspender).before_slow_step()
 
     def expire_fields(self, key: bytes, expiries: Iterable[tuple[bytes, int]]) -> None:
         """Sets the expiry times of existing fields of a hash."""

@@ -54,6 +54,8 @@ class Suspender:
         self.now = now
         self.is_waiting = False
         """Whether the execution is suspended in `wait`, and not because its time slice is over."""
+        self.expects_stall = False
+        """Whether the execution is suspended in `before_slow_step`."""
         self._deadline = _NEVER
         self._execution: greenlet | None = None
         self._idle: greenlet | None = None  # reused, because a new greenlet costs an mmap, a munmap and a page fault
@@ -73,8 +75,13 @@ class Suspender:
 
         The leader can then ask the followers to extend their election timeouts before the step blocks the event loop.
         """
-        if self._deadline != _NEVER:
+        if self._deadline == _NEVER:
+            return
+        self.expects_stall = True
+        try:
             self._suspend()
+        finally:
+            self.expects_stall = False
 
     def wait(self) -> None:
         """Suspends the execution while it waits for a condition, such as another shard's response. It may be resumed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from respkv.keyspace.collections.applied import Applied
@@ -28,12 +29,14 @@ class Indexable(NamedTuple):
 class Contents:
     """Reads the applied state, or if `db` is given, that state with the changes of its open write transaction.
 
-    Applied documents bypass the page cache, so that reading millions of them evicts nothing.
+    Applied documents bypass the page cache, so that reading millions of them evicts nothing. `before_parsing` is
+    called with the size of one that is about to be parsed, and may suspend the caller or raise like a `Check`.
     """
 
-    def __init__(self, engine: Reader, db: Db | None = None) -> None:
+    def __init__(self, engine: Reader, before_parsing: Callable[[int], None], db: Db | None = None) -> None:
+        self.before_parsing = before_parsing
         self._engine = engine
-        self._applied = Applied(engine)
+        self._applied = Applied(engine, before_parsing)
         self._db = db
 
     @property
@@ -77,9 +80,13 @@ class Contents:
 
     def whole(self, key: bytes, check: Check) -> Any:
         """Returns the content of the document `key`, which must exist."""
+        return self.load(key, check)()
+
+    def load(self, key: bytes, check: Check) -> Callable[[], Any]:
+        """Reads a document like `whole`, but leaves any parsing to the function that it returns."""
         value, _ = self._find(key)
         if isinstance(value, DocumentValue):
-            return value.content()
+            return value.content
         assert isinstance(value, HashValue)
         content: dict[bytes, bytes] = {}
         for chunk in in_chunks(value.items(), check):
@@ -88,4 +95,4 @@ class Contents:
             for name, at_ms in value.expiries():
                 if at_ms <= self.now_ms:
                     del content[name]
-        return content
+        return lambda: content

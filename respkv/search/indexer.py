@@ -10,7 +10,7 @@ ever be committed, so those keys stay pending.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import compress, count, takewhile
 from typing import Any, Final
 
@@ -188,7 +188,7 @@ class Indexer:
             return
         self._in_progress = key
         try:
-            entry = self._analyze(found.content, check)
+            entry = self._analyze(found.content, contents, check)
         except (NotIndexable, RespError) as reason:
             if self._in_progress is key:
                 self._remove(key)
@@ -201,10 +201,10 @@ class Indexer:
             if self._in_progress is key:  # else it belongs to work that took over, and may be suspended too
                 self._in_progress = None
 
-    def _analyze(self, content: Any, check: Check) -> Entry:
+    def _analyze(self, content: Any, contents: Contents, check: Check) -> Entry:
         if not isinstance(content, Document):
             return self.index.analyze(content, check)
-        with self._parsed.content(content) as value:
+        with self._parsed.content(content, contents.before_parsing) as value:
             return self.index.analyze(value, check)
 
     def _remove(self, key: bytes) -> None:
@@ -246,7 +246,7 @@ class Indexer:
         is_stale = self.pending or self.is_building or self._in_progress is not None or self._unreadable
         return not is_stale and next(self._due_keys(now_ms), None) is None
 
-    def catch_up(self, db: Db, check: Check) -> None:
+    def catch_up(self, db: Db, check: Check, before_parsing: Callable[[int], None]) -> None:
         """Makes the index equal to what `db` holds, including the changes of its open write transaction.
 
         Raises:
@@ -255,7 +255,7 @@ class Indexer:
         """
         if self._in_progress is not None:
             self.pending[self._in_progress], self._in_progress = None, None
-        applied = Contents(db.engine)
+        applied = Contents(db.engine, before_parsing)
         while self.is_building:
             self._scan_further()
             self._index_applied(self._scanned, applied, check)
@@ -267,13 +267,14 @@ class Indexer:
         for key in self._unreadable:
             applied.indexable(self.definition, key)  # raises `Damaged` again
         if db.batch is not None:
-            self._index_uncommitted(db, [*self._due_keys(db.now_ms), *db.batch.changes], check)
+            uncommitted = [*self._due_keys(db.now_ms), *db.batch.changes]
+            self._index_uncommitted(db, uncommitted, Contents(db.engine, before_parsing, db), check)
         elif next(self._due_keys(db.now_ms), None) is not None:
             raise ReadNeedsLog
 
-    def _index_uncommitted(self, db: Db, keys: list[bytes], check: Check) -> None:
+    def _index_uncommitted(self, db: Db, keys: list[bytes], contents: Contents, check: Check) -> None:
         """Indexes `keys` as the execution sees them. They stay pending, because its entry may never be committed."""
-        contents, prefixes = Contents(db.engine, db), self.definition.prefixes
+        prefixes = self.definition.prefixes
         for key in keys:
             if key.startswith(prefixes) and client_key(key)[0] == 0 and not (db.hidden and db.hidden.covers(key)):
                 self.pending[key] = None

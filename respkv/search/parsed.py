@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -21,15 +21,19 @@ class ParsedDocuments:
         self._pages: dict[bytes, tuple[int, Document]] = {}  # with the hash of each stored image; oldest first
 
     @contextmanager
-    def content(self, page: Document) -> Iterator[Json]:
+    def content(self, page: Document, before_parsing: Callable[[int], None]) -> Iterator[Json]:
         """Parses a page that was just loaded, and that nobody else uses. Its value is valid within the block."""
         earlier_hash, earlier = self._take(page.key)
         if page.size_bytes < LARGE_BYTES or not page.stored_image:
+            before_parsing(page.size_bytes)
             page.parse()
             yield page.value
             return
         image_hash = hash(page.stored_image)
-        page.parse(earlier if earlier_hash == image_hash else None)
+        if earlier_hash != image_hash:
+            earlier = None
+            before_parsing(page.size_bytes)
+        page.parse(earlier)
         yield page.value
         self.discard(page.key)
         self._pages[page.key] = image_hash, page

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 from respkv.keyspace.db import Db
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import Check, Suspender
 from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
 from respkv.search.contents import Contents
 
@@ -24,26 +24,32 @@ class PinLost(ReadNeedsLog):
 class Pin:
     """A *pin* keeps an index from changing: written keys stay pending, and the pin keeps their earlier contents.
 
-    `pending` follows the index's pending keys. `db` must have no write transaction, and `suspend` is the query's check.
+    `pending` follows the index's pending keys. `db` must have no write transaction, and `suspender` is the query's.
 
     Attributes:
         is_ready: the index has caught up, and no longer changes.
         is_lost: something else had to change the index.
     """
 
-    def __init__(self, index: Index, pending: Container[bytes], db: Db, suspend: Check) -> None:
+    def __init__(self, index: Index, pending: Container[bytes], db: Db, suspender: Suspender) -> None:
         self.is_ready = self.is_lost = False
         self._index = index
         self._pending = pending
+        self._db = db
         self._engine = db.engine
-        self._contents = Contents(db.engine, db)
-        self._suspend = suspend
-        self._kept: dict[bytes, Any] = {}
+        self._contents = Contents(db.engine, self.before_parsing, db)
+        self._suspender = suspender
+        self._kept: dict[bytes, Callable[[], Any]] = {}
         self._room_bytes = KEPT_BYTES_MAX
         self._tunables = db.tunables
 
     def check(self) -> None:
-        self._suspend()
+        self._suspender.check()
+        if self.is_lost:
+            raise PinLost
+
+    def before_parsing(self, text_bytes: int) -> None:
+        self._db.before_parsing(text_bytes, self._suspender)
         if self.is_lost:
             raise PinLost
 
@@ -59,12 +65,12 @@ class Pin:
             size_bytes = self._tunables.large_string_bytes if measure is None else measure.value_bytes
             if size_bytes <= self._room_bytes and not engine.type_of(key) & TREE_FLAG:
                 self._room_bytes -= size_bytes + _KEY_BYTES
-                self._kept[key] = self._contents.whole(key, lambda: None)
+                self._kept[key] = self._contents.load(key, lambda: None)
 
     def content(self, key: bytes, check: Check) -> Any:
         """Returns the content that the document `key` had when the pin became ready."""
         if key in self._kept:
-            return self._kept[key]
+            return self._kept[key]()
 
         def check_unchanged() -> None:
             check()
@@ -72,4 +78,4 @@ class Pin:
                 raise PinLost
 
         check_unchanged()
-        return self._kept[key] if key in self._kept else self._contents.whole(key, check_unchanged)
+        return self._kept[key]() if key in self._kept else self._contents.whole(key, check_unchanged)

@@ -122,6 +122,7 @@ class Server(ServerComponents):
             on_forwarded_flush=partial(self.script_flushes.notify, shard),
             participant=self.cross_shard.participant_of(shard),
             step_down_recipients=self._step_down_recipients,
+            announce_stall=self.cross_shard.announce_stall,
             needed_by_archivers=partial(self._needed_by_archivers, shard),
             script_server=script_server,
             cross_shard=self.cross_shard.hooks[shard],

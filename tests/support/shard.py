@@ -26,6 +26,7 @@ NO_SERVER = ServerHooks(
     on_forwarded_flush=_ignore,
     participant=SimpleNamespace(is_active=False, advance=lambda: False, reset=_ignore),
     step_down_recipients=list,
+    announce_stall=_ignore,
     needed_by_archivers=_ignore,
     script_server=NoServer(),
     cross_shard=SimpleNamespace(is_enabled=False, discard_execution=_ignore),

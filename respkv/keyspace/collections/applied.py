@@ -6,7 +6,7 @@ sees changes that are not applied yet.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from respkv.keyspace.collections.documents import DocumentValue
@@ -23,14 +23,18 @@ MEMORY_BYTES: Final = 8 << 20
 
 
 class Applied:
-    """A reader of the collections in one storage engine, including expired ones."""
+    """A reader of the collections in one storage engine, including expired ones.
 
-    def __init__(self, engine: Reader) -> None:
+    `before_parsing` is called with the size of a JSON document that is about to be parsed.
+    """
+
+    def __init__(self, engine: Reader, before_parsing: Callable[[int], None] = lambda _text_bytes: None) -> None:
+        self._before_parsing = before_parsing
         self.pages = PageCache(engine, MEMORY_BYTES)
         self.encodings = Encodings()  # the defaults, so that the order of items does not depend on a node's settings
 
     def before_parsing(self, text_bytes: int) -> None:
-        """Does nothing, because background work cannot be suspended."""
+        self._before_parsing(text_bytes)
 
     def find(self, key: bytes) -> Collection | None:
         """The collection stored under `key`; None if there is none. It is valid until the next Raft entry is applied.

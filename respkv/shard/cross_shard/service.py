@@ -129,7 +129,6 @@ class _ShardHooks:
         if position is None or self._coordinator is None:
             return needs_coordinator()
         if len(args[1]) >= SLOW_BYTES:
-            self._service.announce_stall()
             local.db.suspender.before_slow_step()
         if local.db.usage is not None and not local.db.usage.lfu:
             note_use(local.db, args)  # the executor records the commands of a log entry only for LFU

@@ -49,6 +49,8 @@ class ServerHooks:
     """
     step_down_recipients: Callable[[], list[str]]
     """Returns the peers that a leader notifies when it steps down (`SteppedDown`)."""
+    announce_stall: Callable[[], None]
+    """Called before the event loop may block. Extends the election timeout of every shard that this node leads."""
     needed_by_archivers: Callable[[int], int | None]
     """Given the index of the log base, returns the index after which entries are kept for a backup, or None."""
 

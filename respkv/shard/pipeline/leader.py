@@ -342,9 +342,11 @@ class LeaderRole:
         self._reader.scripts.running = self._machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
         if self._machine.suspender.is_waiting:
             return
-        if not self.is_slow:
-            self.is_slow = True
+        if self._machine.suspender.expects_stall:
+            self._hooks.announce_stall()
+        elif not self.is_slow:
             self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
+        self.is_slow = True
         self._wake()
 
     def propose_records(self, now_ms: int, origins: list[Origin], columns: Columns, result: Result | None) -> None:

@@ -24,13 +24,23 @@ def _has_work(machine: Machine) -> bool:
 
 
 class IndexingTask:
-    """Indexes the keys of the replica behind `handle`. `fatal` is called with any unexpected error."""
+    """Indexes the keys of the replica behind `handle`. `fatal` is called with any unexpected error.
 
-    def __init__(self, handle: ShardHandle, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
+    `announce_stall` is that of `ServerHooks`. A follower needs it too, because its node may lead other shards.
+    """
+
+    def __init__(
+        self,
+        handle: ShardHandle,
+        worker: Worker,
+        announce_stall: Callable[[], None],
+        fatal: Callable[[BaseException], None],
+    ) -> None:
         self._task: asyncio.Task[None] | None = None
         self._is_building = False
         self._handle = handle
         self._worker = worker
+        self._announce_stall = announce_stall
         self._fatal = fatal
 
     def start(self) -> None:
@@ -60,6 +70,8 @@ class IndexingTask:
                     if not indexes.is_in_use:
                         indexes.advance()
                         machine.slow_queries.advance(may_begin=not indexes.is_suspended)
+                        if indexes.suspender.expects_stall or machine.slow_queries.suspender.expects_stall:
+                            self._announce_stall()
                     if self._handle.leader_role is not None and self._handle.leader_role.has_waiting_writes:
                         self._handle.wake()
                 self._log_build(is_building=False)

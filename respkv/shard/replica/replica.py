@@ -107,7 +107,7 @@ class Replica:
         known = prepare_start(journal.logs[shard.id], identity, shard.replicas if epoch == 1 else None, invitation)
         self.store = store = self._make_store(disk, known.configuration.voters.keys() == {node})
         self.engine = store.open()
-        self.indexing = IndexingTask(handle, worker, fatal)
+        self.indexing = IndexingTask(handle, worker, hooks.announce_stall, fatal)
         machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
         self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
         store.is_only_replica = not group.is_replicated

@@ -9,7 +9,7 @@ A query uses an index in one of three ways:
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -40,8 +40,8 @@ class IndexAccess:
     """Implements `ctx.indexes` for one state machine. `host` describes the client whose command is being executed."""
 
     def __init__(self, indexes: Indexes, host: ScriptHost, server: ScriptServer) -> None:
-        self._background: Check | None = None
-        self._brief: Check | None = None
+        self._background: Suspender | None = None
+        self._brief: Suspender | None = None
         self._indexes = indexes
         self._host = host
         self._server = server
@@ -49,18 +49,17 @@ class IndexAccess:
     @contextmanager
     def briefly(self, db: Db) -> Iterator[None]:
         """Within the block, a query that would be slow raises `ReadTooSlow`, even in an execution."""
-        limit = Suspender(db.suspender.now)
-        limit.begin_read()
-        self._brief = limit.check
+        self._brief = Suspender(db.suspender.now)
+        self._brief.begin_read()
         try:
             yield
         finally:
             self._brief = None
 
     @contextmanager
-    def in_background(self, suspend: Check) -> Iterator[None]:
-        """Within the block, a query pins its index, and `suspend` is its check."""
-        self._background = suspend
+    def in_background(self, suspender: Suspender) -> Iterator[None]:
+        """Within the block, a query pins its index, and is suspended by `suspender`."""
+        self._background = suspender
         try:
             yield
         finally:
@@ -108,7 +107,8 @@ class IndexAccess:
 
     def _use(self, indexer: Indexer, db: Db, timeout_ms: int | None) -> Iterator[View]:
         """Opens an index briefly or in place. If it must catch up, a slow query loses its pin to a query in place."""
-        check, is_current = self._brief or db.suspender.check, db.batch is None and indexer.is_current(db.now_ms)
+        suspender, is_current = self._brief or db.suspender, db.batch is None and indexer.is_current(db.now_ms)
+        check, before_parsing = suspender.check, partial(db.before_parsing, suspender=suspender)
         if not is_current:
             if self._brief is not None and (indexer.queries or indexer.pin is not None):
                 raise ReadTooSlow
@@ -118,17 +118,18 @@ class IndexAccess:
         indexer.queries += 1
         try:
             if not is_current:
-                _catch_up(indexer, db, check)
+                _catch_up(indexer, db, check, before_parsing)
             visible, limited = indexer.visible(db.hidden, check), self._limited(check, timeout_ms)
-            yield View(indexer.index, visible, partial(Contents(db.engine, db).whole, check=limited), limited)
+            contents = Contents(db.engine, before_parsing, db)
+            yield View(indexer.index, visible, partial(contents.whole, check=limited), limited)
         finally:
             indexer.queries -= 1
 
-    def _pin(self, indexer: Indexer, db: Db, timeout_ms: int | None, suspend: Check) -> Iterator[View]:
+    def _pin(self, indexer: Indexer, db: Db, timeout_ms: int | None, suspender: Suspender) -> Iterator[View]:
         """Opens an index in the background. Writes wait only until it has caught up."""
-        pin = indexer.pin = Pin(indexer.index, indexer.pending, db, suspend)
+        pin = indexer.pin = Pin(indexer.index, indexer.pending, db, suspender)
         try:
-            _catch_up(indexer, db, pin.check)
+            _catch_up(indexer, db, pin.check, pin.before_parsing)
             pin.is_ready = True
             visible, limited = indexer.visible(db.hidden, pin.check), self._limited(pin.check, timeout_ms)
             yield View(indexer.index, visible, partial(pin.content, check=limited), limited)
@@ -156,9 +157,9 @@ class IndexAccess:
         return limited
 
 
-def _catch_up(indexer: Indexer, db: Db, check: Check) -> None:
+def _catch_up(indexer: Indexer, db: Db, check: Check, before_parsing: Callable[[int], None]) -> None:
     with failing_on_bugs(indexer):
-        indexer.catch_up(db, check)
+        indexer.catch_up(db, check, before_parsing)
     indexer.require_intact()
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING
 
@@ -44,7 +45,7 @@ class Indexes:
         self.indexers: dict[Definition, Indexer | None] = {}
         self.on_work = on_work
         self._db = db
-        self._suspender = Suspender(now)
+        self.suspender = Suspender(now)
         self.is_suspended = False
         self._releasing: list[Iterator[None]] = []
         self.load_definitions()
@@ -128,29 +129,29 @@ class Indexes:
     def advance(self) -> None:
         """Works for up to one time slice. Raises `Damaged` if the keys cannot be listed."""
         was_suspended, self.is_suspended = self.is_suspended, False
-        self.is_suspended = not (self._suspender.resume() if was_suspended else self._suspender.begin(self._work))
+        self.is_suspended = not (self.suspender.resume() if was_suspended else self.suspender.begin(self._work))
 
     def stop(self) -> None:
         """Abandons suspended work, because the storage engine is about to be closed."""
-        self._suspender.abandon()
+        self.suspender.abandon()
         self.is_suspended = False
 
     def _work(self) -> None:
         """Advances each index by one step. Definitions may change whenever it is suspended."""
-        contents = Contents(self._db.engine)
+        contents = Contents(self._db.engine, partial(self._db.before_parsing, suspender=self.suspender))
         for definition in list(self.indexers):
             indexer = self.indexer_of(definition) if definition in self.indexers else None
             if indexer is not None and indexer.has_work and indexer.pin is None:
                 with failing_on_bugs(indexer):
-                    indexer.advance(contents, self._suspender.check)
+                    indexer.advance(contents, self.suspender.check)
         self._free_dropped()
 
     def _free_dropped(self) -> None:
         """Frees dropped indexes for one time slice. Going on would keep the others, and so the writes, waiting."""
-        until = self._suspender.now() + SLICE_S
+        until = self.suspender.now() + SLICE_S
         while self._releasing:
             for _ in self._releasing[-1]:
-                if self._suspender.now() >= until:
+                if self.suspender.now() >= until:
                     return
             self._releasing.pop()
 

@@ -18,7 +18,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.page_cache import SLICE_BYTES
 from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import Suspender
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, index_key, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.reply import Pairs, Reply, RespError
@@ -130,11 +130,11 @@ class Machine:
         reader._executor.recent_writes, reader._executor.slow_queries = self._executor.recent_writes, self.slow_queries
         return reader
 
-    def _run_in_background(self, query: list[bytes], check: Check) -> Reply:
-        """Executes a slow query as of the last applied entry. `check` suspends it."""
+    def _run_in_background(self, query: list[bytes], suspender: Suspender) -> Reply:
+        """Executes a slow query as of the last applied entry."""
         reader = self._new_reader()
         reader.db.now_ms = self.engine.clock_ms
-        with reader._executor.index_access.in_background(check):
+        with reader._executor.index_access.in_background(suspender):
             return reader._executor.run_bounded(query)
 
     @property

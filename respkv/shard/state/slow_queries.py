@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from respkv import errors
-from respkv.keyspace.suspension import Check, Suspender
+from respkv.keyspace.suspension import Suspender
 from respkv.reply import Reply
 
 ABANDONED_AFTER_S: Final = 5.0
@@ -34,13 +34,13 @@ class SlowQueries:
     """The slow queries of one replica.
 
     Args:
-        run: executes a query, and calls the given check to be suspended.
+        run: executes a query, which the given suspender suspends.
         now: the clock, in seconds.
         on_work: called when `advance` has something to do.
     """
 
     def __init__(
-        self, run: Callable[[list[bytes], Check], Reply], now: Callable[[], float], on_work: Callable[[], None]
+        self, run: Callable[[list[bytes], Suspender], Reply], now: Callable[[], float], on_work: Callable[[], None]
     ) -> None:
         self.suspender = Suspender(now)
         self._run = run
@@ -78,7 +78,7 @@ class SlowQueries:
 
     def _execute(self, query: SlowQuery) -> None:
         try:
-            query.reply = self._run(query.args, self.suspender.check)
+            query.reply = self._run(query.args, self.suspender)
         except Exception:  # noqa: BLE001 - an execution handles corruption and bugs, and needs no pin
             query.has_failed = True
         query.is_done = True

@@ -121,7 +121,7 @@ def test_writes_do_not_wait_until_a_large_dropped_index_is_freed(sim: Sim) -> No
     sim.run(0.5)
     indexes = indexes_of(sim, "a")
     (large,) = (each.index for each in indexes.started if each.definition.name == b"large")
-    large.release, indexes._suspender.now = lambda: repeat(None), count(step=0.001).__next__
+    large.release, indexes.suspender.now = lambda: repeat(None), count(step=0.001).__next__
     assert sim.call("a", "FT.DROPINDEX large") == b"OK"
     sim.run(0.2)
     add_red(sim, 11)

@@ -162,7 +162,7 @@ def test_a_lost_pin_does_not_make_background_indexing_skip_a_key(sim: Sim) -> No
     indexes, slow = indexes_of(sim, "a"), sim.send("b", SLOW)
     (indexer,) = indexes.started
     sim.run_until(lambda: indexer.pin is not None)  # it is suspended within the text of one key
-    indexes._suspender.now = sim.replica("a").machine.suspender.now  # as the background work will be within the other
+    indexes.suspender.now = sim.replica("a").machine.suspender.now  # as the background work will be within the other
     indexes.on_slots_changed()
     resume()
     assert colors(slow.reply()) == {FIRST: "red", LAST: "red"}

@@ -1,0 +1,97 @@
+"""A node that stalls while it parses a large JSON document keeps every shard that it leads."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from respkv.keyspace.collections import document_pages
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.scenarios.search.support import indexes_of, slow_down_queries, stall_indexing
+from tests.sim.cluster import Sim
+
+CREATE = "FT.CREATE docs ON JSON SCHEMA $.color AS color TAG"
+SEARCH = "FT.SEARCH docs @color:{red} RETURN 1 color TIMEOUT 0"
+KEY = "doc:{a}"
+FOUND = [1, KEY.encode(), [b"color", b"red"]]
+TEXT = json.dumps({"color": "red", "filler": "x" * 100_000})
+PARSE_S = 2.0
+
+
+@pytest.fixture
+def sim() -> Iterator[Sim]:
+    """Node a leads shards 0 and 3, and `KEY` is on the first."""
+    with Sim(shards=4, tunables=replace(DEFAULT_TUNABLES, slow_load_bytes=1 << 20)) as sim:
+        assert (sim.leaders, sim.shard_of(KEY)) == ("abca", 0)
+        elections = len(sim.events("leader_elected"))
+        yield sim
+        sim.run(2 * PARSE_S)
+        assert len(sim.events("leader_elected")) == elections
+
+
+def stall_parsing(sim: Sim, monkeypatch) -> list[bytes]:
+    """Makes each parse on node a block it. Returns the list that receives the parsed texts."""
+    parsed, node = [], sim["a"]
+
+    def decode(text: bytes) -> object:
+        if asyncio.get_running_loop() is node.loop:
+            parsed.append(text)
+            node.pause(PARSE_S)
+        return json.loads(text)
+
+    monkeypatch.setattr(document_pages, "_decode", decode)
+    return parsed
+
+
+def store(sim: Sim, key: str = KEY) -> None:
+    """Writes a document, and waits until no announcement of that write is in force."""
+    assert sim.call("b", ["JSON.SET", key, "$", TEXT]) == b"OK"
+    sim.run(6)
+
+
+@pytest.mark.parametrize("shard", [0, 1], ids=["leader", "follower"])
+@pytest.mark.parametrize("has_deltas", [False, True])
+def test_background_indexing(sim: Sim, monkeypatch, shard: int, has_deltas: bool) -> None:
+    (key,) = sim.keys_of_shard(shard)
+    store(sim, key)
+    if has_deltas:
+        assert sim.call("b", f"JSON.SET {key} $.size 1") == b"OK"
+        sim.run(6)
+    parsed = stall_parsing(sim, monkeypatch)
+    assert sim.call("b", CREATE) == b"OK"
+    sim.run_until(lambda: parsed)
+
+
+@pytest.mark.parametrize("is_indexed", [False, True])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_query(sim: Sim, monkeypatch, is_indexed: bool, in_transaction: bool) -> None:
+    sim.call("b", CREATE)
+    if not is_indexed:
+        stall_indexing(sim, "a")
+    store(sim)
+    parsed, wire = stall_parsing(sim, monkeypatch), sim.connect("b")
+    assert (wire.pipeline("MULTI", SEARCH, "EXEC")[-1][0] if in_transaction else wire(SEARCH)) == FOUND
+    assert len(parsed) == (1 if is_indexed else 2)
+
+
+def test_a_command_with_a_path(sim: Sim, monkeypatch) -> None:
+    store(sim)
+    parsed = stall_parsing(sim, monkeypatch)
+    assert (sim.call("b", f"JSON.GET {KEY} $.color"), len(parsed)) == (b'["red"]', 1)
+
+
+def test_a_pin_keeps_a_document_without_parsing_it(sim: Sim, monkeypatch) -> None:
+    sim.call("b", CREATE)
+    sim.connect("b").pipeline(*(["JSON.SET", f"{KEY}{number}", "$", "{}"] for number in range(20)))
+    store(sim)
+    slow_down_queries(sim.replica("a"))
+    slow = sim.send("b", "FT.SEARCH docs * NOCONTENT TIMEOUT 0")
+    (indexer,) = indexes_of(sim, "a").started
+    sim.run_until(lambda: indexer.pin is not None and indexer.pin.is_ready)
+    parsed = stall_parsing(sim, monkeypatch)
+    assert (sim.call("b", f"DEL {KEY}"), indexer.pin is not None, parsed) == (1, True, [])
+    assert slow.reply()[0] == 21
