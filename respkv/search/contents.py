@@ -23,6 +23,7 @@ class Indexable(NamedTuple):
     """
 
     content: Any
+    size_bytes: int
     due_ms: int
 
 
@@ -62,21 +63,22 @@ class Contents:
             if not isinstance(value, DocumentValue):
                 return None
             if self._is_changed(key):
-                return Indexable(value.content(), expire_ms)
+                return Indexable(value.content(), value.size_bytes, expire_ms)
             self._applied.pages.drop(key)
-            return Indexable(value.root, expire_ms)
+            return Indexable(value.root, value.size_bytes, expire_ms)
         if not isinstance(value, HashValue):
             return None
         names = [field.identifier for field in definition.fields]
         content = {name: text for name in names if (text := Mapping.get(value, name)) is not None}
+        size_bytes = sum(map(len, content.values()))
         if not value.root.due_ms:
-            return Indexable(content, expire_ms)
+            return Indexable(content, size_bytes, expire_ms)
         now_ms, expiries = self.now_ms, dict(value.expiries())
         remaining = [at_ms for at_ms in expiries.values() if at_ms > now_ms]
         if len(expiries) - len(remaining) == len(value):
             return None
         content = {name: text for name, text in content.items() if not 0 < expiries.get(name, 0) <= now_ms}
-        return Indexable(content, earliest([expire_ms, *remaining]))
+        return Indexable(content, size_bytes, earliest([expire_ms, *remaining]))
 
     def whole(self, key: bytes, check: Check) -> Any:
         """Returns the content of the document `key`, which must exist."""

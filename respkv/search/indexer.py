@@ -30,7 +30,7 @@ from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.contents import Contents
 from respkv.search.index import Entry, Index, NotIndexable
-from respkv.search.parsed import ParsedDocuments
+from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
 from respkv.search.schema import Definition
 from respkv.storage.errors import Damaged
@@ -71,6 +71,7 @@ class Indexer:
         self._scanned: dict[bytes, None] = {}  # found by the scan, and not indexed yet
         self._examined = 0  # by the scan
         self._in_progress: bytes | None = None  # the key whose indexing is suspended
+        self._in_progress_bytes = 0
         self._unreadable: set[bytes] = set()  # keys with a corrupt record
         self._staged: set[bytes] = set()  # large hashes of hidden slots, whose pages may be missing
         self._slots = array("H")  # by document number
@@ -103,6 +104,11 @@ class Indexer:
     @property
     def is_building(self) -> bool:
         return self._scan is not None or bool(self._scanned)
+
+    @property
+    def is_within_large_document(self) -> bool:
+        """Whether the indexing of a large document is suspended. `catch_up` would discard that work."""
+        return self._in_progress is not None and self._in_progress_bytes >= LARGE_BYTES
 
     @property
     def unbuilt_keys(self) -> int:
@@ -186,7 +192,7 @@ class Indexer:
         if found is None:
             self._remove(key)
             return
-        self._in_progress = key
+        self._in_progress, self._in_progress_bytes = key, found.size_bytes
         try:
             entry = self._analyze(found.content, contents, check)
         except (NotIndexable, RespError) as reason:

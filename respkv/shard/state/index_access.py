@@ -110,7 +110,9 @@ class IndexAccess:
         suspender, is_current = self._brief or db.suspender, db.batch is None and indexer.is_current(db.now_ms)
         check, before_parsing = suspender.check, partial(db.before_parsing, suspender=suspender)
         if not is_current:
-            if self._brief is not None and (indexer.queries or indexer.pin is not None):
+            if self._brief is not None and (
+                indexer.queries or indexer.pin is not None or indexer.is_within_large_document
+            ):
                 raise ReadTooSlow
             if indexer.queries:  # a suspended execution is using it
                 raise ChangeInFlight

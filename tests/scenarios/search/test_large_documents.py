@@ -33,14 +33,15 @@ def sim() -> Iterator[Sim]:
         assert len(sim.events("leader_elected")) == elections
 
 
-def stall_parsing(sim: Sim, monkeypatch) -> list[bytes]:
+def stall_parsing(sim: Sim, monkeypatch, seconds: float = PARSE_S) -> list[bytes]:
     """Makes each parse on node a block it. Returns the list that receives the parsed texts."""
     parsed, node = [], sim["a"]
 
     def decode(text: bytes) -> object:
         if asyncio.get_running_loop() is node.loop:
             parsed.append(text)
-            node.pause(PARSE_S)
+            if seconds:
+                node.pause(seconds)
         return json.loads(text)
 
     monkeypatch.setattr(document_pages, "_decode", decode)
@@ -95,3 +96,13 @@ def test_a_pin_keeps_a_document_without_parsing_it(sim: Sim, monkeypatch) -> Non
     parsed = stall_parsing(sim, monkeypatch)
     assert (sim.call("b", f"DEL {KEY}"), indexer.pin is not None, parsed) == (1, True, [])
     assert slow.reply()[0] == 21
+
+
+def test_queries_do_not_make_background_indexing_parse_a_document_again(sim: Sim, monkeypatch) -> None:
+    sim.call("a", CREATE)
+    parsed, wires = stall_parsing(sim, monkeypatch, seconds=0), [sim.connect("a") for _ in range(20)]
+    assert sim.call("a", ["JSON.SET", KEY, "$", TEXT]) == b"OK"
+    for wire in wires:
+        wire.send("FT.SEARCH docs @color:{red} NOCONTENT")
+        sim.run(0.002)
+    assert ([wire.reply() for wire in wires], len(parsed)) == ([FOUND[:2]] * 20, 1)
