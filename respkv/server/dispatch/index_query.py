@@ -20,6 +20,7 @@ from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import finish
 from respkv.shard.protocol.runs import QUERY_OP, command_of, wrap_like
+from respkv.shard.state.slow_queries import NAME_BYTES
 
 POLL_S_MIN: Final = 0.005
 POLL_S_MAX: Final = 0.05
@@ -33,17 +34,19 @@ class IndexQueryCall(FanOutCall):
     until the request timeout. It also runs the second round of FT.SEARCH (`FanOut.follow_up`).
     """
 
-    __slots__ = ("_began_at", "_gate", "_slots", "_ticket", "_timekeeper")
+    __slots__ = ("_attempts", "_began_at", "_gate", "_name", "_slots", "_ticket", "_timekeeper")
 
     def __init__(self, call: Call, strategy: FanOut, router: SlotRouter, gate: Gate, timekeeper: Timekeeper) -> None:
         super().__init__(call, strategy, router)
         self._gate = gate
         self._timekeeper = timekeeper
         self._began_at = timekeeper.clock.now()
+        self._name, self._attempts = b"", 0  # the parts of a ticket
 
     def submit(self, parts: list[Part]) -> None:
         """Starts the query from the beginning, without a ticket."""
         self._ticket, self._slots = b"", self._router.shard_of_slot
+        self._attempts += 1
         super().submit(parts)
 
     def _send(self, handle: ShardHandle, token: int, args: list[bytes]) -> None:
@@ -100,7 +103,8 @@ class IndexQueryCall(FanOutCall):
         if self._has_handover:
             self._repeat()
             return
-        self._ticket = self._ticket or random.randbytes(16)
+        self._name = self._name or random.randbytes(NAME_BYTES)
+        self._ticket = self._name + b"%d" % self._attempts
         self.pending = 1  # until all are submitted
         for token, (shard, args) in enumerate(self._parts):
             if self._values[token] == _RUNNING:

@@ -1,8 +1,11 @@
 """Runs a leader's slow queries in the background, one at a time, so that they delay neither writes nor other reads.
 
 The client's node sends a query in `QUERY_OP`. Without a ticket, the shard tries it for `READ_S`, and otherwise replies
-`errors.query_running`. The node then polls with a *ticket*, a random name for the query, until it gets the reply. The
-first poll starts the query on the applied state. That is recent enough, because a poll is a linearizable read.
+`errors.query_running`. The node then polls with a *ticket* until it gets the reply. The first poll starts the query on
+the applied state. That is recent enough, because a poll is a linearizable read.
+
+A ticket is a random name of `NAME_BYTES` for the client's command, followed by the number of the node's attempt. A new
+attempt replaces the earlier one, which would otherwise delay all other queries until it was abandoned.
 """
 
 from __future__ import annotations
@@ -17,12 +20,14 @@ from respkv.keyspace.suspension import Suspender
 from respkv.reply import Reply
 
 ABANDONED_AFTER_S: Final = 5.0
+NAME_BYTES: Final = 16
 
 
 @dataclass(slots=True)
 class SlowQuery:
     """`has_failed` means that the query must be repeated in an execution, which no write can disturb."""
 
+    ticket: bytes
     args: list[bytes]
     polled_at: float = 0.0
     reply: Reply = None
@@ -46,7 +51,7 @@ class SlowQueries:
         self._run = run
         self._now = now
         self._on_work = on_work
-        self._queries: dict[bytes, SlowQuery] = {}  # by ticket, oldest first
+        self._queries: dict[bytes, SlowQuery] = {}  # by the name in their ticket, oldest first
         self._running: SlowQuery | None = None
 
     def __len__(self) -> int:
@@ -54,24 +59,27 @@ class SlowQueries:
 
     def poll(self, ticket: bytes, args: list[bytes], run_failed: Callable[[], Reply]) -> Reply:
         """Returns a query's reply, or `errors.query_running`. If the query has failed, it calls `run_failed`."""
-        query = self._queries.setdefault(ticket, SlowQuery(args))
+        name = ticket[:NAME_BYTES]
+        query = self._queries.get(name)
+        if query is None or query.ticket != ticket:
+            query = self._queries[name] = SlowQuery(ticket, args)
         query.polled_at = self._now()
         if not query.is_done:
             self._on_work()
             return errors.query_running()
         reply = run_failed() if query.has_failed else query.reply
-        self._queries.pop(ticket, None)
+        self._queries.pop(name, None)
         return reply
 
     def advance(self, *, may_begin: bool) -> None:
         """Works for up to one time slice. No query `may_begin` while background indexing is in the middle of a step."""
         polled_since = self._now() - ABANDONED_AFTER_S
-        self._queries = {ticket: query for ticket, query in self._queries.items() if query.polled_at > polled_since}
+        self._queries = {name: query for name, query in self._queries.items() if query.polled_at > polled_since}
         if self._running is None:
             self._running = next((query for query in self._queries.values() if may_begin and not query.is_done), None)
             if self._running is not None and self.suspender.begin(partial(self._execute, self._running)):
                 self._running = None
-        elif self._running.polled_at <= polled_since:
+        elif self._queries.get(self._running.ticket[:NAME_BYTES]) is not self._running:
             self._abandon()
         elif self.suspender.resume():
             self._running = None

@@ -195,3 +195,19 @@ def test_it_ends_with_an_error_when_its_user_is_deleted(sim: Sim) -> None:
     slow = begin(sim, "AUTH alice secret", SLOW)
     assert sim.call("a", "ACL DELUSER alice") == 1
     assert "the connection was closed before the query ended" in str(slow.replies(2)[1])
+
+
+def test_a_repeated_query_replaces_its_earlier_attempt_on_other_shards() -> None:
+    with Sim(shards=3) as sim:
+        sim.call("a", CREATE)
+        keys = add_red(sim, 100, "doc:{a}")
+        assert red(sim) == keys
+        slow_down_queries(sim.replica("a"))
+        begin_move(sim, "{g}", target=2)
+        slow, queries = begin(sim), sim.replica("a").machine.slow_queries
+        (earlier,) = queries._queries.values()
+        sim.world.delays_handover = False
+        sim.run_until(lambda: any(each is not earlier for each in queries._queries.values()))
+        assert (len(queries), earlier.is_done) == (1, False)
+        assert colors(slow.reply()) == dict.fromkeys(keys, "red")
+        assert not earlier.is_done
