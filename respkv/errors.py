@@ -391,6 +391,14 @@ def query_running() -> RespError:
     return RespError("TRYAGAIN the query is still running")
 
 
+def needs_second_round() -> RespError:
+    """The shards' results do not decide a ranking. Outside of transactions and scripts, no client sees it."""
+    return generic(
+        "Ranking this search over several shards takes a second round, which a transaction or script cannot do; "
+        "send it as a separate command, or use SORTBY"
+    )
+
+
 def is_index_not_ready(reply: object) -> bool:
     """Whether `reply` is `index_building` or `index_changed`, after which the client's node repeats a query."""
     return isinstance(reply, RespError) and reply.text.startswith(_INDEX_NOT_READY)

@@ -52,21 +52,20 @@ class Shards:
     def __call__(self, request: str | list[bytes]) -> Any:
         """Takes the query and what follows it. An error is returned, not raised."""
         args = [b"FT.AGGREGATE", b"idx", *(arguments(request) if isinstance(request, str) else request)]
-        self.results, self.reads, self.checks = [], 0, 0
+        self.reads = self.checks = 0
+        return self._answer(args)
+
+    def _answer(self, args: list[bytes], *options: Any) -> Any:
+        module, self.results = self.module, []
         try:
-            return self.module.reply(self._run(args), self.results)
+            parsed = module.parse(args, *options)
+            for index in self._indexes:
+                view = View(index, index.numbers, self._content, self._check, is_only_shard=len(self._indexes) == 1)
+                result = module.run(parsed, view)
+                self.results.append(msgspec.msgpack.decode(msgspec.msgpack.encode(result), type=module.ShardResult))
+            return module.reply(parsed, self.results)
         except RespError as error:
             return error
-
-    def _run(self, args: list[bytes], *options: Any) -> Any:
-        """Fills `results`, and returns the parsed request."""
-        module, self.results = self.module, []
-        parsed = module.parse(args, *options)
-        for index in self._indexes:
-            view = View(index, index.numbers, self._content, self._check, is_only_shard=len(self._indexes) == 1)
-            result = module.run(parsed, view)
-            self.results.append(msgspec.msgpack.decode(msgspec.msgpack.encode(result), type=module.ShardResult))
-        return parsed
 
     def _content(self, key: bytes) -> dict[bytes, bytes]:
         self.reads += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Any
 
+from respkv import errors
 from respkv.reply import ByProtocol, Simple
 from respkv.search import searching
 from tests.support import aggregation
@@ -16,10 +17,11 @@ class Shards(aggregation.Shards):
     module = searching
     rounds = 0
 
-    def _run(self, args: list[bytes]) -> Any:
-        parsed, statistics = super()._run(args), searching.statistics_for_second_round(self.results)
-        self.rounds = 1 if statistics is None else 2
-        return parsed if statistics is None else super()._run(args, statistics)
+    def _answer(self, args: list[bytes]) -> Any:
+        self.rounds, reply = 1, super()._answer(args)
+        if reply == errors.needs_second_round():
+            self.rounds, reply = 2, super()._answer(args, searching.statistics_for_second_round(self.results))
+        return reply
 
 
 def vector(*components: float) -> bytes:

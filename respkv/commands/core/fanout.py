@@ -62,12 +62,9 @@ class FanOut:
         """Combines the replies when no part has failed."""
         return _reply(replies[0])
 
-    def follow_up(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
-        """Returns the parts to execute next, if any, after `join` has returned an error.
-
-        Only a query of a search index is followed up, and only outside of transactions and scripts.
-        """
-        return []
+    def second_round(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
+        """Returns the parts to execute next, after `join` has returned `errors.needs_second_round`."""
+        raise NotImplementedError
 
 
 def _reply(reply: Any) -> Reply:

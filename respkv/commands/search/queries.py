@@ -56,12 +56,8 @@ class _SearchCommand(_QueryCommand):
     def _parse(self, args: list[bytes], header: IndexHeader | None) -> Any:
         return self._module.parse(args, None if header is None else header.statistics)
 
-    def follow_up(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
-        if len(parts) == 1:
-            return []
+    def second_round(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
         statistics = self._module.statistics_for_second_round([self._decode(result) for _, result in replies])
-        if statistics is None:
-            return []
         return IndexHeader(args[1], statistics, checksum=replies[0][0]).parts(args, [shard for shard, _ in parts])
 
 

@@ -19,6 +19,7 @@ from respkv.search.words import unsupported
 
 _K1: Final = 1.2
 _B: Final = 0.75
+_ROUNDING: Final = 1 + 1e-6  # more than the relative rounding error of any score
 _USES_TERMS: Final = {"BM25STD": True, "BM25": True, "DOCSCORE": False}
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -83,13 +84,31 @@ def combined(parts: list[Statistics]) -> Statistics:
 def score(evidence: Evidence, statistics: Statistics) -> float:
     if not statistics.has_terms:
         return statistics.document_score
-    documents = statistics.documents
-    total_length = sum([weight * length for weight, length in statistics.lengths])
-    saturation = _K1 * (1 - _B + (_B * evidence.length * documents / total_length if total_length else 0))
+    total_length = _total_length(statistics)
+    saturation = _K1 * (1 - _B + (_B * evidence.length * statistics.documents / total_length if total_length else 0))
     total = 0.0
     for name, weight, frequency in evidence.hits:
-        having = statistics.frequencies.get(name, 0)  # a term may be newer than the statistics
-        rarity = math.log(1 + (documents - having + 0.5) / (having + 0.5))
-        total += weight * rarity * frequency * (_K1 + 1) / (frequency + saturation)
+        total += weight * _rarity(name, statistics) * frequency * (_K1 + 1) / (frequency + saturation)
     total *= statistics.document_score
     return 0.0 if math.isnan(total) else total  # huge weights can overflow
+
+
+def growth_max(part: Statistics, whole: Statistics) -> float:
+    """The most by which a document's score for `whole` can exceed its score for `part`, as a factor.
+
+    Each term's share grows at most with the term's rarity, and with the mean length of documents.
+    """
+    terms = [name for name, having in part.frequencies.items() if having]
+    rarity = max([_rarity(name, whole) / _rarity(name, part) for name in terms], default=1.0)
+    own = _total_length(part) * whole.documents
+    length = _total_length(whole) * part.documents / own if own else 1.0
+    return rarity * max(length, 1.0) * _ROUNDING
+
+
+def _total_length(statistics: Statistics) -> float:
+    return sum([weight * length for weight, length in statistics.lengths])
+
+
+def _rarity(name: bytes, statistics: Statistics) -> float:
+    having = statistics.frequencies.get(name, 0)  # a term may be newer than the statistics
+    return math.log(1 + (statistics.documents - having + 0.5) / (having + 0.5))

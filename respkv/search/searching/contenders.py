@@ -11,18 +11,22 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from heapq import nsmallest
+from itertools import islice
 
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
 from respkv.search.index import Selection
 from respkv.search.index.scoring import Evidence, score
-from respkv.search.searching import limits
 from respkv.search.view import View
 
 
-def contenders(selection: Selection, count: int, view: View) -> list[int] | None:
-    """The documents that fewer than `count` others dominate, or None if they exceed `count` by over `SURPLUS_MAX`."""
+def contenders(selection: Selection, count: int, numbers_max: int, view: View) -> list[int]:
+    """The documents that fewer than `count` others dominate, in the order of their scores on this shard.
+
+    If there are more than `numbers_max`, it returns more than that many documents, which are the best on this shard.
+    Of those with equal evidence, only `count` are ever returned.
+    """
     equals: defaultdict[Evidence, list[int]] = defaultdict(list)
     scores: dict[Evidence, float] = {}
     for number in selection.numbers:
@@ -30,17 +34,22 @@ def contenders(selection: Selection, count: int, view: View) -> list[int] | None
         equals[evidence := selection.evidence(number)].append(number)
         if evidence not in scores:
             scores[evidence] = score(evidence, selection.statistics)
+
+    def first(evidence: Evidence, room: int) -> list[int]:
+        numbers = (number for chunk in in_chunks(equals[evidence], view.check) for number in chunk)
+        return nsmallest(room, numbers, key=view.index.key_of)
+
     by_score = sorted_in_chunks(list(equals), view.check, scores.__getitem__, descends=True)
-    band = _Band()
+    band, kept = _Band(), {}
     # In this order, a document comes after all those that dominate it.
     for evidence in sorted_in_chunks(by_score, view.check, lambda each: each.length if each.hits else math.inf):
         view.check()
         if (room := count - band.dominating(evidence)) > 0:
-            numbers = (number for chunk in in_chunks(equals[evidence], view.check) for number in chunk)
-            band.add(evidence, nsmallest(room, numbers, key=view.index.key_of))
-            if len(band.numbers) > count + limits.SURPLUS_MAX:
-                return None
-    return list(band.numbers)
+            kept[evidence] = first(evidence, room)
+            band.add(evidence, kept[evidence])
+            if len(band.numbers) > numbers_max:
+                return list(islice((number for each in by_score for number in first(each, count)), numbers_max + 1))
+    return [number for chunk in in_chunks(by_score, view.check) for each in chunk for number in kept.get(each, ())]
 
 
 class _Band:

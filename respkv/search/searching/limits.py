@@ -29,12 +29,6 @@ def too_large() -> RespError:
     return exceeded(f"{RESULT_BYTES_MAX} bytes", "use a lower LIMIT, or RETURN fewer fields")
 
 
-def too_many_contenders() -> RespError:
-    """A client sees it only where there can be no second round."""
-    limit = f"{SURPLUS_MAX} candidates per shard for a ranking in a transaction or script"
-    return exceeded(limit, "send it as a separate command, or use SORTBY")
-
-
 def check_position(end: int) -> None:
     if end > RESULTS_MAX:
         raise exceeded(f"{RESULTS_MAX} results, including the offset of LIMIT", "narrow the query")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from heapq import nlargest
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 
+from respkv import errors
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.index import scoring
 from respkv.search.query.tree import Nearest
@@ -18,20 +20,17 @@ _decode_fields: Final = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 _ID, _SCORE, _SORT_KEY, _FIELDS, _VALUES = map(Simple, b"id score sortkey extra_attributes values".split())
 
 
-def statistics_for_second_round(results: list[ShardResult]) -> bytes | None:
-    """Returns the encoded statistics of all shards, or None if no second round is needed."""
-    if all(result.hits is not None for result in results):
-        return None
+def statistics_for_second_round(results: list[ShardResult]) -> bytes:
     return msgspec.msgpack.encode(scoring.combined([result.statistics for result in results]))
 
 
 def reply(request: Request, results: list[ShardResult]) -> Reply:
     """Takes one result from each shard. Raises RespError if the page exceeds a limit or needs a second round."""
-    if any(result.hits is None for result in results):
-        raise limits.too_many_contenders()
     total = sum(result.total for result in results)
     statistics = request.statistics or scoring.combined([result.statistics for result in results])
-    hits = sorted([hit for result in results for hit in result.hits or ()], key=attrgetter("key"))
+    if _may_lack_hits(request, results, statistics):
+        raise errors.needs_second_round()
+    hits = sorted([hit for result in results for hit in result.hits], key=attrgetter("key"))
     if isinstance(request.query, Nearest):
         total = min(total, request.query.count)
         hits = sorted(hits, key=attrgetter("distance"))[:total]
@@ -62,6 +61,17 @@ def reply(request: Request, results: list[ShardResult]) -> Reply:
             Simple(b"warning"): [],
         },
     )
+
+
+def _may_lack_hits(request: Request, results: list[ShardResult], statistics: scoring.Statistics) -> bool:
+    """Whether a contender that a shard has left out could come before the end of the page."""
+    bounds = [
+        each.cutoff * scoring.growth_max(each.statistics, statistics) for each in results if each.cutoff is not None
+    ]
+    if not bounds:
+        return False
+    best = nlargest(request.end, (scoring.score(hit.evidence, statistics) for each in results for hit in each.hits))
+    return len(best) < request.end or not all(bound < best[-1] for bound in bounds)
 
 
 def _ordered(request: Request, hits: list[Hit], statistics: scoring.Statistics) -> list[Hit]:

@@ -13,7 +13,7 @@ from respkv import errors
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import in_chunks
 from respkv.search.aggregate.values import rank_of, to_text
-from respkv.search.index.scoring import Evidence, Statistics
+from respkv.search.index.scoring import Evidence, Statistics, score
 from respkv.search.loading import load, load_all
 from respkv.search.query.tree import Nearest
 from respkv.search.schema import AnyField, TextField, VectorField
@@ -44,11 +44,15 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
 
 
 class ShardResult(msgspec.Struct, array_like=True):
-    """`total` counts the shard's matching documents. `hits` are unordered, or None if a second round is needed."""
+    """`total` counts the shard's matching documents. `hits` are in no particular order.
+
+    `cutoff` is None unless contenders were left out. None of those has a higher score by the shard's `statistics`.
+    """
 
     total: int
-    hits: list[Hit] | None
+    hits: list[Hit]
     statistics: Statistics
+    cutoff: float | None
 
 
 def run(request: Request, view: View) -> ShardResult:
@@ -111,12 +115,18 @@ class _Search:
         selection = self._selection
         count = min(self._request.end, len(selection.numbers))
         limits.check_position(count)
+        hits_max, cutoff = count + limits.SURPLUS_MAX, None
         if self._needs_contenders(count):
-            numbers = contenders(selection, count, self._view)
-            hits = None if numbers is None else self._hits(numbers)
-        elif (hits := self._hits(self._candidates(count) if count else [])) is None:
-            raise limits.too_large()
-        return ShardResult(len(selection.numbers), hits, selection.statistics)
+            numbers = contenders(selection, count, hits_max, self._view)
+            hits = self._hits(numbers[:hits_max])
+            if len(hits) < len(numbers):
+                cutoff = score(selection.evidence(numbers[len(hits)]), selection.statistics)
+        else:
+            numbers = self._candidates(count) if count else []
+            hits = self._hits(numbers)
+            if len(hits) < len(numbers):
+                raise limits.too_large()
+        return ShardResult(len(selection.numbers), hits, selection.statistics, cutoff)
 
     # --- order
 
@@ -166,14 +176,14 @@ class _Search:
 
     # --- loading
 
-    def _hits(self, numbers: list[int]) -> list[Hit] | None:
-        """Returns None if they exceed the limit on the size of a result."""
+    def _hits(self, numbers: list[int]) -> list[Hit]:
+        """Loads as many of `numbers` as fit into the limit on the size of a result."""
         hits: list[Hit] = []
         size_bytes = 0
         for hit in map(self._hit, numbers):
             size_bytes += hit.size_bytes
             if size_bytes > limits.RESULT_BYTES_MAX:
-                return None
+                break
             hits.append(hit)
         return hits
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from respkv import errors
@@ -25,13 +24,14 @@ from respkv.shard.state.slow_queries import NAME_BYTES
 POLL_S_MIN: Final = 0.005
 POLL_S_MAX: Final = 0.05
 _RUNNING: Final = errors.query_running()
+_NEEDS_SECOND_ROUND: Final = errors.needs_second_round()
 
 
 class IndexQueryCall(FanOutCall):
     """Polls the shards on which the query is slow (`respkv.shard.state.slow_queries`).
 
     While a shard is building the index, or the shards' results are for different definitions, the query is repeated
-    until the request timeout. It also runs the second round of FT.SEARCH (`FanOut.follow_up`).
+    until the request timeout. It also runs the second round of FT.SEARCH.
     """
 
     __slots__ = ("_attempts", "_began_at", "_gate", "_name", "_slots", "_ticket", "_timekeeper")
@@ -67,8 +67,8 @@ class IndexQueryCall(FanOutCall):
         reply = self._merged()
         if errors.is_index_not_ready(reply) and waited_s < self._router.handles[0].timeout_s:
             self._after(POLL_S_MAX, self._repeat)
-        elif isinstance(reply, RespError) and not failures and (parts := self._follow_up()):
-            self._after(0, partial(self._continue_with, parts))
+        elif reply == _NEEDS_SECOND_ROUND:
+            self._after(0, self._begin_second_round)
         else:
             self._timekeeper.waited(self.client, self._call.spec, self._call.args, waited_s)
             self._answer(reply)
@@ -89,14 +89,11 @@ class IndexQueryCall(FanOutCall):
         """Whether slots have moved since `submit`. Results from before and after that do not add up."""
         return self._router.shard_of_slot is not self._slots
 
-    def _follow_up(self) -> list[Part]:
-        return self._strategy.follow_up(self._call.args, self._parts, self._values)
-
-    def _continue_with(self, parts: list[Part]) -> None:
+    def _begin_second_round(self) -> None:
         if self._has_handover:
             self._repeat()
         else:
-            self.submit(parts)
+            self.submit(self._strategy.second_round(self._call.args, self._parts, self._values))
 
     def _poll(self) -> None:
         """Asks again the shards that are still running, and keeps the results of the others."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
+from respkv.search.index import scoring
 from respkv.search.searching import limits
 from respkv.server.dispatch.index_query import IndexQueryCall
 from tests.scenarios.search.support import slow_down_queries
@@ -44,18 +46,18 @@ def test_a_transaction_or_script_fails_instead_of_ranking_wrongly(sim: Sim) -> N
     (queued,) = sim.connect("b").pipeline("MULTI", SEARCH, "EXEC")[-1]
     scripted = sim.call("b", ["EVAL", "return redis.call(unpack(ARGV))", 0, *SEARCH.split()])
     for reply in (queued, scripted):
-        assert "for a ranking in a transaction or script; send it as a separate command" in str(reply)
+        assert "a transaction or script cannot do; send it as a separate command" in str(reply)
 
 
 def between_rounds(sim: Sim, monkeypatch, change: Callable[[], object]) -> Any:
     """Returns the reply to `SEARCH`, whose second round begins after `change`."""
     held = []
     with monkeypatch.context() as patch:
-        patch.setattr(IndexQueryCall, "_continue_with", lambda *arguments: held.append(arguments))
+        patch.setattr(IndexQueryCall, "_begin_second_round", lambda *arguments: held.append(arguments))
         wire = sim.send("b", SEARCH)
         sim.run_until(lambda: held)
     change()
-    sim.act("b", lambda: IndexQueryCall._continue_with(*held[0]))
+    sim.act("b", lambda: IndexQueryCall._begin_second_round(*held[0]))
     return wire.reply()
 
 
@@ -77,5 +79,6 @@ def test_the_statistics_are_not_used_for_another_index(sim: Sim, monkeypatch) ->
 
 def test_the_query_starts_again_if_slots_have_moved_to_a_new_shard(sim: Sim, monkeypatch) -> None:
     sim.connect("a").pipeline(*(f"HSET doc:{number} t red" for number in range(40)))
+    monkeypatch.setattr(scoring, "growth_max", lambda *_: math.inf)  # these even out the shards
     reply = between_rounds(sim, monkeypatch, lambda: sim.operate("ADD-SHARD 3"))
     assert reply == [69, *BEST[1:]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from msgspec.msgpack import encode
 
 from respkv.reply import OK, RespError, Simple
+from respkv.search.index.scoring import Evidence, Statistics, combined, growth_max, score
 from respkv.search.searching import limits
 from tests.support.aggregation import arguments
 from tests.support.one_shard import OneShard
@@ -247,6 +249,54 @@ def test_too_many_contenders_take_a_second_round(limit: str, value: int, monkeyp
     monkeypatch.setattr(limits, limit, value)
     assert (search(line).resp2, search.rounds) == (expected, 2)
     assert [len(result.hits) for result in search.results] == [2, 2, 2]
+
+
+def test_no_second_round_is_needed_if_the_omitted_contenders_are_far_behind(monkeypatch) -> None:
+    hashes, line = texts(2000, b"a1 a2 a3 a4 a5 a6 pad".split()), "a1|a2|a3|a4|a5|a6 WITHSCORES LIMIT 0 3"
+    one, several = (Shards("t TEXT", hashes, count) for count in (1, 3))
+    monkeypatch.setattr(limits, "SURPLUS_MAX", 100)
+    assert (several(line).resp2, several.rounds) == (one(line).resp2, 1)
+    assert all(result.cutoff is not None for result in several.results)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_ranking_is_exact_however_the_shards_differ(seed: int, monkeypatch) -> None:
+    rng, words, hashes = Random(seed), b"a1 a2 a3 a4 pad".split(), {}
+    styles = [([rng.uniform(0.5, 1) for _ in words], rng.choice((3, 8, 40))) for _ in range(3)]
+    for key in (b"%d" % number for number in range(200)):
+        weights, length_max = styles[crc32(key) % 3]
+        hashes[key] = {b"t": b" ".join(rng.choices(words, weights, k=rng.randint(1, length_max)))}
+    one, several = (Shards("t TEXT", hashes, count) for count in (1, 3))
+    for surplus_max, query in product((0, 2, 10), ("a1", "a1|a2", "a1|a2|a3|a4")):
+        monkeypatch.setattr(limits, "SURPLUS_MAX", surplus_max)
+        line = f"{query} WITHSCORES LIMIT 0 {rng.randint(1, 5)}"
+        assert several(line).resp2 == one(line).resp2
+
+
+def test_no_score_grows_by_more_than_the_bound() -> None:
+    rng, names = Random(0), (b"a", b"b")
+
+    def statistics() -> Statistics:
+        count = rng.randint(1, 50)
+        lengths = ((rng.uniform(0.1, 5), count * rng.randint(1, 50)),)
+        return Statistics(1.0, True, count, lengths, {name: rng.randint(1, count) for name in names})
+
+    for _ in range(1000):
+        part = statistics()
+        whole = combined([part, statistics()])
+        hits = tuple((name, rng.uniform(0.1, 3), rng.randint(1, 5)) for name in names[: rng.randint(1, 2)])
+        evidence = Evidence(rng.randint(1, 200), hits)
+        assert score(evidence, whole) <= score(evidence, part) * growth_max(part, whole)
+
+
+def test_a_ranked_page_that_does_not_fit_is_refused_and_not_truncated(monkeypatch) -> None:
+    keys = [key for key in (b"%d" % number for number in range(30)) if crc32(key) % 2 == 0][:5]
+    search = Shards(
+        "t TEXT", {key: {b"t": b"red " + b"pad " * at, b"blob": bytes(4000)} for at, key in enumerate(keys)}, 2
+    )
+    monkeypatch.setattr(limits, "RESULT_BYTES_MAX", 10_000)
+    assert (keys_of(search("red LIMIT 0 2")).encode().split(), search.rounds) == (keys[:2], 1)
+    assert "limit of 10000 bytes" in error_of(search("red LIMIT 0 4"))
 
 
 @pytest.mark.parametrize(
