@@ -19,6 +19,7 @@ from respkv.server.components import NodeParts, ServerComponents
 from respkv.server.dispatch.blocking import route_restore
 from respkv.server.dispatch.scripts import ScriptBridge
 from respkv.server.events.flushes import log_script_flush
+from respkv.shard.handle import announce_stall
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.replica import Replica
 
@@ -122,7 +123,7 @@ class Server(ServerComponents):
             on_forwarded_flush=partial(self.script_flushes.notify, shard),
             participant=self.cross_shard.participant_of(shard),
             step_down_recipients=self._step_down_recipients,
-            announce_stall=self.cross_shard.announce_stall,
+            announce_stall=partial(announce_stall, self.handles),
             needed_by_archivers=partial(self._needed_by_archivers, shard),
             script_server=script_server,
             cross_shard=self.cross_shard.hooks[shard],

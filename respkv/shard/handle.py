@@ -24,7 +24,7 @@ The batches of one node enter the Raft log in the order in which they were creat
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -485,3 +485,9 @@ class ShardHandle:
     def commands_received(self) -> int:
         """The number of commands that this node's clients and other nodes have sent here since the node started."""
         return self._commands_taken + sum(self.command_counts) + self.requests.counts.total()
+
+
+def announce_stall(handles: Iterable[ShardHandle]) -> None:
+    """Extends the election timeout of every shard that this node leads, because its event loop may block."""
+    for handle in handles:
+        handle.leadership.extend_election_timeout()

@@ -7,6 +7,7 @@ timeouts. Each event that completes a step schedules the next one for the next e
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 import structlog
@@ -24,7 +25,7 @@ from respkv.keyspace.slots import slot_set
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
-from respkv.shard.handle import ShardHandle
+from respkv.shard.handle import ShardHandle, announce_stall
 from respkv.shard.migration.mover import Mover, Phase
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -122,7 +123,8 @@ class Migrations(Service):
             self._keys = None
         self._change, self._migration = change, migration
         self._movers += [
-            Mover(handle, self._target_handle, self._wake) for handle in self._handles[len(self._movers) :]
+            Mover(handle, self._target_handle, self._wake, partial(announce_stall, self._handles))
+            for handle in self._handles[len(self._movers) :]
         ]
         move, ended_id = None, cluster_map.revision
         if migration is not None:

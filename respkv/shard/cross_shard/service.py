@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import structlog
@@ -24,7 +25,7 @@ from respkv.shard.cross_shard.round import Deferred
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.cross_shard.steps import note_use, run_step
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
-from respkv.shard.handle import ShardHandle
+from respkv.shard.handle import ShardHandle, announce_stall
 from respkv.shard.pipeline.hooks import RoundParticipant
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, needs_coordinator
 from respkv.shard.protocol.transaction import transaction_of
@@ -57,6 +58,8 @@ class CrossShard(Service):
         self.coordinator = TransactionCoordinator(handles, messenger.send, is_reachable, self.stats)
         self.participants: dict[int, Participant] = {}
         self._handles = handles
+        # A leader change in any shard of a round would abort that round, and a retry would block the loop again.
+        self._announce_stall = partial(announce_stall, handles)
         self._send = messenger.send
         self.hooks: list[CrossShardHooks] = []  # by shard number
         self._add_participants()
@@ -69,7 +72,9 @@ class CrossShard(Service):
         for handle in self._handles[len(self.hooks) :]:
             self.hooks.append(_ShardHooks(self, handle.shard))
             if handle is not home:
-                self.participants[handle.shard] = Participant(handle, home, self._send, self.stats, self.announce_stall)
+                self.participants[handle.shard] = Participant(
+                    handle, home, self._send, self.stats, self._announce_stall
+                )
                 self.hooks[COORDINATOR_SHARD].is_enabled = True
 
     def participant_of(self, shard: int) -> RoundParticipant:
@@ -87,14 +92,6 @@ class CrossShard(Service):
         else:
             self.coordinator.receive(peer, message)
 
-    def announce_stall(self) -> None:
-        """Extends the election timeout of every shard that this node leads, because its event loop may block.
-
-        A leader change in any shard of a round would abort that round, and a retry would block the loop again.
-        """
-        for handle in self._handles:
-            handle.leadership.extend_election_timeout()
-
     def link_down(self, peer: str) -> None:
         self.coordinator.link_down(peer)
         for participant in self.participants.values():
@@ -108,7 +105,7 @@ class CrossShard(Service):
         for participant in self.participants.values():
             participant.tick()
         if self.coordinator.has_large_round or any(each.has_large_round for each in self.participants.values()):
-            self.announce_stall()
+            self._announce_stall()
 
 
 class _ShardHooks:

@@ -57,15 +57,21 @@ class Status(NamedTuple):
 class Mover:
     """Copies and drops the slots of one shard. It is idle unless this node leads the shard.
 
-    `handle_of` returns the handle of another shard, or None. `wake` schedules a call of `resume`.
+    `handle_of` returns the handle of another shard, or None. `wake` schedules a call of `resume`. `announce_stall` is
+    called before a read that may block the event loop.
     """
 
     def __init__(
-        self, handle: ShardHandle, handle_of: Callable[[int], ShardHandle | None], wake: Callable[[], None]
+        self,
+        handle: ShardHandle,
+        handle_of: Callable[[int], ShardHandle | None],
+        wake: Callable[[], None],
+        announce_stall: Callable[[], None],
     ) -> None:
         self._handle = handle
         self._handle_of = handle_of
         self._wake = wake
+        self._announce_stall = announce_stall
         self._throttle = Throttle(handle.clock, self._on_rested)
         self._has_rested = False
         self._dropper = Dropper(handle, self._throttle)
@@ -153,8 +159,7 @@ class Mover:
     def _send(self, move: Move, machine: Machine) -> None:
         if self._sender is None:
             target, new_attempt = partial(self._handle_of, move.target), partial(self._new_attempt, move.id)
-            announce_stall = self._handle.leadership.extend_election_timeout
-            self._sender = Sender(machine, move.slots, target, new_attempt, announce_stall, self._throttle)
+            self._sender = Sender(machine, move.slots, target, new_attempt, self._announce_stall, self._throttle)
             self._sender_for = move, machine
         self._sender.tick()
 
