@@ -135,7 +135,7 @@ class Address:
 class Client:
     """A connection, opened by the constructor. Any method may raise ClientError.
 
-    After an error without a `code`, such as a timeout, every command fails: a late reply could pass for its own.
+    After a timeout or a protocol error, every command fails, because a late reply could pass for its own.
     """
 
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:

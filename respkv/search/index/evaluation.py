@@ -1,7 +1,7 @@
 """Evaluates a query's syntax tree on the field indexes.
 
-Each node is evaluated among the documents that can still match, so the cheap operands of an intersection go first.
-Every node is visited even if no document is left, because errors and statistics must not depend on a shard's data.
+Each subquery is evaluated among the documents that can still match, so the cheap operands of an intersection go first.
+Every subquery is visited even if no document is left, because errors and statistics must not depend on a shard's data.
 """
 
 from __future__ import annotations
@@ -87,41 +87,41 @@ class QueryEvaluation:
         self._is_scored = is_scored
         self._expansions = 0
 
-    def matches(self, node: tree.Query, among: BitMap) -> BitMap | None:
-        """The documents of `among` that `node` selects, which the caller must not modify.
+    def matches(self, query: tree.Query, among: BitMap) -> BitMap | None:
+        """The documents of `among` that `query` selects, which the caller must not modify.
 
-        Returns None for a node that has only stopwords. Such a node is left out of the expression around it.
+        Returns None for a query that has only stopwords. Such a query is left out of the expression around it.
         """
         self._check()
-        match node:
+        match query:
             case tree.Everything():
                 return among
             case tree.And():
-                return self._intersection(node, among)
+                return self._intersection(query, among)
             case tree.Or():
-                return _union(self.matches(child, among) for child in node.children)
+                return _union(self.matches(child, among) for child in query.children)
             case tree.Not() | tree.Optional() | tree.Weighted():
-                return self._modified(node, among)
+                return self._modified(query, among)
             case tree.Term() | tree.Phrase() | tree.Affix():
-                return self._text(node, among)
+                return self._text(query, among)
             case tree.Tags():
-                return self._tags(node, among)
+                return self._tags(query, among)
             case tree.Range():
-                numeric = find_field(self._fields, node.field, NumericIndex)
-                return BitMap() if numeric.field.no_index else numeric.matching(node, among, self._check)
+                numeric = find_field(self._fields, query.field, NumericIndex)
+                return BitMap() if numeric.field.no_index else numeric.matching(query, among, self._check)
             case tree.Missing():
-                index = find_field(self._fields, node.field, FieldIndex)  # type: ignore[type-abstract]
+                index = find_field(self._fields, query.field, FieldIndex)  # type: ignore[type-abstract]
                 if not index.field.index_missing:
                     raise errors.generic("'ismissing' requires field to be defined with 'INDEXMISSING'")
                 return index.missing & among
             case _:
-                assert isinstance(node, tree.Nearest | tree.VectorRange)
-                return self._vectors(node, among)
+                assert isinstance(query, tree.Nearest | tree.VectorRange)
+                return self._vectors(query, among)
 
-    def _intersection(self, node: tree.And, among: BitMap) -> BitMap | None:
+    def _intersection(self, query: tree.And, among: BitMap) -> BitMap | None:
         start = len(self.clauses)
         found = None
-        for child in sorted(node.children, key=lambda child: _COST_RANKS.get(type(child), _DEFAULT_COST_RANK)):
+        for child in sorted(query.children, key=lambda child: _COST_RANKS.get(type(child), _DEFAULT_COST_RANK)):
             if (matches := self.matches(child, among)) is not None:
                 found = among = matches
         for clause in self.clauses[start:]:
@@ -129,54 +129,54 @@ class QueryEvaluation:
             self._check()
         return found
 
-    def _modified(self, node: tree.Not | tree.Optional | tree.Weighted, among: BitMap) -> BitMap | None:
+    def _modified(self, query: tree.Not | tree.Optional | tree.Weighted, among: BitMap) -> BitMap | None:
         start = len(self.clauses)
-        matches = self.matches(node.child, among)
+        matches = self.matches(query.child, among)
         if matches is None:
             return None
-        if isinstance(node, tree.Not):
+        if isinstance(query, tree.Not):
             del self.clauses[start:]
             return among - matches
-        if isinstance(node, tree.Optional):
+        if isinstance(query, tree.Optional):
             return among
         for clause in self.clauses[start:]:
-            clause.weight *= node.weight
+            clause.weight *= query.weight
         return matches
 
-    def _tags(self, node: tree.Tags, among: BitMap) -> BitMap:
-        tags = find_field(self._fields, node.field, TagIndex)
-        if "" in node.values and not tags.field.index_empty:
+    def _tags(self, query: tree.Tags, among: BitMap) -> BitMap:
+        tags = find_field(self._fields, query.field, TagIndex)
+        if "" in query.values and not tags.field.index_empty:
             raise _empty_not_indexed()
-        return BitMap() if tags.field.no_index else tags.matching(node.values, self._check) & among
+        return BitMap() if tags.field.no_index else tags.matching(query.values, self._check) & among
 
-    def _vectors(self, node: tree.Nearest | tree.VectorRange, among: BitMap) -> BitMap:
-        vectors = find_field(self._fields, node.field, VectorIndex).vectors
-        if isinstance(node, tree.Nearest):
-            among = self.matches(node.filter, among) or BitMap()
-            distances = vectors.nearest(node.vector, node.count, among, self._check, node.ef_runtime, self._key_of)
+    def _vectors(self, query: tree.Nearest | tree.VectorRange, among: BitMap) -> BitMap:
+        vectors = find_field(self._fields, query.field, VectorIndex).vectors
+        if isinstance(query, tree.Nearest):
+            among = self.matches(query.filter, among) or BitMap()
+            distances = vectors.nearest(query.vector, query.count, among, self._check, query.ef_runtime, self._key_of)
         else:
-            distances = vectors.within(node.vector, node.radius, among, self._check, node.epsilon)
-        if node.alias in self.distances:
-            raise errors.generic(f"Property `{printable(node.alias)}` specified more than once")
-        if node.alias is not None:
-            self.distances[node.alias] = distances
+            distances = vectors.within(query.vector, query.radius, among, self._check, query.epsilon)
+        if query.alias in self.distances:
+            raise errors.generic(f"Property `{printable(query.alias)}` specified more than once")
+        if query.alias is not None:
+            self.distances[query.alias] = distances
         return BitMap(distances)
 
     # --- TEXT fields
 
-    def _text(self, node: tree.Term | tree.Phrase | tree.Affix, among: BitMap) -> BitMap | None:
-        if node.fields:
-            fields = [find_field(self._fields, name, TextIndex) for name in dict.fromkeys(node.fields)]
+    def _text(self, query: tree.Term | tree.Phrase | tree.Affix, among: BitMap) -> BitMap | None:
+        if query.fields:
+            fields = [find_field(self._fields, name, TextIndex) for name in dict.fromkeys(query.fields)]
         else:
             fields = [index for index in self._fields.values() if isinstance(index, TextIndex)]
-        text = fold(encode(node.text))
-        if isinstance(node, tree.Affix):
-            return self._affix(fields, text, node.kind, among)
+        text = fold(encode(query.text))
+        if isinstance(query, tree.Affix):
+            return self._affix(fields, text, query.kind, among)
         if not text:
             if fields and not any(index.field.index_empty for index in fields):
                 raise _empty_not_indexed()
             return self._phrase(fields, [EMPTY], among)
-        if isinstance(node, tree.Phrase):
+        if isinstance(query, tree.Phrase):
             terms = self._language.terms(text, self._check)
             return self._phrase(fields, terms, among) if terms else None
         if text in self._language.stopwords:
