@@ -351,8 +351,8 @@ class Database:
     def changing(self, kind: type[C], key: bytes, *, whole: bool = True) -> C:
         return self._db.changing(kind, self._prefix + key, whole=whole)
 
-    def before_parsing(self, text_bytes: int) -> None:
-        self._db.before_parsing(text_bytes)
+    def before_parsing(self, text_bytes: int, suspender: Suspender | None = None) -> None:
+        self._db.before_parsing(text_bytes, suspender)
 
     def any_collection(self, key: bytes, *, whole: bool = True) -> Collection | None:
         return self._db.any_collection(self._prefix + key, whole=whole)
