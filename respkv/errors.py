@@ -391,10 +391,10 @@ def query_running() -> RespError:
     return RespError("TRYAGAIN the query is still running")
 
 
-def needs_second_round() -> RespError:
+def needs_second_pass() -> RespError:
     """The shards' results do not decide a ranking. Outside of transactions and scripts, no client sees it."""
     return generic(
-        "Ranking this search over several shards takes a second round, which a transaction or script cannot do; "
+        "Ranking this search over several shards takes a second pass, which a transaction or script cannot do; "
         "send it as a separate command, or use SORTBY"
     )
 

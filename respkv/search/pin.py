@@ -36,12 +36,10 @@ class Pin:
         self._index = index
         self._pending = pending
         self._db = db
-        self._engine = db.engine
         self._contents = Contents(db.engine, self.before_parsing, db)
         self._suspender = suspender
         self._kept: dict[bytes, Callable[[], Any]] = {}
         self._room_bytes = KEPT_BYTES_MAX
-        self._tunables = db.tunables
 
     def check(self) -> None:
         self._suspender.check()
@@ -55,14 +53,15 @@ class Pin:
 
     def keep(self, keys: Iterable[bytes]) -> None:
         """Takes the keys that one entry is about to write. It skips contents that would delay the entry for long."""
-        engine, kept_max = self._engine, len(self._kept) + self._tunables.index_pending_keys_max
+        engine, tunables = self._db.engine, self._db.tunables
+        kept_max = len(self._kept) + tunables.index_pending_keys_max
         for key in keys if self.is_ready else ():
             if key in self._kept or key in self._pending or self._index.number_of(key) is None:
                 continue
             if len(self._kept) >= kept_max or self._room_bytes <= 0:
                 return
             measure = engine.measure(key, engine.bucket_of(key))
-            size_bytes = self._tunables.large_string_bytes if measure is None else measure.value_bytes
+            size_bytes = tunables.large_string_bytes if measure is None else measure.value_bytes
             if size_bytes <= self._room_bytes and not engine.type_of(key) & TREE_FLAG:
                 self._room_bytes -= size_bytes + _KEY_BYTES
                 self._kept[key] = self._contents.load(key, lambda: None)

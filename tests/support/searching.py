@@ -12,15 +12,15 @@ from tests.support import aggregation
 
 
 class Shards(aggregation.Shards):
-    """`rounds` is the number that the last request took."""
+    """`passes` is the number that the last request took."""
 
     module = searching
-    rounds = 0
+    passes = 0
 
     def _answer(self, args: list[bytes]) -> Any:
-        self.rounds, reply = 1, super()._answer(args)
-        if reply == errors.needs_second_round():
-            self.rounds, reply = 2, super()._answer(args, searching.statistics_for_second_round(self.results))
+        self.passes, reply = 1, super()._answer(args)
+        if reply == errors.needs_second_pass():
+            self.passes, reply = 2, super()._answer(args, searching.statistics_for_second_pass(self.results))
         return reply
 
 

@@ -62,10 +62,6 @@ class FanOut:
         """Combines the replies when no part has failed."""
         return _reply(replies[0])
 
-    def second_round(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
-        """Returns the parts to execute next, after `join` has returned `errors.needs_second_round`."""
-        raise NotImplementedError
-
 
 def _reply(reply: Any) -> Reply:
     """Casts the untyped reply of a part to Reply."""

@@ -50,18 +50,19 @@ class _QueryCommand(IndexRead):
         return reply
 
 
-class _SearchCommand(_QueryCommand):
-    """FT.SEARCH, which may take a second round (`respkv.search.searching`)."""
+class SearchCommand(_QueryCommand):
+    """FT.SEARCH, which may take a second pass (`respkv.search.searching`)."""
 
     def _parse(self, args: list[bytes], header: IndexHeader | None) -> Any:
         return self._module.parse(args, None if header is None else header.statistics)
 
-    def second_round(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
-        statistics = self._module.statistics_for_second_round([self._decode(result) for _, result in replies])
+    def second_pass(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
+        """Returns the parts to execute next, after `join` has returned `errors.needs_second_pass`."""
+        statistics = self._module.statistics_for_second_pass([self._decode(result) for _, result in replies])
         return IndexHeader(args[1], statistics, checksum=replies[0][0]).parts(args, [shard for shard, _ in parts])
 
 
-_SEARCH: Final = _SearchCommand("respkv.search.searching")
+_SEARCH: Final = SearchCommand("respkv.search.searching")
 _AGGREGATE: Final = _QueryCommand("respkv.search.aggregate")
 _query = partial(command, arity=-3, flags="readonly", group="search", since="8.0.0", complexity="O(N)")
 

@@ -30,7 +30,7 @@ class IndexHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     """Names the index in a fan-out part.
 
     Attributes:
-        statistics: in the second round of FT.SEARCH, the encoded statistics of all shards.
+        statistics: in the second pass of FT.SEARCH, the encoded statistics of all shards.
         checksum: that of the definition to which `statistics` belong.
     """
 

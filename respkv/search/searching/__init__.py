@@ -3,15 +3,15 @@
 - A *hit* is a document that a shard returns, with what orders it and the fields to reply with.
 - The *result page* is the part of the ordered documents that LIMIT asks for.
 - A *contender* is a document that is among the best of its shard for some statistics (`contenders`).
-- A *second round* repeats the request with the statistics of all shards, by which each shard can rank its documents.
+- A *second pass* repeats the request with the statistics of all shards, by which each shard can rank its documents.
   It is needed if a shard has too many contenders to return, and one that it has left out could be on the page.
 
 Each shard returns every hit that could be on the page (`shard`), and the client's node orders these (`merge`). Ties are
 broken by key. A request that exceeds a limit (`limits`) fails; its result is never truncated.
 """
 
-from respkv.search.searching.merge import reply, statistics_for_second_round
+from respkv.search.searching.merge import reply, statistics_for_second_pass
 from respkv.search.searching.request import Request, parse
 from respkv.search.searching.shard import ShardResult, run
 
-__all__ = ["Request", "ShardResult", "parse", "reply", "run", "statistics_for_second_round"]
+__all__ = ["Request", "ShardResult", "parse", "reply", "run", "statistics_for_second_pass"]

@@ -24,8 +24,8 @@ from respkv.search.view import View
 def contenders(selection: Selection, count: int, numbers_max: int, view: View) -> list[int]:
     """The documents that fewer than `count` others dominate, in the order of their scores on this shard.
 
-    If there are more than `numbers_max`, it returns more than that many documents, which are the best on this shard.
-    Of those with equal evidence, only `count` are ever returned.
+    If these exceed `numbers_max`, it instead returns the `numbers_max + 1` documents with the best scores on this
+    shard, with at most `count` of any one evidence.
     """
     equals: defaultdict[Evidence, list[int]] = defaultdict(list)
     scores: dict[Evidence, float] = {}

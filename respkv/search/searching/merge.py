@@ -20,16 +20,16 @@ _decode_fields: Final = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 _ID, _SCORE, _SORT_KEY, _FIELDS, _VALUES = map(Simple, b"id score sortkey extra_attributes values".split())
 
 
-def statistics_for_second_round(results: list[ShardResult]) -> bytes:
+def statistics_for_second_pass(results: list[ShardResult]) -> bytes:
     return msgspec.msgpack.encode(scoring.combined([result.statistics for result in results]))
 
 
 def reply(request: Request, results: list[ShardResult]) -> Reply:
-    """Takes one result from each shard. Raises RespError if the page exceeds a limit or needs a second round."""
+    """Takes one result from each shard. Raises RespError if the page exceeds a limit or needs a second pass."""
     total = sum(result.total for result in results)
     statistics = request.statistics or scoring.combined([result.statistics for result in results])
     if _may_lack_hits(request, results, statistics):
-        raise errors.needs_second_round()
+        raise errors.needs_second_pass()
     hits = sorted([hit for result in results for hit in result.hits], key=attrgetter("key"))
     if isinstance(request.query, Nearest):
         total = min(total, request.query.count)

@@ -28,7 +28,7 @@ class Request:
     Attributes:
         keys: the keys of INKEYS, or None for all documents.
         returned: the source of each field of RETURN, by its name in the reply. It is empty for all fields.
-        statistics: in a second round, those by which all shards and the client's node compute scores.
+        statistics: in a second pass, those by which all shards and the client's node compute scores.
     """
 
     query: Query = field(default_factory=Everything)
@@ -56,7 +56,7 @@ class Request:
 
 
 def parse(args: list[bytes], statistics: bytes | None = None) -> Request:
-    """Parses the whole command except the index's name, and the statistics of a second round. Raises RespError."""
+    """Parses the whole command except the index's name, and the statistics of a second pass. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer keys or parameters")
     words = Words(args, 2)

@@ -46,7 +46,7 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
 class ShardResult(msgspec.Struct, array_like=True):
     """`total` counts the shard's matching documents. `hits` are in no particular order.
 
-    `cutoff` is None unless contenders were left out. None of those has a higher score by the shard's `statistics`.
+    `cutoff` is the best score, by the shard's `statistics`, of the contenders that were left out; None if all fit.
     """
 
     total: int

@@ -9,6 +9,7 @@ from typing import Final
 
 from respkv import errors
 from respkv.commands.core.fanout import FanOut, Part
+from respkv.commands.search.queries import SearchCommand
 from respkv.reply import RespError
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call
@@ -24,14 +25,14 @@ from respkv.shard.state.slow_queries import NAME_BYTES
 POLL_S_MIN: Final = 0.005
 POLL_S_MAX: Final = 0.05
 _RUNNING: Final = errors.query_running()
-_NEEDS_SECOND_ROUND: Final = errors.needs_second_round()
+_NEEDS_SECOND_PASS: Final = errors.needs_second_pass()
 
 
 class IndexQueryCall(FanOutCall):
     """Polls the shards on which the query is slow (`respkv.shard.state.slow_queries`).
 
     While a shard is building the index, or the shards' results are for different definitions, the query is repeated
-    until the request timeout. It also runs the second round of FT.SEARCH.
+    until the request timeout. It also runs the second pass of FT.SEARCH.
     """
 
     __slots__ = ("_attempts", "_began_at", "_gate", "_name", "_slots", "_ticket", "_timekeeper")
@@ -67,8 +68,8 @@ class IndexQueryCall(FanOutCall):
         reply = self._merged()
         if errors.is_index_not_ready(reply) and waited_s < self._router.handles[0].timeout_s:
             self._after(POLL_S_MAX, self._repeat)
-        elif reply == _NEEDS_SECOND_ROUND:
-            self._after(0, self._begin_second_round)
+        elif reply == _NEEDS_SECOND_PASS:
+            self._after(0, self._begin_second_pass)
         else:
             self._timekeeper.waited(self.client, self._call.spec, self._call.args, waited_s)
             self._answer(reply)
@@ -89,11 +90,12 @@ class IndexQueryCall(FanOutCall):
         """Whether slots have moved since `submit`. Results from before and after that do not add up."""
         return self._router.shard_of_slot is not self._slots
 
-    def _begin_second_round(self) -> None:
+    def _begin_second_pass(self) -> None:
         if self._has_handover:
             self._repeat()
         else:
-            self.submit(self._strategy.second_round(self._call.args, self._parts, self._values))
+            assert isinstance(self._strategy, SearchCommand)
+            self.submit(self._strategy.second_pass(self._call.args, self._parts, self._values))
 
     def _poll(self) -> None:
         """Asks again the shards that are still running, and keeps the results of the others."""

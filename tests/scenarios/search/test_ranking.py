@@ -1,4 +1,4 @@
-"""A ranking over several shards is exact, also if it needs a second round."""
+"""A ranking over several shards is exact, also if it needs a second pass."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_the_page_is_that_of_the_combined_statistics(sim: Sim, cluster_view: boo
     assert [sim.connect(name, cluster_view=cluster_view)(SEARCH) for name in "abc"] == [BEST] * 3
 
 
-def test_both_rounds_may_be_slow_and_keep_their_place_in_a_pipeline(sim: Sim) -> None:
+def test_both_passes_may_be_slow_and_keep_their_place_in_a_pipeline(sim: Sim) -> None:
     slow_down_queries(sim.replica(sim.leader(0)))
     assert sim.connect("b").pipeline(SEARCH, "DEL doc:{a}0") == [BEST, 1]
 
@@ -49,36 +49,36 @@ def test_a_transaction_or_script_fails_instead_of_ranking_wrongly(sim: Sim) -> N
         assert "a transaction or script cannot do; send it as a separate command" in str(reply)
 
 
-def between_rounds(sim: Sim, monkeypatch, change: Callable[[], object]) -> Any:
-    """Returns the reply to `SEARCH`, whose second round begins after `change`."""
+def between_passes(sim: Sim, monkeypatch, change: Callable[[], object]) -> Any:
+    """Returns the reply to `SEARCH`, whose second pass begins after `change`."""
     held = []
     with monkeypatch.context() as patch:
-        patch.setattr(IndexQueryCall, "_begin_second_round", lambda *arguments: held.append(arguments))
+        patch.setattr(IndexQueryCall, "_begin_second_pass", lambda *arguments: held.append(arguments))
         wire = sim.send("b", SEARCH)
         sim.run_until(lambda: held)
     change()
-    sim.act("b", lambda: IndexQueryCall._begin_second_round(*held[0]))
+    sim.act("b", lambda: IndexQueryCall._begin_second_pass(*held[0]))
     return wire.reply()
 
 
-def test_the_second_round_finds_a_term_that_the_statistics_lack(sim: Sim, monkeypatch) -> None:
-    reply = between_rounds(sim, monkeypatch, lambda: sim.call("a", "HSET doc:new t black"))
+def test_the_second_pass_finds_a_term_that_the_statistics_lack(sim: Sim, monkeypatch) -> None:
+    reply = between_passes(sim, monkeypatch, lambda: sim.call("a", "HSET doc:new t black"))
     assert reply == [30, b"doc:new", b"doc:{a}0"]
 
 
 def test_the_hits_are_merged_by_the_statistics_that_the_shards_were_given(sim: Sim, monkeypatch) -> None:
     writes = [f"HSET doc:{{two}}{number} t blue" for number in range(40)]  # makes `red` the rarer word
-    assert between_rounds(sim, monkeypatch, lambda: sim.connect("a").pipeline(*writes)) == [69, *BEST[1:]]
+    assert between_passes(sim, monkeypatch, lambda: sim.connect("a").pipeline(*writes)) == [69, *BEST[1:]]
 
 
 def test_the_statistics_are_not_used_for_another_index(sim: Sim, monkeypatch) -> None:
     writes = ["HSET new:1 t blue", "HSET new:2 t blue", "HSET new:3 t red"]
     sim.connect("a").pipeline("FT.CREATE new PREFIX 1 new: SCHEMA t TEXT", *writes)
-    assert between_rounds(sim, monkeypatch, lambda: sim.call("a", "FT.ALIASUPDATE live new")) == [3, b"new:3", b"new:1"]
+    assert between_passes(sim, monkeypatch, lambda: sim.call("a", "FT.ALIASUPDATE live new")) == [3, b"new:3", b"new:1"]
 
 
 def test_the_query_starts_again_if_slots_have_moved_to_a_new_shard(sim: Sim, monkeypatch) -> None:
     sim.connect("a").pipeline(*(f"HSET doc:{number} t red" for number in range(40)))
     monkeypatch.setattr(scoring, "growth_max", lambda *_: math.inf)  # these even out the shards
-    reply = between_rounds(sim, monkeypatch, lambda: sim.operate("ADD-SHARD 3"))
+    reply = between_passes(sim, monkeypatch, lambda: sim.operate("ADD-SHARD 3"))
     assert reply == [69, *BEST[1:]]

@@ -230,7 +230,7 @@ def skewed() -> Shards:
 def test_a_shard_returns_documents_that_are_best_only_by_the_combined_statistics() -> None:
     search = skewed()
     assert keys_of(search("red|blue LIMIT 0 20")) == keys_of(search("blue LIMIT 0 20"))
-    assert search.rounds == 1
+    assert search.passes == 1
 
 
 def test_a_shard_loads_few_documents_for_a_small_page() -> None:
@@ -243,19 +243,19 @@ def test_a_shard_loads_few_documents_for_a_small_page() -> None:
 
 
 @pytest.mark.parametrize(("limit", "value"), [("SURPLUS_MAX", 1), ("RESULT_BYTES_MAX", 1700)])
-def test_too_many_contenders_take_a_second_round(limit: str, value: int, monkeypatch) -> None:
+def test_too_many_contenders_take_a_second_pass(limit: str, value: int, monkeypatch) -> None:
     search, line = skewed(), "red|blue WITHSCORES LIMIT 0 2"
     expected = search(line).resp2
     monkeypatch.setattr(limits, limit, value)
-    assert (search(line).resp2, search.rounds) == (expected, 2)
+    assert (search(line).resp2, search.passes) == (expected, 2)
     assert [len(result.hits) for result in search.results] == [2, 2, 2]
 
 
-def test_no_second_round_is_needed_if_the_omitted_contenders_are_far_behind(monkeypatch) -> None:
+def test_no_second_pass_is_needed_if_the_omitted_contenders_are_far_behind(monkeypatch) -> None:
     hashes, line = texts(2000, b"a1 a2 a3 a4 a5 a6 pad".split()), "a1|a2|a3|a4|a5|a6 WITHSCORES LIMIT 0 3"
     one, several = (Shards("t TEXT", hashes, count) for count in (1, 3))
     monkeypatch.setattr(limits, "SURPLUS_MAX", 100)
-    assert (several(line).resp2, several.rounds) == (one(line).resp2, 1)
+    assert (several(line).resp2, several.passes) == (one(line).resp2, 1)
     assert all(result.cutoff is not None for result in several.results)
 
 
@@ -295,7 +295,7 @@ def test_a_ranked_page_that_does_not_fit_is_refused_and_not_truncated(monkeypatc
         "t TEXT", {key: {b"t": b"red " + b"pad " * at, b"blob": bytes(4000)} for at, key in enumerate(keys)}, 2
     )
     monkeypatch.setattr(limits, "RESULT_BYTES_MAX", 10_000)
-    assert (keys_of(search("red LIMIT 0 2")).encode().split(), search.rounds) == (keys[:2], 1)
+    assert (keys_of(search("red LIMIT 0 2")).encode().split(), search.passes) == (keys[:2], 1)
     assert "limit of 10000 bytes" in error_of(search("red LIMIT 0 4"))
 
 
