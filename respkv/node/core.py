@@ -51,7 +51,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.repair import open_journal
+from respkv.shard.replica.journal_opening import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.shard.replica.snapshots import RateLimit
 from respkv.system.clock import Clock

@@ -19,7 +19,7 @@ from respkv.raft.log import NO_OP, VoterStatus
 from respkv.shard.protocol.legacy import Guarded
 from respkv.shard.protocol.runs import LargePut, Ops, Puts
 from respkv.shard.protocol.transaction import EXEC_OP, Watched, exec_args
-from respkv.shard.replica.repair import open_journal
+from respkv.shard.replica.journal_opening import open_journal
 from respkv.storage.record import STRING, Record, encode_puts, fingerprint_of
 from respkv.system.clock import Clock
 from tests.sim import model

@@ -10,7 +10,7 @@ from respkv.fileio.disk import Disk
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.shard.replica.repair import open_journal
+from respkv.shard.replica.journal_opening import open_journal
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask
 from respkv.tunables import DEFAULT_TUNABLES

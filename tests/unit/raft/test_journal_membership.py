@@ -18,7 +18,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import ForeignJournal, read_logs
 from respkv.raft.log import Tombstone, VoterStatus
 from respkv.raft.segment import list_segments
-from respkv.shard.replica.repair import open_journal
+from respkv.shard.replica.journal_opening import open_journal
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import stopped_clock
 from tests.support.fault_disk import FaultDisk

@@ -18,7 +18,8 @@ from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt
 from respkv.shard.pipeline.callers import Caller
-from respkv.shard.replica.repair import StartError, open_journal, quarantine_directory
+from respkv.shard.replica.journal_opening import open_journal
+from respkv.shard.replica.repair import StartError, quarantine_directory
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.damaged_replica import lay_out
