@@ -64,7 +64,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         shortages: the resources that `no_room` is about: "disk", "memory" or "files". Earlier releases omit them.
         is_disk_critical: less than half of its `disk-headroom-bytes` is free.
         handover_problem: why it has postponed the running migration's handover as shard 0's leader, if it has.
-        building: the shards whose search indexes it is building, so that it could not answer queries as their leader.
+        unready: the shards that leader placement must not give to it: those whose search indexes it is building, and
+            shard 0 while it cannot reach another shard's leader.
+        unreachable: the nodes of its map that it is not connected to. Releases up to 0.3.0 omit them.
     """
 
     is_marked: bool = False
@@ -84,7 +86,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     shortages: tuple[str, ...] = ()
     is_disk_critical: bool = False
     handover_problem: str = ""
-    building: tuple[int, ...] = ()
+    unready: tuple[int, ...] = msgspec.field(default=(), name="building")
+    unreachable: tuple[str, ...] = ()
 
     def is_marked_for(self, version: int) -> bool:
         """Returns whether releases that do not support the cluster version `version` refuse the node's directory."""

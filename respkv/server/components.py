@@ -59,6 +59,7 @@ from respkv.server.host.log_pages import LogPages
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits
+from respkv.server.limits.connectivity import Connectivity
 from respkv.server.limits.degradation import Degradation
 from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
@@ -334,6 +335,7 @@ class ServerComponents:
         self.evictor = Evictor(handles, self.replicas, messenger, self.timekeeper.latency.note, clock)
         self.disk_space = DiskSpaceMonitor(config, node.disk, handles)
         self.degradation = Degradation(self.node, node.replicas, self.disk_space, self.evictor, clock)
+        self.connectivity = Connectivity(self.node, node.replicas, maps, clock)
         self.shared_users = SharedUsers(
             self.access,
             handles[users.SHARD],
@@ -342,7 +344,7 @@ class ServerComponents:
             node.worker,
             node.disk,
         )
-        self.changes = MembershipChanges(
+        self.changes: MembershipChanges = MembershipChanges(
             config.config,
             maps,
             handles,
@@ -401,7 +403,8 @@ class ServerComponents:
         self.notifier.update_subscription()
 
     def _extend_report(self, report: Report) -> Report:
-        return self.migrations.extend_report(self.degradation.extend_report(report))
+        report = self.connectivity.extend_report(self.degradation.extend_report(report), self.changes.view())
+        return self.migrations.extend_report(report)
 
     def _wake_migrations(self) -> None:
         self.migrations.wake_if_active()

@@ -204,7 +204,9 @@ class Server(ServerComponents):
             self.evictor.poll()
             self.tracking.evict()
             self.remove_expired()
-        self.degradation.tick(self.changes.view())
+        view = self.changes.view()
+        self.degradation.tick(view)
+        self.connectivity.tick(view)
         self.readiness.tick()
 
     def maintain(self) -> None:

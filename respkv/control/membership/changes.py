@@ -86,7 +86,7 @@ class MembershipChanges(Service):
         cluster_id: returns the cluster id stored in the node's data directory, or "".
         new_id: returns a random cluster id.
         incarnation: the random id of the node's journal.
-        extend_report: adds the node's shortages and the state of the running migration to its report.
+        extend_report: adds the node's shortages, missing links and the state of the running migration to its report.
         on_progress: called after an event that the next `tick` would act on.
     """
 

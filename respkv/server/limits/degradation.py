@@ -90,7 +90,7 @@ class Degradation:
         cause = " and ".join(CAUSES[resource] for resource in shortages)
         building = tuple(shard for shard, replica in self._replicas.items() if replica.machine.indexes.is_building)
         is_critical = self._disk.is_critical
-        return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical, building=building)
+        return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical, unready=building)
 
     def tick(self, view: ReportView) -> None:
         """Applies the rules to the latest reports. Call it about ten times per second."""
@@ -102,7 +102,7 @@ class Degradation:
         for replica in self._replicas.values():
             group, handle = replica.group, replica.handle
             group.degraded = degraded
-            replica.transfers.building = {node for node, each in view.reports.items() if group.shard in each.building}
+            replica.transfers.unready = {node for node, each in view.reports.items() if group.shard in each.unready}
             has_substitute = self._node in degraded and _has_healthy_voter(group, view)
             group.elections.campaigns_last = has_substitute
             is_waived = has_substitute and self._node in confirmed

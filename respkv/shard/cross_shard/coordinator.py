@@ -4,9 +4,8 @@ Shard 0's other writes wait until a round ends. So that a failed shard does not 
 as unavailable until it answers a probe. Transactions that need it are refused without being executed, and the node that
 the client is connected to resubmits them.
 
-A shard may be unreachable only because the link to its leader has failed. A coordinator that cannot reach a shard for
-`UNREACHABLE_TICKS` ticks of the node's timer therefore transfers shard 0's leadership, because another replica may
-still reach that shard.
+A shard may be unreachable only because the link to its leader has failed. `respkv.server.limits.connectivity` then
+transfers shard 0's leadership to a replica that still reaches it.
 """
 
 from __future__ import annotations
@@ -44,9 +43,6 @@ from respkv.shard.protocol.operations import can_run, growth_of
 
 log = structlog.get_logger()
 
-UNREACHABLE_TICKS: Final = 20  # longer than an ordinary failover
-TRANSFER_BACKOFF_TICKS: Final = 100  # between two such transfers from one node, because the shard may simply be down
-
 _DEPOSED: Final = "has changed its leader during the transaction"
 _DECLINED: Final = (
     "is busy with a slow command, an earlier transaction or a handover, or has stopped waiting for shard 0"
@@ -79,9 +75,6 @@ class TransactionCoordinator:
         self._decided_in = -1  # the term
         self.states: defaultdict[int, TransactionState] = defaultdict(TransactionState)
         self._unavailable: dict[int, str] = {}  # with the cause
-        self._unreachable_since: dict[int, int] = {}  # the tick at which a transaction first found no leader
-        self._ticks = 0
-        self._may_transfer_at = 0
 
     # -- called by the execution
 
@@ -110,8 +103,6 @@ class TransactionCoordinator:
     def _participant_for(self, shard: int) -> str | None:
         """Returns the node to which a transaction's commands for `shard` go, or None if the shard is unavailable."""
         node = self._leader_of(shard)
-        if node is None:
-            self._unreachable_since.setdefault(shard, self._ticks)
         return None if shard in self._unavailable else node
 
     def _leader_of(self, shard: int) -> str | None:
@@ -246,17 +237,13 @@ class TransactionCoordinator:
 
     def tick(self) -> None:
         """Sends keepalives and probes, and aborts the round if a participant is silent or no longer leads."""
-        self._ticks += 1
         self.pacer.reset()
         role = self._home.leader_role
         if role is None or not self._home.leads:
             self._decided = None
             self._unavailable.clear()
-            self._unreachable_since.clear()
             return
         self._forget_removed_shards()
-        if self._unreachable_since and not role.is_suspended:
-            self._review_unreachable()
         for shard in sorted(self._unavailable):
             self._probe(shard)
         if self._decided is not None and self._decided_in == self._home.leadership.term:
@@ -275,25 +262,6 @@ class TransactionCoordinator:
                 self._lose(current, branch, _DEPOSED)
 
     def _forget_removed_shards(self) -> None:
-        for shard in self._unavailable.keys() | self._unreachable_since.keys():
+        for shard in list(self._unavailable):
             if self._handles[shard].leadership.is_shard_removed:
-                self._unavailable.pop(shard, None)
-                self._unreachable_since.pop(shard, None)
-
-    def _review_unreachable(self) -> None:
-        """Transfers leadership if a shard that a transaction needed still has no reachable leader."""
-        for shard, since in list(self._unreachable_since.items()):
-            if self._leader_of(shard) is not None:
-                del self._unreachable_since[shard]
-            elif self._ticks >= max(since + UNREACHABLE_TICKS, self._may_transfer_at):
-                del self._unreachable_since[shard]
-                self._transfer_leadership(shard)
-
-    def _transfer_leadership(self, unreachable: int) -> None:
-        group = self._home.group
-        assert group is not None
-        target = group.successor()
-        if target is not None and group.transferring is None:
-            self._may_transfer_at = self._ticks + TRANSFER_BACKOFF_TICKS
-            log.info("coordinator_cannot_reach_shard", shard=unreachable, leadership_to=target)
-            group.transfer(target)
+                del self._unavailable[shard]

@@ -1,12 +1,24 @@
-"""Starts the leadership transfers of one replica: for placement, on a degraded or corrupt node, and before a shutdown.
+"""Starts the leadership transfers of one replica. `respkv.raft.elections` carries them out.
 
 Leader placement (`Placement`) chooses the node that should lead: the shard's first replica, or the node through which
-most commands arrive. `respkv.raft.elections` carries out a transfer. A degraded node
-(`respkv.server.limits.degradation`) receives leadership only from a leader that must go and has no other successor.
+most commands arrive. Every other transfer has a cause on the node that gives up leadership. Placement must not undo it
+while that cause persists, so the next leader has to know the cause:
+
+| cause                                 | the next leader knows it from | decided in                          |
+| ------------------------------------- | ----------------------------- | ----------------------------------- |
+| the node is degraded                  | `Group.degraded`              | `respkv.server.limits.degradation`  |
+| shard 0's leader cannot reach a shard | `worse_connected`, `unready`  | `respkv.server.limits.connectivity` |
+| the node is shutting down             | `Elections.stopping_peers`    | `prepare_shutdown`                  |
+| the replica is being removed          | the shard's target replicas   | `respkv.raft.reconfiguration`       |
+
+`FAILOVER` has no lasting cause. For a cause that the next leader does not know, `Placement` backs off exponentially.
+
+A degraded node receives leadership only from a leader that must go and has no other successor.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 import structlog
@@ -21,6 +33,7 @@ log = structlog.get_logger()
 
 RETRY_S: Final = 1.0
 DEGRADED_RETRY_S: Final = 3.0  # a failed transfer pauses writes for one election timeout
+CUT_OFF_RETRY_S: Final = 10.0  # a successor that does not report its links may be no better
 PLACEMENT_LAG_ENTRIES: Final = 1000  # a follower that lags by this much is not made leader for placement
 
 
@@ -28,19 +41,21 @@ class LeaderTransfers:
     """Decides when a replica that leads transfers its leadership, and to which node.
 
     Attributes:
-        building: the nodes that are building the shard's search indexes, for example after a restart.
+        unready: the nodes that report that placement must not give them the shard (`Report.unready`).
+        worse_connected: the nodes that lack a link which this node has.
     """
 
     def __init__(self, shard: Shard, node: str, group: Group, handle: ShardHandle, role: LeaderRole) -> None:
         self.placement = Placement(shard.replicas, handle.tunables)
-        self.building: set[str] = set()
+        self.unready: set[str] = set()
+        self.worse_connected: set[str] = set()
         self._shard = shard
         self._node = node
         self._group = group
         self._handle = handle
         self._role = role
         self._now = group.clock.now
-        self._elected_at = self._retry_at = self._now()
+        self._elected_at = self._retry_at = self._cut_off_retry_at = self._now()
 
     def follow(self, shard: Shard) -> None:
         """Takes the shard's new list of replicas from `shard`, after the cluster topology has changed."""
@@ -51,14 +66,17 @@ class LeaderTransfers:
         """Restarts leader placement after this replica has become the leader."""
         self._elected_at = self._retry_at = self._now()
         self._handle.take_command_counts()
-        self.placement.begin(self._node, self._group.elections.transferred_by, self._elected_at)
+        elections = self._group.elections
+        if elections.transferred_by in elections.stopping_peers:  # that cause ends with the node's restart
+            self.placement.forget_transfer()
+        self.placement.begin(self._node, elections.transferred_by, self._elected_at)
 
     def place_leader(self, *, follow_clients: bool) -> None:
         """Transfers leadership to the node that `Placement` chooses.
 
-        The transfer waits until that node has caught up and built its indexes, this replica has led for
-        `placement_tenure_min_s`, and no slow command is still executing here. Without `follow_clients`, the shard's
-        first replica is always chosen.
+        The transfer waits until that node has caught up, is ready and has all of this node's links, this replica has
+        led for `placement_tenure_min_s`, and no slow command is still executing here. Without `follow_clients`, the
+        shard's first replica is always chosen.
         """
         group, placement, now = self._group, self.placement, self._now()
         if not group.leader or group.transferring is not None or self._role.is_suspended:
@@ -70,7 +88,7 @@ class LeaderTransfers:
         target = placement.target
         if now - self._elected_at < self._handle.tunables.placement_tenure_min_s or placement.is_backing_off(now):
             return
-        if self._is_fit(target) and target not in self.building:
+        if self._is_fit(target) and target not in self.unready and target not in self.worse_connected:
             event = "leadership_returned" if target == self._shard.replicas[0] else "leadership_follows_clients"
             log.info(event, shard=self._shard.id, to=target)
             placement.note_transfer(now)
@@ -81,11 +99,25 @@ class LeaderTransfers:
         group, now = self._group, self._now()
         if not group.leader or group.transferring is not None or self._role.is_suspended or now < self._retry_at:
             return
-        target = next((name for name in self._shard.replicas if self._is_fit(name) and group.is_responsive(name)), None)
+        target = min(self._fit_replicas(), key=self.worse_connected.__contains__, default=None)
         if target is not None:
             self._retry_at = now + DEGRADED_RETRY_S
             log.warning("leadership_given_up", shard=self._shard.id, to=target, reason=cause)
             group.transfer(target)
+
+    def leave_cut_off_node(self, unreachable: int, candidates: Collection[str]) -> None:
+        """Transfers leadership to one of the `candidates`, which may reach the leader of the shard `unreachable`.
+
+        The successor must be fit and have all of this node's links, because it might otherwise hand leadership back.
+        """
+        group, now = self._group, self._now()
+        if not group.leader or group.transferring is not None or self._role.is_suspended:
+            return
+        able = [name for name in self._fit_replicas() if name in candidates and name not in self.worse_connected]
+        if able and now >= self._cut_off_retry_at:
+            self._cut_off_retry_at = now + CUT_OFF_RETRY_S
+            log.info("coordinator_cannot_reach_shard", shard=unreachable, leadership_to=able[0])
+            group.transfer(able[0])
 
     def degraded_successor(self, to: str | None = None) -> str | None:
         """Returns the node to which `start(to)` would transfer leadership if only that one is degraded, else None."""
@@ -121,6 +153,9 @@ class LeaderTransfers:
         if not self._group.leader:
             return None
         return self._group.successor() if to is None else to if self._may_lead(to) else None
+
+    def _fit_replicas(self) -> list[str]:
+        return [name for name in self._shard.replicas if self._is_fit(name) and self._group.is_responsive(name)]
 
     def _is_fit(self, name: str) -> bool:
         """Whether node `name` can take over without delay, and would keep the leadership."""

@@ -6,7 +6,9 @@ returns when that load ends. Cluster-aware clients connect to the leader whereve
 first replica.
 
 Only the leader sees all commands, so each new leader starts without history. A node that has just transferred
-leadership does not get it back immediately, because it may be about to stop.
+leadership does not get it back immediately, because it may be about to stop. A transfer *bounces* if its target soon
+hands leadership back. The cause may be unknown here, such as a link that keeps failing or a node of an earlier release,
+so each consecutive bounce doubles the backoff.
 """
 
 from __future__ import annotations
@@ -18,6 +20,8 @@ from respkv.tunables import Tunables
 MOVE_SHARE = 0.75  # the share of commands that attracts leadership to a node
 STAY_SHARE = 0.5  # the share that keeps it there
 AGREEING_SAMPLES = 2  # consecutive samples that must agree
+BOUNCE_BACKOFFS = 3  # a transfer has bounced if leadership is back within this many times `placement_backoff_s`
+BACKOFF_DOUBLINGS_MAX = 5
 
 
 class Placement:
@@ -35,6 +39,8 @@ class Placement:
         self._agreed = 0
         self._sampled_at = self._busy_at = 0.0
         self._backoff_until: dict[str, float] = {}
+        self._last_transfer: tuple[str, float] | None = None  # its target and time
+        self._bounces = 0  # consecutive ones
 
     def follow(self, replicas: tuple[str, ...]) -> None:
         """Sets the shard's replicas after a membership change. They may include nodes that are not voters yet, to
@@ -51,8 +57,16 @@ class Placement:
         self._agreed = 0
         self._sampled_at = self._busy_at = now
         self._backoff_until = {}
+        self._bounces = min(self._bounces + 1, BACKOFF_DOUBLINGS_MAX) if self._has_bounced(transferred_by, now) else 0
+        self.forget_transfer()
         if transferred_by is not None:
-            self._backoff_until[transferred_by] = now + self._tunables.placement_backoff_s
+            self._backoff_until[transferred_by] = now + self._tunables.placement_backoff_s * 2**self._bounces
+
+    def _has_bounced(self, transferred_by: str | None, now: float) -> bool:
+        if self._last_transfer is None:
+            return False
+        target, at = self._last_transfer
+        return target == transferred_by and now - at < BOUNCE_BACKOFFS * self._tunables.placement_backoff_s
 
     def is_due(self, now: float) -> bool:
         """Whether it is time to call `sample` with the next command counts."""
@@ -91,3 +105,8 @@ class Placement:
     def note_transfer(self, now: float) -> None:
         """Records a leadership transfer to `target`, so that a failed one is not retried for `placement_backoff_s`."""
         self._backoff_until[self.target] = now + self._tunables.placement_backoff_s
+        self._last_transfer = self.target, now
+
+    def forget_transfer(self) -> None:
+        """Keeps the last transfer from counting as a bounce."""
+        self._last_transfer = None

@@ -13,6 +13,7 @@ import redis
 from respkv.commands.core.fanout import MSET
 from respkv.keyspace.system import PAGES_BUCKET
 from respkv.net.schema import BadMessage
+from respkv.node.core import TICK_S
 from respkv.peers import codec
 from respkv.server.dispatch import cross_shard
 from respkv.shard.cross_shard.messages import Available, Execute, Executed, Outcome, Probe, Unavailable
@@ -37,6 +38,10 @@ def test_concurrent_transactions_share_rounds_and_single_shard_commands_use_none
     assert len(set(node.client.mget(node.b, node.c))) == 1
 
 
+def cross_shard_ticks(node: Node) -> int:
+    return (node.core._ticks - 1) // round(node.service.tick_interval_s / TICK_S)
+
+
 def delay_a_round(node: Node) -> list[Wire]:
     """Commits a round while another transaction waits, and drops the message that reports the round as settled.
 
@@ -49,8 +54,8 @@ def delay_a_round(node: Node) -> list[Wire]:
         sim.run_until(lambda: home.batched + sum(len(batch.sinks) for batch in home.inflight.queue) == waiting)
         return client
 
-    ticks = node.service.coordinator._ticks
-    sim.run_until(lambda: node.service.coordinator._ticks > ticks)  # the next tick ends the delay
+    ticks = cross_shard_ticks(node)
+    sim.run_until(lambda: cross_shard_ticks(node) > ticks)  # the next tick ends the delay
     node.drops = lambda message: isinstance(message, Executed | Available)
     first = node.send(mset)
     executed = node.wait_for(Executed)
@@ -66,10 +71,10 @@ def delay_a_round(node: Node) -> list[Wire]:
 
 
 def test_transactions_that_arrive_while_a_round_settles_share_the_next_round(node: Node) -> None:
-    waiting, ticks = delay_a_round(node), node.service.coordinator._ticks
+    waiting, ticks = delay_a_round(node), cross_shard_ticks(node)
     node.sim.act("a", lambda: node.deliver("a", Available(1)))
     assert [client.reply() for client in waiting] == [b"OK", b"OK"]
-    assert (node.stats.rounds, node.service.coordinator._ticks) == (2, ticks)
+    assert (node.stats.rounds, cross_shard_ticks(node)) == (2, ticks)
 
 
 def test_the_next_round_begins_even_if_a_shard_does_not_report_that_it_has_settled(node: Node) -> None:

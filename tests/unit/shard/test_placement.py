@@ -6,7 +6,7 @@ from math import ceil
 
 import pytest
 
-from respkv.shard.replica.placement import AGREEING_SAMPLES, Placement
+from respkv.shard.replica.placement import AGREEING_SAMPLES, BOUNCE_BACKOFFS, Placement
 from respkv.tunables import DEFAULT_TUNABLES
 
 REPLICAS = ("a", "b", "c")
@@ -135,3 +135,23 @@ def test_reset_target_selects_the_preferred_replica_immediately() -> None:
     assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
     leader.placement.reset_target()
     assert leader.placement.target == "a"
+
+
+def backoff_after_transfer(leader: Leader, back_after_s: float, returned_by: str = "a") -> float:
+    """Lets b transfer leadership to a and get it back, and returns how long it then keeps it."""
+    leader.placement.reset_target()
+    leader.placement.note_transfer(leader.now)
+    leader.now = since = leader.now + back_after_s
+    leader.lead("b", returned_by)
+    leader.placement.reset_target()
+    while leader.placement.is_backing_off(leader.now):
+        leader.now += 1
+    return (leader.now - since) / BACKOFF_S
+
+
+def test_each_consecutive_bounce_doubles_the_backoff_up_to_a_limit() -> None:
+    leader = Leader("b", "a")
+    assert [backoff_after_transfer(leader, 2) for _ in range(6)] == [2, 4, 8, 16, 32, 32]
+    assert backoff_after_transfer(leader, BOUNCE_BACKOFFS * BACKOFF_S) == 1
+    assert backoff_after_transfer(leader, 2, returned_by="c") == 0
+    assert backoff_after_transfer(leader, 2) == 2
