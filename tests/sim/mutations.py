@@ -64,6 +64,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     backup_mutations,
     cluster_mutations,
     cross_shard_mutations,
+    cut_link_mutations,
     degraded_mutations,
     forwarding_mutations,
     gate_mutations,

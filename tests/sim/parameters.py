@@ -57,6 +57,7 @@ MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
 LARGE_CLUSTER_FROM = 390_000_000  # the first of those seeds with `LARGE_CLUSTER_NODES` nodes
 LARGE_CLUSTER_NODES = 30
 DEGRADED_FROM = 400_000_000  # the first seed with degraded nodes
+CUT_LINK_FROM = 500_000_000  # the first seed in which a link stays cut
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -122,6 +123,7 @@ class Parameters:
     inherits: bool = False  # the journals start with uncommitted entries of version 0.1.0
     mistakes: bool = False  # an operator mixes up the nodes' directories
     degrades: bool = False  # nodes run short of disk space
+    keeps_link_cut: bool = False  # after the other faults, one link is cut until leadership has settled
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
     request_s: float = 1.0  # the maximum time between two requests
@@ -256,7 +258,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
         parameters = _with_changes(_with_mistakes(_with_more_kinds(parameters, seed), seed), seed)
         parameters = _with_migrations(_with_cross_shard_workload(parameters, seed), seed)
-        parameters = _with_degraded_nodes(parameters, seed)
+        parameters = _with_cut_link(_with_degraded_nodes(parameters, seed), seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -399,6 +401,19 @@ def _with_degraded_nodes(parameters: Parameters, seed: int) -> Parameters:
         return parameters
     faults = {name: share * sum(parameters.faults.values()) for name, share in DEGRADATION.items()}
     return replace(parameters, degrades=True, faults=parameters.faults | faults, leader_stays=False)
+
+
+def _with_cut_link(parameters: Parameters, seed: int) -> Parameters:
+    """Keeps a link cut in the 100 million seeds from `CUT_LINK_FROM` on, and in 3 of 29 higher ones."""
+    if seed < CUT_LINK_FROM or (seed >= CUT_LINK_FROM + CHANGES_FROM and seed % 29 >= 3):
+        return parameters
+    parameters = replace(parameters, keeps_link_cut=True, leader_stays=False)
+    if parameters.requests or parameters.inherits:  # these have chosen their own shapes
+        return parameters
+    nodes, shards, replicas = random.Random(f"cut link {seed}").choice(
+        ((3, 2, 3), (3, 3, 3), (4, 4, 3), (5, 3, 3), (5, 5, 3), (5, 3, 5))
+    )
+    return replace(parameters, nodes=nodes, shards=shards, replicas=replicas, steps=min(parameters.steps, 10))
 
 
 def _with_large_cluster(parameters: Parameters) -> Parameters:

@@ -9,7 +9,7 @@ from typing import Any
 
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.keyspace.hash_slot import slot_of
-from tests.sim import degraded, directed, disk, list_check, model, operator_mistakes, seams, watch_check
+from tests.sim import cut_link, degraded, directed, disk, list_check, model, operator_mistakes, seams, watch_check
 from tests.sim.aimed_faults import AimedFaults
 from tests.sim.changes import Operator
 from tests.sim.clients import Client
@@ -115,6 +115,8 @@ def _run(world: World) -> None:
         degraded.check_availability(world)
     operator.finish()
     _serve_all(world)
+    if parameters.keeps_link_cut:
+        cut_link.check_availability(world)
     last_reads = _read_all(world)
     _check_converged(world)
     if world.event_log.counts["command_failed"]:

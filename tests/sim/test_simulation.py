@@ -21,6 +21,7 @@ from tests.sim.mutations import scripted
 from tests.sim.parameters import (
     CHANGES_FROM,
     CROSS_SHARD_FROM,
+    CUT_LINK_FROM,
     DEGRADED_FROM,
     LARGE_CLUSTER_FROM,
     MIGRATIONS_FROM,
@@ -33,6 +34,7 @@ CROSS_SHARD_SEEDS = range(CROSS_SHARD_FROM + 47, CROSS_SHARD_FROM + 57)
 MIGRATION_SEEDS = range(MIGRATIONS_FROM + 5, MIGRATIONS_FROM + 12)
 LARGE_CLUSTER_SEED = LARGE_CLUSTER_FROM + 1
 DEGRADED_SEEDS = range(DEGRADED_FROM, DEGRADED_FROM + 4)
+CUT_LINK_SEEDS = range(CUT_LINK_FROM, CUT_LINK_FROM + 6)
 MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
@@ -92,6 +94,14 @@ def test_shards_stay_writable_with_a_degraded_node() -> None:
     result = simulate("seeds", str(DEGRADED_SEEDS.start), str(DEGRADED_SEEDS.stop))
     assert result.returncode == 0, result.stdout + result.stderr
     for event in ("node_degraded", "leadership_given_up", "writable despite a degraded node"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_leadership_settles_while_a_link_stays_cut() -> None:
+    result = simulate("seeds", str(CUT_LINK_SEEDS.start), str(CUT_LINK_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("coordinator_cannot_reach_shard", "leadership settled", "writable despite a cut link"):
         assert event in last_line(result)
 
 
