@@ -10,8 +10,10 @@ still expect them here.
 - Either is refused once on a connection that was given a map whose masters no longer suffice.
 - A replica answers reads for the shards that it is listed for, and refuses to flush them with READONLY.
 
-A node that is still a master cannot tell that a map is outdated if all of the client's connections are newer
-than the change.
+A connection that has not asked for the map may be newer than its client's map, by any amount. Refusing it would not
+help, because a client that has reloaded its map opens such connections too. A write that may apply twice, such as
+FLUSHALL, therefore covers every shard that this node may ever have been the master of. Other commands assume that the
+map was current when the connection was opened.
 """
 
 from __future__ import annotations
@@ -38,6 +40,16 @@ _POSITIONS: Final = 1 << 42  # `respkv.keyspace.cursor` uses the lower bits of a
 _TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaScript number
 
 
+def _is_repeatable_write(request: Request) -> bool:
+    """Whether the command is a write that has the same effect and reply when a shard executes it again."""
+    name, args = request.spec.name, request.args
+    if name == "function|load":
+        return b"REPLACE" in map(bytes.upper, args[2:-1])
+    if name == "function|restore":
+        return len(args) > 3 and args[3].upper() in (b"FLUSH", b"REPLACE")
+    return name in FLUSHES or name == "function|flush"
+
+
 def _covers_all_shards(spec: Spec) -> bool:
     """Whether a cluster client sends the command to only one node, as it does with all FT commands."""
     return spec.name in _ON_ALL_SHARDS or spec.group == "search"
@@ -60,6 +72,12 @@ class ViewRouter:
         self._replicated: list[int] = []
         self._mastered: set[int] = set()
         self._lost_in: dict[int, int] = {}  # by shard: the last generation in which this node lost some of its slots
+        self._unobserved: set[int] = set()  # the shards that this node holds, until it has seen their first leader
+        topology = router.topology
+        if topology.epoch > 1:  # replicas and slots may have left this node before it started
+            self._lost_in = {shard.id: 0 for shard in topology.live_shards}
+        else:
+            self._unobserved = {shard.id for shard in topology.shards_of(router.node)}
 
     # -- slot maps
 
@@ -70,6 +88,8 @@ class ViewRouter:
             self._observe_moved_slots()
         for shard in router.topology.owning_shards:
             leader = router.reachable_leader(shard)
+            if leader is not None and shard.id in self._unobserved:
+                self._observe_first_leader(shard.id)
             if leader == router.node:
                 self._mastered.add(shard.id)
             elif leader is not None and shard.id in self._mastered:
@@ -82,6 +102,13 @@ class ViewRouter:
     def is_replica_of(self, shard: int) -> bool:
         """Whether this node was listed as a replica of `shard` when `observe` was last called."""
         return shard in self._replicated
+
+    def _observe_first_leader(self, shard: int) -> None:
+        """Notes that this node may have led `shard` before it started, unless the shard is in its first term."""
+        self._unobserved.remove(shard)
+        leader = self._router.handles[shard].leader()
+        if leader is None or leader[1] != 1:
+            self._lost_in.setdefault(shard, 0)
 
     def _observe_moved_slots(self) -> None:
         before, self._shard_of_slot = self._shard_of_slot, self._router.shard_of_slot
@@ -164,6 +191,13 @@ class ViewRouter:
             return router.listed_shards()
         return self.expected_shards(session)
 
+    def _shards_in_any_map(self, session: Session) -> set[int]:
+        """Returns the shards that any slot map which the client may have assigns to this node."""
+        shards = set(self.expected_shards(session))
+        if session.known_masters is None:
+            shards |= (self._lost_in.keys() | self._unobserved).intersection(self._router.ownership.owning)
+        return shards
+
     def split(self, session: Session, request: Request) -> tuple[FanOut, list[Part]]:
         """Splits a keyless command that has passed `check`. Returns the strategy that merges the parts, and the parts.
 
@@ -173,6 +207,8 @@ class ViewRouter:
         assert strategy is not None
         is_partial = session.cluster_view and not _covers_all_shards(spec)
         shards = self._shards_for(session, spec) if is_partial else list(router.ownership.owning)
+        if is_partial and _is_repeatable_write(request):
+            shards = sorted({*shards, *self._shards_in_any_map(session)})
         if is_partial and strategy is SCAN:
             return self._split_scan(args, shards)
         if is_partial and spec.name in _ONCE_PER_SHARD and spec.is_readonly and len(router.owning_handles) > 1:

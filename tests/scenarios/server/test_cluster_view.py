@@ -79,8 +79,56 @@ def test_with_a_current_map_every_key_is_seen_once_and_a_flush_stays_on_its_node
     masters = [cluster.view(name) for name in "abc"]
     assert sorted(key for master in masters for key in scan(master)) == sorted(cluster.keys)
     assert [master("DBSIZE") for master in masters] == [5, 10, 5]
-    assert masters[1]("FLUSHALL") == b"OK"
+    assert masters[1].pipeline("CLUSTER SLOTS", "FLUSHALL")[-1] == b"OK"
     assert len(cluster.keys) == 10
+
+
+def test_a_flush_stays_on_a_node_that_has_never_led_another_shard(cluster: Cluster) -> None:
+    outdated_masters(cluster)
+    assert cluster.view("c")("FLUSHALL") == b"OK"
+    assert len(cluster.keys) == 15
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("commands", [["FLUSHALL"], ["FLUSHDB"], ["MULTI", "FLUSHALL", "EXEC"]], ids=" ".join)
+def test_a_flush_misses_no_shard_on_connections_that_are_newer_than_the_map(
+    cluster: Cluster, commands: list[str], restarts: bool
+) -> None:
+    outdated_masters(cluster)
+    if restarts:  # b forgets that it has led shard 0
+        cluster.kill("b")
+        cluster.rejoin("b")
+        cluster.lead("b", 1)
+    for name in "bc":
+        assert cluster.view(name).pipeline(*commands)[-1] in (b"OK", [b"OK"])
+    assert cluster.keys == set()
+
+
+@pytest.mark.slow
+def test_a_flush_covers_slots_that_left_the_node_before_it_restarted(cluster: Cluster) -> None:
+    begin_move(cluster, "g", target=2)
+    finish_move(cluster)
+    cluster.kill("b")
+    cluster.rejoin("b")
+    cluster.lead("b", 1)
+    assert cluster.view("b")("FLUSHALL") == b"OK"
+    assert not any(b"{g}" in key for key in cluster.keys)
+
+
+def test_functions_are_replaced_on_all_shards_on_connections_that_are_newer_than_the_map(cluster: Cluster) -> None:
+    def library(result: int) -> bytes:
+        return b"#!lua name=library\nredis.register_function('f', function() return %d end)" % result
+
+    def send_to_old_masters(*command: bytes) -> list[object]:
+        assert not any(isinstance(cluster.view(name)([b"FUNCTION", *command]), Exception) for name in "bc")
+        return [cluster.call("a", f"FCALL f 1 k{{{tag}}}") for tag in ("a", "g", "two")]
+
+    cluster.call("a", [b"FUNCTION", b"LOAD", library(1)])
+    dump = cluster.call("a", "FUNCTION DUMP")
+    outdated_masters(cluster)
+    assert send_to_old_masters(b"LOAD", b"REPLACE", library(2)) == [2, 2, 2]
+    assert send_to_old_masters(b"RESTORE", dump, b"REPLACE") == [1, 1, 1]
+    assert all("Function not found" in str(reply) for reply in send_to_old_masters(b"FLUSH"))
 
 
 @pytest.mark.parametrize("commands", [["FLUSHALL"], ["FLUSHDB"], ["MULTI", "FLUSHALL", "EXEC"]], ids=" ".join)
