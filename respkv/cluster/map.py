@@ -21,7 +21,8 @@ from respkv.keyspace.hash_slot import SLOTS
 FIRST_VERSION: Final = 1  # fixed membership; the peer messages and files of commit bf34db6
 MEMBERSHIP_VERSION: Final = 2  # online membership changes
 DOCUMENTS_VERSION: Final = 3  # JSON documents and index definitions
-NEWEST_VERSION: Final = DOCUMENTS_VERSION
+REPAIR_VERSION: Final = 4  # records that mark a key as unreadable
+NEWEST_VERSION: Final = REPAIR_VERSION
 MIGRATION_SLOTS_MAX: Final = 1024
 
 Placement = tuple[tuple[str, ...], ...]

@@ -154,7 +154,7 @@ def test_q_ends_top_and_restores_the_terminal() -> None:
         command = [*shell, *RESPKV, "top", "--every", "3600", "--url", server.url]
         top = subprocess.Popen(command, start_new_session=True, cwd=ROOT, env=environment({}) | {"TERM": "xterm"})
         try:
-            wait_until(lambda: b"cluster version 3" in read(), "top draws its first screen")
+            wait_until(lambda: b"cluster version 4" in read(), "top draws its first screen")
             os.write(controller, b"xq")
             wait_until(lambda: read() and top.poll() is not None, "top exits")
             assert (top.returncode, termios.tcgetattr(terminal)) == (0, settings)

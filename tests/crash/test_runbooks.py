@@ -35,7 +35,7 @@ def start_cluster(directory: Path, release: str = "") -> Site:
         site.run(name, f"pip install /usr/src/respkv-{release or __version__}; systemctl start respkv")
     site["n1"].write_keys()
     if not release:
-        wait_until(lambda: site.status()["version"] == 3, "the new cluster has raised its version")
+        wait_until(lambda: site.status()["version"] == 4, "the new cluster has raised its version")
     return site
 
 
@@ -245,7 +245,7 @@ def upgrade_from_the_release(directory: Path) -> None:
     site.follow("From the 0.1.0 release")
     site.follow("Raise the cluster version")
     site.expect(members=FOUNDERS, voters=FOUNDERS)
-    assert site.status()["version"] == 3
+    assert site.status()["version"] == 4
 
 
 @pytest.mark.campaign

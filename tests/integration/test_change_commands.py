@@ -33,7 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
         for node, zone in zip(cluster.nodes, "aab", strict=True):
             node.options["ZONE"] = zone
         cluster.start()
-        wait_until(lambda: all(status(node)["version"] == 3 for node in cluster.nodes), "the version is raised")
+        wait_until(lambda: all(status(node)["version"] == 4 for node in cluster.nodes), "the version is raised")
         cluster["n1"].call("SET", "key", "value")
         yield cluster
 

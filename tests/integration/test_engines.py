@@ -44,7 +44,7 @@ def bitcask_node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("node")
     sizes = {"segment_bytes": "256kb", "journal_segment_bytes": "1mb"}  # each test copies the files
     with embedded_server(directory, cluster_shards=2, **sizes) as server, server.client() as client:
-        wait_until(lambda: client.info("membership")["cluster_version"] == 3, "the node has raised its version")
+        wait_until(lambda: client.info("membership")["cluster_version"] == 4, "the node has raised its version")
         client.mset(KEYS)
         client.hset("hash", mapping=KEYS)
         client.set("expiring", "x", ex=100_000)

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from respkv.cluster.map import DOCUMENTS_VERSION, MEMBERSHIP_VERSION
+from respkv.cluster.map import MEMBERSHIP_VERSION, NEWEST_VERSION
 from respkv.control.membership.reports import VERSIONED_MARK_REQUEST
 from respkv.control.planning import planner
 from respkv.shard.replica.shard_count import marked_version
@@ -68,7 +68,7 @@ def test_every_route_refuses_the_commands_until_the_version_is_raised(sim: Sim) 
     assert [marked_version(sim[name].config().dir) for name in "abc"] == [MEMBERSHIP_VERSION] * 3
 
     sim.operate("UPGRADE", through="b", wait=False)
-    assert [sim[name].core.maps.current.version for name in "abc"] == [DOCUMENTS_VERSION] * 3
+    assert [sim[name].core.maps.current.version for name in "abc"] == [NEWEST_VERSION] * 3
     for name in "ac":
         assert [reply for reply in send_on_every_route(sim, name) if isinstance(reply, Exception)] == []
     assert len(sim.call("c", "MODULE LIST")) == 2
@@ -97,10 +97,10 @@ def test_the_version_is_raised_only_after_every_directory_is_marked(sim: Sim) ->
     assert sim.world.cluster_map.version == MEMBERSHIP_VERSION
     sim.restart("b")
     sim.run(5)
-    assert marked_version(sim["b"].config().dir) == DOCUMENTS_VERSION  # the version might have been committed
+    assert marked_version(sim["b"].config().dir) == NEWEST_VERSION  # the version might have been committed
     requests.discard()
     sim.operate("UPGRADE")
-    assert [marked_version(sim[name].config().dir) for name in "abc"] == [DOCUMENTS_VERSION] * 3
+    assert [marked_version(sim[name].config().dir) for name in "abc"] == [NEWEST_VERSION] * 3
 
 
 def test_a_new_cluster_delays_the_commands_until_its_nodes_are_connected() -> None:
