@@ -18,7 +18,7 @@ from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.values import LIST, SORTED_SET, STREAM
-from respkv.reply import RespError
+from respkv.reply import PairMap, RespError
 
 _SECONDS_END: Final = (1 << 63) / 1000
 _TIMEOUT_FIRST: Final = frozenset(("blmpop", "bzmpop"))  # their timeout is the first argument, not the last
@@ -172,6 +172,13 @@ def would_return(db: Db, args: Sequence[bytes]) -> bool:
     """Whether a blocking command would return data or an error instead of waiting. Changes nothing."""
     wait = wait_of(args)
     return wait is None or any(each.holds(db, key) for key, each in conditions_of(args, wait).items())
+
+
+def noack_ids(args: Sequence[bytes], reply: object) -> list[tuple[bytes, list[bytes]]]:
+    """Returns each stream with the IDs that an XREADGROUP with NOACK has consumed. No pending entry records them."""
+    if resolve(args).name != "xreadgroup" or not isinstance(reply, PairMap) or not reading_of(args).acknowledges:
+        return []
+    return [(key, [entry[0] for entry in entries]) for key, entries in reply.pairs]
 
 
 def undo_pop_command(args: Sequence[bytes], reply: object) -> list[bytes] | None:

@@ -58,6 +58,7 @@ from respkv.server.host.exports import Exports
 from respkv.server.host.log_pages import LogPages
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
+from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.connectivity import Connectivity
 from respkv.server.limits.degradation import Degradation
@@ -158,6 +159,7 @@ class ServerComponents:
             self.capabilities,
             self.endpoints,
             self.acks,
+            self.waiter_nodes,
             self.peer_messages,
             self.messaging,
             self.cross_shard,
@@ -246,6 +248,7 @@ class ServerComponents:
         self.cluster_view = ViewRouter(router)
         self.cross_shard = CrossShard(handles, lambda: router.ownership, messenger, router.is_reachable)
         self.acks = Acks(handles, messenger, self._tunables)
+        self.waiter_nodes = WaiterNodes(handles, messenger)
 
     def _build_clients(self, wake: Callable[[], None]) -> None:
         self.limits = Limits()

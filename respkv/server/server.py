@@ -121,6 +121,7 @@ class Server(ServerComponents):
             on_slow=self.timekeeper.applied_slowly,
             on_script_flush=partial(log_script_flush, shard),
             on_forwarded_flush=partial(self.script_flushes.notify, shard),
+            on_deliveries=self.waiter_nodes.on_deliveries,
             participant=self.cross_shard.participant_of(shard),
             step_down_recipients=self._step_down_recipients,
             announce_stall=partial(announce_stall, self.handles),

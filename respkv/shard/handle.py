@@ -187,7 +187,16 @@ class ShardHandle:
         assert self.group is None
         self._use(group, machine)
         state, inflight, wake = self.state, self.inflight, self.wake
-        self.applier = Applier(self._node, state, inflight, self.blocked, wake=wake, offload=offload, fatal=fatal)
+        self.applier = Applier(
+            self._node,
+            state,
+            inflight,
+            self.blocked,
+            wake=wake,
+            offload=offload,
+            fatal=fatal,
+            on_deliveries=hooks.on_deliveries,
+        )
         self.leader_role = LeaderRole(
             group,
             self.batcher,
@@ -451,13 +460,17 @@ class ShardHandle:
 
     def link_down(self, peer: str) -> None:
         self.forwarding.link_down(peer)
-        if self.machine is not None:
-            self.machine.wait_queues.lose(peer)
-        for batch in self._unanswered_batches():
-            if batch.origin is not None and batch.origin.node == peer:
-                detach_blocks(batch.runs)
+        self.drop_waiters(peer)
         self.blocked.register_again()
         self.wake()
+
+    def drop_waiters(self, peer: str) -> bool:
+        """Drops the waiters of node `peer`, also those that are about to be queued. Returns whether it had any."""
+        had_any = self.machine is not None and self.machine.wait_queues.lose(peer)
+        for batch in self._unanswered_batches():
+            if batch.origin is not None and batch.origin.node == peer:
+                had_any |= detach_blocks(batch.runs)
+        return had_any
 
     def installed(self) -> None:
         """Handles a snapshot that has replaced the replica's state.

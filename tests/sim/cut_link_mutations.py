@@ -1,4 +1,4 @@
-"""Planted bugs in the handling of links that stay cut (`respkv.server.limits.connectivity`)."""
+"""Planted bugs in the handling of links that stay cut."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 from msgspec.structs import replace as changed
 
 from respkv.cluster.reports import Report, ReportView
+from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.server.limits.connectivity import Connectivity
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.placement import Placement
@@ -47,3 +48,8 @@ def cut_off_coordinator_restored(replace: Replace) -> None:
 @mutation("a coordinator that cannot reach a shard keeps its role", **_CUT_LINK)
 def cut_off_coordinator_stays(replace: Replace) -> None:
     replace(LeaderTransfers, "leave_cut_off_node", lambda _self, _unreachable, _candidates: None)
+
+
+@mutation("a leader keeps serving the waiters of a silent node")
+def silent_waiters_served(replace: Replace) -> None:
+    replace(WaiterNodes, "_drop_waiters", lambda _self, _node: None)

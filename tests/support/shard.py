@@ -21,6 +21,7 @@ def _ignore(*_args):
 
 
 NO_SERVER = ServerHooks(
+    on_deliveries=lambda _deliveries: None,
     on_slow=_ignore,
     on_script_flush=_ignore,
     on_forwarded_flush=_ignore,

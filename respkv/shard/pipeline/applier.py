@@ -7,7 +7,7 @@ written to storage in slices, on another thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
@@ -16,6 +16,7 @@ from respkv.shard.protocol.large_values import ChunkedApplier, Offload
 from respkv.shard.protocol.legacy import is_legacy
 from respkv.shard.state import legacy
 from respkv.shard.state.local import LocalState
+from respkv.shard.state.wait_queues import Delivery
 
 DECODED_MAX = 16  # how many entries decoded during validation are cached until they are applied
 
@@ -23,7 +24,8 @@ DECODED_MAX = 16  # how many entries decoded during validation are cached until 
 class Applier:
     """Applies one shard's entries on `node`.
 
-    `offload` runs the writes of large entries on another thread, and `fatal` is called if one of them fails.
+    `offload` runs the writes of large entries on another thread, and `fatal` is called if one of them fails. For
+    `on_deliveries`, see `ServerHooks`.
     """
 
     def __init__(
@@ -36,12 +38,14 @@ class Applier:
         wake: Callable[[], None],
         offload: Offload,
         fatal: Callable[[BaseException], None],
+        on_deliveries: Callable[[Sequence[Delivery]], None],
     ) -> None:
         self._state = state
         self._node = node
         self._inflight = inflight
         self._blocked = blocked
         self._wake = wake
+        self._on_deliveries = on_deliveries
         self._chunked_applier = ChunkedApplier(offload, wake, fatal)
         self._term = 0  # of the last applied entry
         self._decoded: dict[int, tuple[bytes, Entry]] = {}
@@ -62,8 +66,7 @@ class Applier:
             machine.apply_noop(index, term)
         elif proposal is not None and proposal.columns is not None:
             machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result)
-            self._inflight.complete_proposal(proposal)
-            self._blocked.applied(proposal.result)
+            self._complete(proposal)
         elif is_entry(command):
             known = cached is not None and cached[0] is command
             entry = cached[1] if cached is not None and known else decode_entry(command)
@@ -103,14 +106,19 @@ class Applier:
         `proposal` holds the entry's commands and their replies if this node proposed it, and is None otherwise.
         """
         if proposal is not None:
-            self._inflight.complete_proposal(proposal)
-            self._blocked.applied(proposal.result)
+            self._complete(proposal)
             return
         for origin in entry.origins:
             if origin.request < 0:
                 self._blocked.record_served(origin)
             elif origin.node == self._node and origin.request in self._inflight.forwards:
                 self._inflight.complete_forwarded(origin.request, origin.replies)
+
+    def _complete(self, proposal: Proposal) -> None:
+        self._inflight.complete_proposal(proposal)
+        if (result := proposal.result) is not None and (result.served or result.deliveries):
+            self._blocked.applied(result)
+            self._on_deliveries(result.deliveries)
 
     def _note_term(self, term: int) -> None:
         if term > self._term:

@@ -4,8 +4,9 @@ A client's *registration* sends its command to the leader as a `Block` operation
 as a waiter. Its *withdrawal* asks the leader to remove it from the wait queues.
 
 The leader keeps the wait queues in memory (`respkv.shard.state.wait_queues`). After a leader change or a broken
-connection to a peer, this node therefore registers its unserved clients again. Its own log, or else a leader's last
-reply, tells it which clients were served. A node without a replica registers its clients again every few seconds.
+connection to a peer, this node therefore registers its unserved clients again, and also if the leader has dropped them
+because this node was silent (`respkv.server.host.waiter_nodes`). Its own log, or else a leader's last reply, tells it
+which clients were served. A node without a replica registers its clients again every few seconds.
 
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
@@ -337,13 +338,13 @@ class BlockedClients:
         release = self.undelivered.hold(command)
         submit(self._batcher.write, command, on_outcome, on_overdue=lambda _error: None)
 
-    def applied(self, result: Result | None) -> None:
+    def applied(self, result: Result) -> None:
         """Answers the blocked clients that an entry proposed by this node has served, once that entry is applied.
 
         `result` is the outcome of executing the entry's commands, which lists those clients and their replies.
         """
         machine = self._state.reader
-        if result is None or machine is None:
+        if machine is None:
             return
         for (node, number), reply in result.served:
             machine.wait_queues.note(machine.applied, (node, number), encode_replies([reply], self._batcher.tunables))

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks
 from respkv.shard.state.executor import ScriptFlush
 from respkv.shard.state.script_calls import ScriptServer
+from respkv.shard.state.wait_queues import Delivery
 
 
 class RoundParticipant(Protocol):
@@ -42,6 +43,8 @@ class ServerHooks:
     The arguments are the forwarding node, its request number and the flush, whose `position` is the script's index in
     that request.
     """
+    on_deliveries: Callable[[Sequence[Delivery]], None]
+    """Called on the node that proposed an entry, once it has sent that entry's replies to blocking commands."""
     participant: RoundParticipant
     """The shard's part in cross-shard transactions.
 

@@ -3,27 +3,32 @@
 The client's node pushes such an element back (`respkv.shard.pipeline.blocked`). So that it is neither lost nor
 duplicated, a pop or push that times out in flight is tracked until its outcome is known, and a push is repeated only if
 it was not applied. A stopping node waits for both. The event `undelivered_element` is logged if the key has changed its
-type, if an outcome cannot be found out any more, or if the node stops first.
+type, if an outcome cannot be found out any more, or if the node stops first. The leader logs it if its link to the
+client's node closes before the reply is confirmed (`respkv.server.host.waiter_nodes`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
 import structlog
 
 from respkv import errors
+from respkv.commands.waiting import noack_ids, undo_pop_command
 from respkv.reply import RespError
 from respkv.shard.pipeline.callers import Entrance, OnError, OnReply, submit
+from respkv.shard.protocol.blocking import PEEK_OP
 from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of
+from respkv.shard.state.wait_queues import Delivery
 
 log = structlog.get_logger()
 
 _POPS: Final = frozenset((b"BLPOP", b"BRPOP", b"BLMPOP", b"BZPOPMIN", b"BZPOPMAX", b"BZMPOP"))
 _PUSHES: Final = frozenset((b"LPUSH", b"RPUSH", b"ZADD"))
+LOGGED_BYTES_MAX: Final = 4096  # of the elements in one event
 
 Release = Callable[[], object]
 
@@ -32,8 +37,44 @@ def log_undelivered(command: list[bytes], error: RespError) -> None:
     """Logs that the elements which `command` pops or pushes back may be lost. Other commands lose none."""
     database, words = command_of(command)
     if words[0] in _POPS or words[0] in _PUSHES:
-        name, keys = words[0].decode().lower(), [key.decode(errors="backslashreplace") for key in keys_of(words)]
-        log.error("undelivered_element", command=name, database=database, keys=keys, reason=error.text)
+        _log(words[0], database, keys_of(words), words[2:] if words[0] in _PUSHES else [], error.text)
+
+
+def log_unconfirmed(delivery: Delivery) -> None:
+    """Logs that the elements which `delivery` has consumed may be lost, because its node has not confirmed it.
+
+    BLMOVE, and XREADGROUP without NOACK, keep a copy and lose none.
+    """
+    database, words = command_of(delivery.command)
+    if words[0] == PEEK_OP:
+        return
+    push = undo_pop_command(words, delivery.reply)
+    reason = f"the link to the client's node {delivery.node} closed before that node confirmed the reply"
+    for key, elements in noack_ids(words, delivery.reply) if push is None else [(push[1], push[2:])]:
+        _log(words[0], database, [key], elements, reason)
+
+
+def _log(name: bytes, database: int, keys: Sequence[bytes], elements: Sequence[bytes], reason: str) -> None:
+    """Logs the event. It has the `elements` themselves, because the keyspace may hold no other trace of them."""
+    shown, room = [], LOGGED_BYTES_MAX
+    for element in elements:
+        shown.append(_text(element[:room]) + ("..." if len(element) > room else ""))
+        room -= len(element) + 1
+        if room < 0:
+            break
+    log.error(
+        "undelivered_element",
+        command=name.decode().lower(),
+        database=database,
+        keys=list(map(_text, keys)),
+        elements=shown,
+        omitted=len(elements) - len(shown),
+        reason=reason,
+    )
+
+
+def _text(word: bytes) -> str:
+    return word.decode(errors="backslashreplace")
 
 
 class Undelivered:

@@ -72,16 +72,19 @@ class Withdraw(NamedTuple):
         return cls(node.decode(), int(number), int(known))
 
 
-def detach_blocks(runs: Iterable[Run]) -> None:
-    """Keeps each `Block` in `runs` from queuing its client, because the connection that delivered it has broken.
+def detach_blocks(runs: Iterable[Run]) -> bool:
+    """Keeps each `Block` in `runs` from queuing its client, because the node that sent it may have failed.
 
     A client whose node has died would stay queued, and an element would be popped for it. A node that is alive sends
-    the `Block` again.
+    the `Block` again. Returns whether there was any that had not been detached yet.
     """
+    has_detached = False
     for run in runs:
         for args in run.commands if isinstance(run, Ops) else ():
-            if args[0] == BLOCK_OP:
-                args[:] = Block.decode(args)._replace(arrived_ms=DETACHED).encode()
+            if args[0] == BLOCK_OP and (block := Block.decode(args)).arrived_ms != DETACHED:
+                args[:] = block._replace(arrived_ms=DETACHED).encode()
+                has_detached = True
+    return has_detached
 
 
 def without_peek(args: list[bytes]) -> list[bytes]:

@@ -63,7 +63,7 @@ from respkv.shard.state.reply_budget import Admit, bounded, replies_or_size
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.slow_queries import SlowQueries
-from respkv.shard.state.wait_queues import Served, WaitQueues
+from respkv.shard.state.wait_queues import Delivery, Served, WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.errors import Damaged, StorageError
 from respkv.system.clock import Clock
@@ -113,6 +113,7 @@ class Result:
     misses: int = 0
     slow: list[tuple[int, list[bytes], float]] = field(default_factory=list)  # (position, command, seconds)
     served: list[Served] = field(default_factory=list)  # the blocked clients that the execution served
+    deliveries: Sequence[Delivery] = ()
     script_flushes: list[ScriptFlush] = field(default_factory=list)  # to be logged
 
 
@@ -213,6 +214,7 @@ class Executor:
             raise
         finally:  # nothing here may be suspended
             result.served = self._wait_queues.take_served()
+            result.deliveries = self._wait_queues.take_deliveries()
             if observer is not None:
                 result.observed = observer.take()
             self._counts, self._admit = self._lookups, None

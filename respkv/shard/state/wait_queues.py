@@ -18,6 +18,7 @@ twice. A leader that cannot tell from this history whether a client was served r
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple
@@ -57,6 +58,14 @@ Served = tuple[Name, Any]
 """A served client and its reply."""
 
 
+class Delivery(NamedTuple):
+    """The reply to a blocking `command`, which an execution has produced for a client of `node`."""
+
+    node: str
+    command: list[bytes]
+    reply: Any
+
+
 def _keys_of(command: list[bytes]) -> Sequence[bytes]:
     """Returns all keys of a blocking command, including BLMOVE's destination, without their database prefix."""
     return keys_of(without_peek(command_of(command)[1]))
@@ -72,15 +81,18 @@ class WaitQueues:
 
     Attributes:
         of_key: the waiters of each key by condition, in the order in which they are served.
+        count_by_node: the number of waiters of each node that has any.
         known_from: the last entry that may have served clients without this replica remembering it.
     """
 
     def __init__(self, applied: int) -> None:
         self.of_key: dict[bytes, dict[Condition, list[Waiter]]] = {}
         self._waiters: dict[Name, Waiter] = {}
+        self.count_by_node: Counter[str] = Counter()
         self.known_from = applied
         self._served: dict[Name, tuple[int, bytes]] = {}  # entry index and encoded reply; oldest first
         self._now_served: dict[Name, Any] = {}  # by the current execution
+        self._deliveries: list[Delivery] = []  # of the current execution; also to clients that were never queued
         self._undo_log: list[tuple[Waiter, bool]] = []  # undo log of the last execution; True: added, False: removed
 
     # -- during an execution
@@ -118,6 +130,8 @@ class WaitQueues:
                 return known_reply
             if _has_moved(command, owns):
                 return outdated_routing()
+            if arrived_ms == DETACHED:  # nothing is popped for a node that may have failed
+                return [WAITING, db.engine.applied, *command]
         reply = run(command)
         database, sent = command_of(command)
         words = without_peek(sent)
@@ -128,6 +142,7 @@ class WaitQueues:
         if reply is not None and reply is not NULL_ARRAY and not stays:
             if not is_new:  # its node may register it more than once
                 self._now_served[name] = reply
+            self._deliveries.append(Delivery(node, command, reply))
             return reply
         if is_new and words is sent:  # a peek, or a command that is sent again, has its stream IDs resolved
             words = resolve_stream_ids(db.database(database), words)
@@ -191,6 +206,7 @@ class WaitQueues:
                 reply = group_deleted_error(has_stream=db.type_of(key) == STREAM)
             self._remove(waiter)
             self._now_served[waiter.name] = reply
+            self._deliveries.append(Delivery(waiter.name[0], waiter.command, reply))
             if condition in queues:
                 heappush(heads, queues[condition][0])
 
@@ -199,8 +215,14 @@ class WaitQueues:
         served, self._now_served = self._now_served, {}
         return list(served.items())
 
+    def take_deliveries(self) -> list[Delivery]:
+        """Works like `take_served`, for all replies that the execution's blocking commands have produced."""
+        deliveries, self._deliveries = self._deliveries, []
+        return deliveries
+
     def _enqueue(self, waiter: Waiter) -> None:
         self._waiters[waiter.name] = waiter
+        self.count_by_node[waiter.name[0]] += 1
         for key, condition in waiter.conditions.items():
             insort(self.of_key.setdefault(key, {}).setdefault(condition, []), waiter)
 
@@ -212,6 +234,10 @@ class WaitQueues:
     def _dequeue(self, waiter: Waiter) -> None:
         if self._waiters.pop(waiter.name, None) is None:
             return
+        node = waiter.name[0]
+        self.count_by_node[node] -= 1
+        if not self.count_by_node[node]:
+            del self.count_by_node[node]
         for key, condition in waiter.conditions.items():
             queues = self.of_key[key]
             queue = queues[condition]
@@ -237,11 +263,18 @@ class WaitQueues:
         """Drops all waiters, after this node's role or term has changed."""
         self._waiters.clear()
         self.of_key.clear()
+        self.count_by_node.clear()
         self.applied()
 
-    def lose(self, node: str) -> None:
-        """Drops the waiters of a node whose peer connection has broken. That node will register them again."""
-        self._drop(lambda waiter: waiter.name[0] == node)
+    def lose(self, node: str) -> bool:
+        """Drops the waiters of a node that may have failed, which will register them again. Returns whether it had any.
+
+        That includes the waiters that an execution has removed, and would queue again if it were rolled back.
+        """
+        had_any = node in self.count_by_node or any(waiter.name[0] == node for waiter, _ in self._undo_log)
+        if had_any:
+            self._drop(lambda waiter: waiter.name[0] == node)
+        return had_any
 
     def drop_keys(self, is_moved: Callable[[bytes], bool]) -> None:
         """Drops the waiters whose command names a key that `is_moved` selects, because another shard now owns it."""

@@ -13,7 +13,14 @@ def test_a_decoded_entry_is_reused_only_for_the_same_command() -> None:
     machine = MagicMock()
     inflight = InFlightBatches(MagicMock(), MagicMock(), send=MagicMock(), wake=MagicMock())
     applier = Applier(
-        "b", MagicMock(writer=machine), inflight, MagicMock(), wake=MagicMock(), offload=MagicMock(), fatal=MagicMock()
+        "b",
+        MagicMock(writer=machine),
+        inflight,
+        MagicMock(),
+        wake=MagicMock(),
+        offload=MagicMock(),
+        fatal=MagicMock(),
+        on_deliveries=MagicMock(),
     )
     command, other = (encode_entry(now_ms, [], []) for now_ms in (1, 2))
     decoded = Entry(7, [], [])

@@ -1,0 +1,131 @@
+"""Keeps a leader from serving the waiters of a node that has been cut off, is frozen or has crashed.
+
+A link is closed only after several seconds of silence, and an element that is popped for a client of a failed node is
+lost. A leader therefore probes each node that has waiters on it, once per tick. A node that has answered no probe for
+`SILENT_TICKS` is *silent*: the leader drops its waiters, and asks it to register them again, which it does when that
+message arrives. Silence is counted in ticks, so that a stall of the leader itself does not count.
+
+A probe also follows each reply to a blocking command of another node. Links deliver in order, so the answer confirms
+that the reply has arrived. If the link closes first, the leader logs the elements as undelivered. It cannot push them
+back, because the client may have received them.
+
+Nodes that do not support cluster version 4 are not probed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from respkv.cluster.map import REPAIR_VERSION
+from respkv.net.schema import Count, Message
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.undelivered import log_unconfirmed
+from respkv.shard.state.wait_queues import Delivery
+
+log = structlog.get_logger()
+
+SILENT_TICKS: Final = 5
+
+
+class WaiterProbe(Message, tag=237):
+    """Asks the receiver to answer with `number`, which grows with each probe on a link."""
+
+    since_version = REPAIR_VERSION
+
+    number: Count
+
+
+class WaiterProbeAck(Message, tag=238):
+    """The answer to the probe with this `number`."""
+
+    since_version = REPAIR_VERSION
+
+    number: Count
+
+
+class WaitersDropped(Message, tag=239):
+    """The sender has dropped the receiver's waiters from the wait queues of `shard`."""
+
+    since_version = REPAIR_VERSION
+
+
+@dataclass
+class _Peer:
+    """The probes on the link to one peer.
+
+    Attributes:
+        sent: the number of the latest probe.
+        silent_ticks: the ticks in which a probe was sent since the last answer.
+        unconfirmed: the deliveries that may not have arrived, each with the number of the probe that followed it.
+    """
+
+    sent: int = 0
+    silent_ticks: int = 0
+    unconfirmed: deque[tuple[int, Delivery]] = field(default_factory=deque)
+
+
+class WaiterNodes(Service):
+    """Probes the nodes that have waiters on this node's shards, and answers the probes of other leaders."""
+
+    messages = (WaiterProbe, WaiterProbeAck, WaitersDropped)
+
+    def __init__(self, handles: Sequence[ShardHandle], messenger: Messenger) -> None:
+        self._handles = handles
+        self._messenger = messenger
+        self._peers: dict[str, _Peer] = {}
+
+    def on_deliveries(self, deliveries: Sequence[Delivery]) -> None:
+        """Tracks the replies to blocking commands that an applied entry has just sent."""
+        messenger = self._messenger
+        for node in dict.fromkeys(each.node for each in deliveries if each.node != messenger.node):
+            own = [each for each in deliveries if each.node == node]
+            if messenger.can_send(node, WaiterProbe):
+                peer = self._probe(node)
+                peer.unconfirmed.extend((peer.sent, each) for each in own)
+            elif not messenger.version_of(node):  # the link has closed since the execution
+                for each in own:
+                    log_unconfirmed(each)
+
+    def tick(self) -> None:
+        machines = [handle.machine for handle in self._handles if handle.leads and handle.machine is not None]
+        nodes = {node for machine in machines for node in machine.wait_queues.count_by_node}
+        nodes.update(node for node, peer in self._peers.items() if peer.silent_ticks > SILENT_TICKS)
+        for node in sorted(nodes - {self._messenger.node}):
+            if self._messenger.can_send(node, WaiterProbe):
+                peer = self._probe(node)
+                peer.silent_ticks += 1
+                if peer.silent_ticks > SILENT_TICKS:
+                    self._drop_waiters(node)
+
+    def _probe(self, node: str) -> _Peer:
+        peer = self._peers.setdefault(node, _Peer())
+        peer.sent += 1
+        self._messenger.send(node, WaiterProbe(0, peer.sent))
+        return peer
+
+    def _drop_waiters(self, node: str) -> None:
+        for handle in self._handles:
+            if handle.leads and handle.drop_waiters(node):
+                log.info("waiters_dropped", shard=handle.shard, peer=node)
+                self._messenger.send(node, WaitersDropped(handle.shard))
+
+    def receive(self, sender: str, message: WaiterProbe | WaiterProbeAck | WaitersDropped) -> None:
+        if isinstance(message, WaiterProbe):
+            self._messenger.send(sender, WaiterProbeAck(0, message.number))
+        elif isinstance(message, WaitersDropped):
+            self._handles[message.shard].blocked.register_again()
+        elif (peer := self._peers.get(sender)) is not None:
+            peer.silent_ticks = 0
+            while peer.unconfirmed and peer.unconfirmed[0][0] <= message.number:
+                peer.unconfirmed.popleft()
+
+    def link_down(self, peer: str) -> None:
+        for _, delivery in self._peers.pop(peer, _Peer()).unconfirmed:
+            log_unconfirmed(delivery)
