@@ -436,6 +436,7 @@ class NodeCore:
             {shard: replica.machine.locks.held_s for shard, replica in self.replicas.items() if replica.group.leader}
         )
         self.journal.release()
+        self.journal_sync.retry()
         self._idle_journal.poll()
         copying = self.maps.current.copying
         for shard, replica in self.replicas.items():

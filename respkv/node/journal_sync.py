@@ -82,6 +82,11 @@ class JournalSync:
                 return
         self._notify(journal.count_written())
 
+    def retry(self) -> None:
+        """Writes and syncs the records of a full journal if there is space again."""
+        if self._journal.retry():
+            self.request()
+
     def request(self) -> None:
         """Starts a background sync of everything written so far, whatever the policy is.
 

@@ -186,7 +186,7 @@ class ReplicaSet:
                 if not replica.handle.needs_replica and self._server.may_drop(number):
                     self._drop(number)
         for number, (sequence, step) in list(self._after_sync.items()):
-            if self._journal.synced >= sequence:
+            if self._journal.has_synced(sequence):
                 del self._after_sync[number]
                 step()
         self._found_new_shard()
@@ -251,7 +251,10 @@ class ReplicaSet:
     def _create(self, number: int, peer: str, invitation: Invitation | None) -> None:
         """Creates the replica whose log has been synced. `invitation` is None if this node founds the shard."""
         if self._is_removed(number):
-            self._drop_log(number, removed_at=0)
+            if self._journal.may_drop():
+                self._drop_log(number, removed_at=0)
+            else:
+                self._after_sync[number] = self._journal.sequence, partial(self._create, number, peer, invitation)
             return
         topology = self._map.topology
         replica = self._open(number, invitation)
@@ -288,6 +291,8 @@ class ReplicaSet:
         return is_uninvited and not empty.votes
 
     def _drop(self, number: int) -> None:
+        if not self._journal.may_drop():  # a later tick tries again
+            return
         replica, group = self.replicas.pop(number), self.groups.pop(number)
         removed_at = max(self._dismissed_at.pop(number, 0), min(group.configuration_index, group.commit))
         self._changed(number)

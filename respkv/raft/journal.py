@@ -5,6 +5,10 @@ iteration costs one write and at most one fdatasync, however many shards it touc
 `on_failure`, and nothing counts as durable afterwards. Trimming never rewrites data: a segment whose entries are all at
 or below their shards' log bases is recycled. `respkv.raft.segment` describes the format.
 
+A write that finds the disk full is not an error. The journal is then *full*: its records stay buffered, and so do not
+become durable, until `retry` has written them. A failed sync is an error whatever its cause, because it is unknown what
+the kernel has dropped.
+
 Opening compacts the journal: the journal records that are still needed are written to a fresh segment and synced, and
 the old segments are deleted. A torn tail is therefore never appended to, and data that a failed fdatasync left only in
 the page cache is not assumed to be on the disk.
@@ -27,7 +31,7 @@ from pathlib import Path
 
 import structlog
 
-from respkv.fileio.disk import DIRECTORY_MODE, Disk
+from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.raft.journal_files import Segment, SegmentFiles
 from respkv.raft.journal_reader import replay
 from respkv.raft.journal_resizer import Resizer
@@ -90,6 +94,9 @@ class Journal:
         self.logs: dict[int, ShardLog] = {}
         self.tombstones: dict[int, Tombstone] = {}
         self._failed = False
+        self._no_space: OSError | None = None  # the error that has made the journal full
+        self._torn_parts = 0  # how many of the buffered parts are in a frame that may be partly written
+        self._retried_to = 0  # the newest frame that `retry` has written
         self.resizer = Resizer(
             self._files, tunables.journal_idle_segment_bytes, self._roll_to_spare, lambda: self._failed
         )
@@ -141,12 +148,12 @@ class Journal:
 
     def flush(self) -> bool:
         """Writes the buffered records as one frame. Returns whether it wrote one, which the caller then syncs."""
-        if not self._records or self._failed:
+        if not self._records or self._failed or self._no_space is not None:
             return False
         try:
             self._write_frame(self._records)
         except OSError as error:
-            self._fail(error)
+            self._on_write_error(error)
             return False
         self._records.clear()
         top, sequence = self._files.segments[-1].top, self.sequence
@@ -192,10 +199,16 @@ class Journal:
         return len(self._files.unsynced) > 1
 
     def flush_and_wait(self) -> None:
-        """Writes the buffered records and syncs them before returning. For startup and offline tools."""
+        """Writes the buffered records and syncs them before returning. For startup and offline tools.
+
+        Raises OSError if the journal is full.
+        """
         self.flush()
+        self.retry()
         if self._failed:
             return
+        if self._no_space is not None:
+            raise self._no_space.with_traceback(None)
         try:
             for descriptor in self.start_sync():
                 self._files.disk.sync(descriptor)
@@ -204,12 +217,59 @@ class Journal:
             raise
         self.sync_done(self.sequence)
 
+    # -- a full disk
+
+    @property
+    def is_full(self) -> bool:
+        """Whether records are buffered because the disk had no space for them."""
+        return self._no_space is not None
+
+    def retry(self) -> bool:
+        """Writes the records of a full journal if there is space now. Returns whether it did; the caller then syncs."""
+        if self._no_space is None or self._failed:
+            return False
+        self._no_space = None
+        try:
+            self._complete_torn_frame()
+        except OSError as error:
+            self._on_write_error(error)
+            return False
+        if not self._records:
+            self._records += self._checkpoint()  # `flush` reports the torn frame's records with a further frame
+        if not self.flush():
+            return False
+        self._retried_to = self.sequence
+        return True
+
+    def has_synced(self, sequence: int) -> bool:
+        """Whether all records are on the disk that were buffered when `add` or `drop` returned `sequence`."""
+        return self._no_space is None and self.synced >= max(sequence, self._retried_to)
+
+    def _on_write_error(self, error: OSError) -> None:
+        if is_out_of_space(error):
+            self._no_space = error
+        else:
+            self._fail(error)
+
+    def _complete_torn_frame(self) -> None:
+        """Repeats the failed write of a frame with the same records.
+
+        The frame may already be valid on the disk, so another one must not take its sequence number.
+        """
+        if self._torn_parts:
+            self._write_frame(self._records[: self._torn_parts])
+            del self._records[: self._torn_parts]
+            self._torn_parts = 0
+            top = self._files.segments[-1].top
+            for shard_log in self._dirty:
+                top[shard_log.shard] = max(top.get(shard_log.shard, 0), shard_log.last_index)
+
     # -- membership changes
 
     def add(self, shard: int) -> int:
         """Starts an empty log for `shard`, with the term and vote of its tombstone if there is one.
 
-        Returns the sequence number that `synced` must reach before any of the shard's data files is created.
+        Returns the sequence number for which `has_synced` must hold before any of the shard's data files is created.
         """
         assert shard not in self.logs
         tombstone = self.tombstones.pop(shard, None) or Tombstone(0, 0, None, VoterStatus.NEW)
@@ -219,13 +279,19 @@ class Journal:
         self.flush()
         return self.sequence
 
+    def may_drop(self) -> bool:
+        """Writes the buffered records, and returns whether the disk had space for them. The caller then syncs."""
+        self.flush()
+        return not self.is_full
+
     def drop(self, shard: int, removed_at: int) -> int:
         """Replaces the log of `shard`, which must not be used again, with a tombstone.
 
-        `removed_at` is the log index of a Raft configuration that excludes this node. Returns the sequence number that
-        `synced` must reach before any of the shard's data files is deleted.
+        `removed_at` is the log index of a Raft configuration that excludes this node. Returns the sequence number for
+        which `has_synced` must hold before any of the shard's data files is deleted. Requires `may_drop`.
         """
         self.flush()  # a rollover must not write the tombstone ahead of the shard's buffered records
+        assert not self.is_full
         shard_log = self.logs.pop(shard)
         voter_status = max(shard_log.voter_status, VoterStatus.LEARNER)  # the entries that it acknowledged are gone
         tombstone = self.tombstones[shard] = Tombstone(removed_at, shard_log.term, shard_log.voted_for, voter_status)
@@ -236,6 +302,10 @@ class Journal:
 
     def _new_log(self, shard: int) -> ShardLog:
         return ShardLog(shard, self._records, self._dirty.append)
+
+    def _checkpoint(self) -> list[bytes]:
+        """Returns records of the tombstones, and of each log's base, term and vote."""
+        return self._tombstone_records() + [part for each in self.logs.values() for part in each.checkpoint()]
 
     def _tombstone_records(self) -> list[bytes]:
         return [part for shard, tombstone in self.tombstones.items() for part in tombstone.record(shard)]
@@ -272,11 +342,12 @@ class Journal:
             try:
                 self._roll(0)
             except OSError as error:
-                self._fail(error)
+                if not is_out_of_space(error):  # the active segment stays in use
+                    self._fail(error)
 
     def _is_free(self, segment: Segment) -> bool:
         logs = self.logs
-        unsynced = max(segment.asked, segment.kept_until) > self.synced
+        unsynced = segment.asked > self.synced or (segment.kept_until > 0 and not self.has_synced(segment.kept_until))
         unsynced = unsynced or any(segment is other for other in self._files.unsynced)
         return not unsynced and all(index <= logs[shard].durable_base for shard, index in segment.top.items())
 
@@ -285,8 +356,10 @@ class Journal:
         try:
             if not self._failed and self._files.segments:
                 with contextlib.suppress(OSError):
+                    self._complete_torn_frame()
                     if self._records:
                         self._write_frame(self._records)
+                with contextlib.suppress(OSError):  # on a full disk, the earlier frames still need their sync
                     for segment in self._files.unsynced:
                         self._files.disk.sync(segment.fd)
         finally:
@@ -325,22 +398,23 @@ class Journal:
             self.synced = self.sequence = self.sequence + 1
             return
         self._files.continue_in_place(frames)
-        if torn:  # a torn tail is never appended to
-            self._roll(0)
+        if torn:  # a torn tail is never appended to, so the next frame starts a new segment
+            self._files.segments[-1].size = self._files.offset
         self.flush_and_wait()
 
     def _write_frame(self, parts: list[bytes]) -> None:
         files, frame_bytes = self._files, FRAME.size + sum(map(len, parts))
         if files.offset + frame_bytes > files.segments[-1].size:
             self._roll(frame_bytes)
-        self._count_frame(files.write_frame(self.sequence + 1, self.synced, parts))
+        try:
+            self._count_frame(files.write_frame(self.sequence + 1, self.synced, parts))
+        except OSError:
+            self._torn_parts = len(parts)
+            raise
 
     def _roll(self, frame_bytes: int) -> None:
         """Starts a new segment with the tombstones and each log's base, term and vote, and room for `frame_bytes`."""
-        parts = self._tombstone_records()
-        for shard_log in self.logs.values():
-            parts += shard_log.checkpoint()
-        self._count_frame(self._files.roll(self.sequence + 1, self.synced, parts, frame_bytes))
+        self._count_frame(self._files.roll(self.sequence + 1, self.synced, self._checkpoint(), frame_bytes))
 
     def _count_frame(self, frame_bytes: int) -> None:
         self.sequence += 1

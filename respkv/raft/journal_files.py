@@ -136,19 +136,18 @@ class SegmentFiles:
         opening = head.encode() + encode_frame(head.frame_key, HEAD_BYTES, sequence, sequence - 1, parts)
         path = segment_path(self.directory, number)
         temporary = path.with_suffix(".tmp")
-        fd = self.disk.create(temporary)
         try:
-            size = min(self._allocate(fd, len(opening)), len(opening) + CLEARED_BYTES)
-            self.disk.clear(fd, len(opening), size)
+            fd = self.disk.create(temporary)
+            with self._undoing_on_error(fd, temporary):
+                size = min(self._allocate(fd, len(opening)), len(opening) + CLEARED_BYTES)
+                self.disk.clear(fd, len(opening), size)
+                self.disk.write(fd, opening, 0)
         except OSError as error:
-            self.disk.close(fd)
-            self.disk.unlink(temporary)
             if not may_skip or not is_out_of_space(error):
                 raise
             log.warning("journal_not_compacted", needed_bytes=len(opening), reason=error.strerror)
             return False
         with self._closing_on_error(fd):
-            self.disk.write(fd, opening, 0)
             self.disk.sync(fd)
             self.disk.rename(temporary, path)
             self.disk.sync_dir(self.directory)
@@ -207,15 +206,16 @@ class SegmentFiles:
 
         `parts` are the frame's content, and `synced` is the number of the newest frame known to be on the disk.
         """
-        return self._append(encode_frame(self.segments[-1].frame_key, self.offset, sequence, synced, parts), sequence)
+        segment, offset = self.segments[-1], self.offset
+        return self._write(segment, offset, encode_frame(segment.frame_key, offset, sequence, synced, parts), sequence)
 
-    def _append(self, frame: bytes, sequence: int) -> int:
+    def _write(self, segment: Segment, offset: int, frame: bytes, sequence: int) -> int:
         """Writes a frame, padded with zeros to the end of the page.
 
         In a recycled segment the kernel would otherwise have to read the page first, which blocks the event loop.
         """
-        segment, end = self.segments[-1], self.offset + len(frame)
-        self.disk.write(segment.fd, frame + bytes(min(-end % self._page_bytes, segment.size - end)), self.offset)
+        end = offset + len(frame)
+        self.disk.write(segment.fd, frame + bytes(min(-end % self._page_bytes, segment.size - end)), offset)
         segment.last = sequence
         self.offset = end
         return len(frame)
@@ -224,7 +224,7 @@ class SegmentFiles:
         """Starts a new active segment whose first frame holds `parts`, with room for `frame_bytes` more.
 
         `sequence` is that frame's number, and `synced` the number of the newest frame known to be on the disk. Returns
-        the number of bytes written.
+        the number of bytes written. If the disk is full, the active segment stays the same.
         """
         number = self.segments[-1].number + 1
         head = Head(self._salt, number, fresh=False)
@@ -238,15 +238,26 @@ class SegmentFiles:
             may_grow = size < self.segment_bytes
         else:
             fd = self.disk.create(path)
-            with self._closing_on_error(fd):
+            with self._undoing_on_error(fd, path):
                 size, may_grow = self._allocate(fd, needed), False
-        with self._closing_on_error(fd):
-            self.disk.sync_dir(self.directory)
         segment = Segment(number, head.frame_key, path, fd, size, may_grow=may_grow)
+        with self._undoing_on_error(fd, path):
+            self.disk.sync_dir(self.directory)
+            written_bytes = self._write(segment, 0, opening, sequence)
         self.segments.append(segment)
         self.unsynced.append(segment)
-        self.offset = 0
-        return self._append(opening, sequence)
+        return written_bytes
+
+    @contextlib.contextmanager
+    def _undoing_on_error(self, fd: int, path: Path) -> Iterator[None]:
+        """Like `_closing_on_error`, but also deletes the file if the disk is full."""
+        try:
+            with self._closing_on_error(fd):
+                yield
+        except OSError as error:
+            if is_out_of_space(error):
+                self.disk.unlink(path)
+            raise
 
     @contextlib.contextmanager
     def _closing_on_error(self, fd: int) -> Iterator[None]:

@@ -492,7 +492,7 @@ def test_a_failed_write_is_reported(tmp_path: Path) -> None:
     disk = FaultDisk()
     told: list[BaseException] = []
     journal = opened(tmp_path, disk=disk, on_failure=told.append)
-    disk.fail("write", errno.ENOSPC)
+    disk.fail("write")
     journal.logs[0].add(b"\0x", 2, 1)
     journal.flush()
     assert len(told) == 1
