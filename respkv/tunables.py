@@ -102,6 +102,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Each write to the journal is padded with zeros to the end of a page of this size."""
     journal_idle_segment_bytes: int = 4 << 20
     """The size of an idle journal's only segment."""
+    halted_snapshot_after_s: float = 10.0
+    """How long a halted follower waits for disk space before it asks for a snapshot, and between such requests."""
     first_election_s: float | None = None
     """If set, a new shard's preferred leader campaigns at once and at this interval, not after an election timeout."""
 

@@ -26,6 +26,7 @@ from respkv.cluster.topology import Topology
 from respkv.config import Config, ConfigError
 from respkv.config.example import FOUNDING_REFUSED
 from respkv.config.live import Live
+from respkv.fileio.disk import is_out_of_space
 from respkv.log import set_level
 from respkv.net import tls
 from respkv.node import engines, journal_sync, redis_files, standalone, startup
@@ -221,8 +222,14 @@ class Node:
 
     def _write_pid(self) -> None:
         file = self.config.dir / "respkv.pid"
-        file.touch(0o644)
-        file.write_text(f"{os.getpid()}\n")
+        try:
+            file.touch(0o644)
+            file.write_text(f"{os.getpid()}\n")
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            file.unlink(missing_ok=True)
+            log.warning("pid_file_not_written", reason=error.strerror)
 
     def _remove_pid(self) -> None:
         file = self.config.dir / "respkv.pid"

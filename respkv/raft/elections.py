@@ -44,6 +44,7 @@ class Elections:
         last_leader_contact: when this replica last heard from a leader.
         prevotes: during a PreVote, the proposed term and the replicas that have granted it.
         accepts_leadership: false once this node is shutting down and must not become the leader.
+        can_store: false while the disk has no space for this replica's vote or data, so that it could not lead.
         campaigns_last: this replica campaigns only after the election timeouts of the others have expired.
         stopping_peers: the other replicas that are shutting down. Each is forgotten when its connection closes.
         transferred_term: the latest term whose leader is known to have transferred its leadership; -1 if none.
@@ -55,6 +56,7 @@ class Elections:
         self.last_leader_contact = NEVER if is_only_voter else core.now()
         self.prevotes: tuple[int, set[str]] | None = None
         self.accepts_leadership = True
+        self.can_store = True
         self.campaigns_last = False
         self.stopping_peers: set[str] = set()
         self.transferred_term = -1
@@ -121,7 +123,7 @@ class Elections:
 
     @property
     def _may_campaign(self) -> bool:
-        return self._core.is_voter and self._core.votes and self.accepts_leadership
+        return self._core.is_voter and self._core.votes and self.accepts_leadership and self.can_store
 
     def _counts(self, name: str) -> bool:
         """Whether the vote or pre-vote of node `name` counts."""

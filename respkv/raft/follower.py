@@ -3,6 +3,15 @@
 By itself, PySyncObj would truncate a log that matches, accept a commit index beyond the entries that were compared, and
 respond before anything is durable. It is therefore given only the entries that the log lacks, following an entry that
 is known to match. Its responses are held here until the entries and the term that they reflect are durable.
+
+A halted follower (`respkv.shard.replica.space`) stores no entries, and uses only the ordinary responses:
+
+- It responds to every `APPEND` with success, for the entries that it already has. The leader stays in office and keeps
+  its lease. It sends one replication window and then only heartbeats, whereas each rejection would make it resend.
+- The entries that it lacks may never fit, although a later one deletes their data. So after `halted_snapshot_after_s`
+  it asks for the log from its start, which makes the leader offer snapshots. A leader rewinds that far only for a
+  learner, and so a halted replica reports itself as one (`respkv.raft.rejoin`).
+- When it resumes, it asks for the entries after its last one.
 """
 
 from __future__ import annotations
@@ -12,6 +21,7 @@ from collections.abc import Callable
 from respkv.raft.log import Entry
 from respkv.raft.messages import ACK, Ack, Append, Message
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from respkv.tunables import Tunables
 
 
 class LogDivergence(Exception):
@@ -27,6 +37,10 @@ class Follower:
 
     Attributes:
         verified: the index up to which the log is known to match the current leader's.
+        is_halted: it stores no entries.
+        is_behind: it is halted, or has not caught up with a leader since it was.
+        wants_snapshot: it is halted, and has asked for a snapshot.
+        may_apply: false while the state machine cannot store entries. The commit index then does not advance.
     """
 
     def __init__(
@@ -35,8 +49,14 @@ class Follower:
         core: PySyncObjAdapter,
         send: Callable[[str, Message], object],
         on_entries: Callable[[list[Entry]], None],
+        tunables: Tunables,
     ) -> None:
         self.verified = 0
+        self.is_halted = self.is_behind = self.wants_snapshot = False
+        self.may_apply = True
+        self._snapshot_after_s = tunables.halted_snapshot_after_s
+        self._ask_at = 0.0  # when a halted follower next asks for a snapshot
+        self._must_rewind = False  # the leader has sent entries that were not stored
         self._shard = shard
         self._core = core
         self._send = send
@@ -62,6 +82,8 @@ class Follower:
             skip = base - prev
             prev, prev_term, entries = base, shard_log[0][2], entries[skip:]
         self._reject = None
+        if self.is_halted:
+            entries, commit = [], commit if self.may_apply else 0
         if prev > last or shard_log[prev - base][2] != prev_term:
             self._reject = self._where_to_resume(prev)
             entries, commit = [], 0
@@ -69,6 +91,8 @@ class Follower:
             self.verified = max(self.verified, prev + len(entries))
             commit = min(commit, self.verified)
             entries = self._new_entries(entries)
+        if self.is_behind:
+            self._choose_response(message.commit)
         previous = shard_log[entries[0][1] - 1 - base if entries else -1]
         core.take(
             name,
@@ -83,6 +107,27 @@ class Follower:
         )
         if entries:
             self._on_entries(entries)
+
+    def _choose_response(self, leader_commit: int) -> None:
+        """Decides whether a follower that is behind rejects the current `APPEND`, and notes if it has caught up."""
+        core = self._core
+        if self.is_halted:
+            self._reject = None
+            if leader_commit > core.applied and core.now() >= self._ask_at:
+                self._reject, self._ask_at, self.wants_snapshot = 1, core.now() + self._snapshot_after_s, True
+        elif self._must_rewind:
+            self._reject, self._must_rewind = self._reject or self.verified + 1, not core.log.state_durable
+        elif self._reject is None and self.verified >= leader_commit:
+            self.is_behind = False
+
+    def halt(self) -> None:
+        """Stops storing entries."""
+        self.is_halted = self.is_behind = self._must_rewind = True
+        self._ask_at = self._core.now() + self._snapshot_after_s
+
+    def resume(self) -> None:
+        """Stores entries again."""
+        self.is_halted = self.wants_snapshot = False
 
     def refuse(self, name: str, sent: float) -> None:
         """Rejects an `APPEND` of an earlier term, which tells its sender that a later term exists."""
@@ -133,7 +178,8 @@ class Follower:
             if log.state_durable:
                 self._send(name, Ack(ACK, self._shard, term, self._reject, False, True, sent))
             return
-        next_index = min(next_index, self.verified + 1)
+        # A higher index would make the leader withdraw its offer of a snapshot.
+        next_index = 1 if self.wants_snapshot else min(next_index, self.verified + 1)
         if log.state_durable and next_index - 1 <= log.durable:
             self._held.pop(name, None)
             self._send(name, Ack(ACK, self._shard, term, next_index, True, False, sent))

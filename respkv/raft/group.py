@@ -89,7 +89,7 @@ class Group:
     Attributes:
         core: the PySyncObj instance, which holds the term, the role and the indexes. For use within `respkv.raft`.
         leader: whether this replica is the leader.
-        learners: the nodes that have reported that they may not vote yet.
+        learners: the nodes that have reported that they may not vote yet, or are halted.
         degraded: the degraded nodes, which should lead only if no other can.
         lease_until: on a leader, the time until which reads may be served locally.
         confirmed: the latest time at which a majority is known to have followed this leader.
@@ -165,7 +165,7 @@ class Group:
         self.learners = core.learners
         self.degraded: frozenset[str] = frozenset()
         self.replicator = Replicator(shard, core, send, tunables)
-        self.follower = Follower(shard, core, send, self.on_entries)
+        self.follower = Follower(shard, core, send, self.on_entries, tunables)
         self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)
         if tunables.first_election_s is not None and core.term == 0:
             self.elections.hasten_first_election(tunables.first_election_s, eager=eager)
@@ -208,6 +208,11 @@ class Group:
         """On a leader, resumes replication to a follower that has installed the snapshot up to `index`."""
         if self.leader and name in self.core.nodes:
             self.replicator.snapshot_delivered(name, index)
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether this replica stores no entries from a leader, for lack of disk space."""
+        return self.follower.is_halted
 
     @property
     def verified(self) -> int:
@@ -369,13 +374,29 @@ class Group:
         self.learn_committed(committed)
         self._wake()
 
-    def start_over(self) -> None:
-        """Empties the log after the state machine lost its data. The replica votes again only once it has caught up."""
+    def resign(self) -> None:
+        """Gives up leadership or a campaign at once. A leader tells its `successor`, if any, to campaign."""
         if self.leader:
             if (successor := self.successor()) is not None:
                 self.elections.name_transferee(successor)
             self.core.resign()
         self.core.end_campaign()
+        self.elections.prevotes = None
+
+    def stop_applying(self) -> None:
+        """Applies nothing more, because the state machine cannot store entries. The follower must be halted."""
+        self.resign()
+        self.follower.may_apply = False
+        self.core.jump_to(self.core.applied)
+
+    def apply_after(self, index: int) -> None:
+        """Applies the committed entries after `index` again, where a reopened state machine ends."""
+        self.follower.may_apply = True
+        self.core.jump_to(max(1, index))
+
+    def start_over(self) -> None:
+        """Empties the log after the state machine lost its data. The replica votes again only once it has caught up."""
+        self.resign()
         self.log.lose()
         self._configurations.truncate(0)
         self._follow_configuration()
@@ -383,7 +404,6 @@ class Group:
             self.log.set_voter_status(VoterStatus.LEARNER)
         self.core.jump_to(1)
         self.follower.start_over()
-        self.elections.prevotes = None
         self._wake()
 
     # -- the configuration

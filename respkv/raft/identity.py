@@ -73,8 +73,13 @@ class Identity:
     def remember(self, shard: int, node: str, incarnation: str) -> None:
         """Stores the incarnation of `node`. If it has changed, this blocks until it is durable."""
         if self.incarnation_of(shard, node) != incarnation:
-            self._content.met[f"{shard}/{node}"] = incarnation
-            self._write()
+            before = self._content.met
+            self._content.met = before | {f"{shard}/{node}": incarnation}
+            try:
+                self._write()
+            except OSError:
+                self._content.met = before  # so that the next call writes it again
+                raise
 
     def forget(self, node: str) -> None:
         """Removes the stored incarnations of `node`. If there were any, this blocks until the change is durable."""

@@ -29,8 +29,8 @@ class Member(NamedTuple):
         is_responsive: its replica has responded to this leader within the last election timeout.
         is_replicating: its replica has acknowledged entries in this term, and needs no snapshot.
         status, incarnation: as its replica reported them over the current connection; None and empty if it has not. The
-            status is `VOTER` if it may vote, `LEARNER` while it is refilled, and `STRANGER` or `NEW` if it is wiped or
-            new.
+            status is `VOTER` if it may vote, `LEARNER` while it is refilled or halted, and `STRANGER` or `NEW` if it is
+            wiped or new.
         lag: the number of entries that it has not acknowledged.
         is_degraded: the node should lead only if no other can.
     """
@@ -150,7 +150,7 @@ def _remove_wiped_voter(situation: Situation) -> Step | None:
 
 
 def _await_repair(situation: Situation) -> Step | None:
-    """While a voter is being refilled, allows no change of voters other than its removal."""
+    """While a voter is being refilled or is halted, allows no change of voters other than its removal."""
     current, target = situation.current, situation.target
     learners = [name for name in current.voters if situation.members[name].status is VoterStatus.LEARNER]
     if not learners or current.voters.keys() == set(target):
@@ -158,7 +158,7 @@ def _await_repair(situation: Situation) -> Step | None:
     surplus = [name for name in learners if name not in target]
     if surplus:
         return _remove_one_of(surplus, situation)
-    return Wait(f"Voter {learners[0]} has lost data and must be refilled first.")
+    return Wait(f"Voter {learners[0]} has lost data or has a full disk, and must catch up first.")
 
 
 def _promote(situation: Situation) -> Step | None:

@@ -47,6 +47,9 @@ learner in the inviting leader's term, so it votes only once it holds that entry
 configuration still counts an earlier incarnation of X. Every replica that is created by an invitation starts as a
 stranger, because it cannot tell whether it had an earlier incarnation.
 
+A halted voter reports the status `LEARNER`, although it has lost nothing and still votes. The others then neither
+transfer leadership to it nor count it as healthy, and its leader lets it ask for a snapshot (`respkv.raft.follower`).
+
 If a majority has lost its state, no safe recovery exists. The shard stays without a leader and logs that it is waiting.
 """
 
@@ -58,6 +61,7 @@ from typing import NamedTuple
 
 import structlog
 
+from respkv.fileio.disk import is_out_of_space
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import VoterStatus
@@ -66,6 +70,7 @@ from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, I
 log = structlog.get_logger()
 
 ASK_EVERY_S = 0.1
+HALTED_REPORT_EVERY_S = 1.0
 WARN_EVERY_S = 10.0
 _STATUS_FIELD = "standing"  # the name of the voter status in log events
 _NO_LEADER = {
@@ -153,7 +158,9 @@ class VoterRecovery:
     def tick(self) -> None:
         """Repeats requests, and announces that this replica votes again. Call it every few tens of milliseconds."""
         if self._group.votes:
-            if self._must_announce and self._group.log.state_durable:
+            if self._group.is_halted:
+                self._report_halted()
+            elif self._must_announce and self._group.log.state_durable:
                 self._must_announce = False
                 for peer in self._others:
                     self.introduce(peer)
@@ -173,19 +180,24 @@ class VoterRecovery:
                 fields |= _NO_LEADER
             log.warning("replica_waiting", shard=self._group.shard, **fields)
 
+    def _report_halted(self) -> None:
+        now = self._group.clock.now()
+        if not self._must_announce or now - self._asked_at >= HALTED_REPORT_EVERY_S:
+            self._must_announce, self._asked_at = True, now
+            for peer in self._others:
+                self.introduce(peer)
+
     def introduce(self, peer: str) -> None:
         """Sends `peer` this replica's incarnation and voter status. Also called for each new connection.
 
         The response carries the peer's term, whether it knows another incarnation, and a leader's last log index.
         """
-        if self._group.log.state_durable:  # the reported status must survive a crash
+        group = self._group
+        is_halted_voter = group.is_halted and group.votes
+        if group.log.state_durable or is_halted_voter:  # the stored status must survive a crash before it is reported
             self._question += 1
-            self._send(
-                peer,
-                Introduce(
-                    INTRODUCE, self._group.shard, self._question, self._identity.incarnation, int(self.voter_status)
-                ),
-            )
+            status = VoterStatus.LEARNER if is_halted_voter else self.voter_status
+            self._send(peer, Introduce(INTRODUCE, group.shard, self._question, self._identity.incarnation, int(status)))
 
     # -- messages
 
@@ -215,15 +227,24 @@ class VoterRecovery:
             and voter_status == VoterStatus.NEW
         )
         self.reports[peer] = Introduction(incarnation, VoterStatus(voter_status))
-        if not knows_other and peer in group.nodes:
-            self._identity.remember(group.shard, peer, incarnation)
+        is_stored = knows_other or peer not in group.nodes or self._remember(peer, incarnation)
         if voter_status == VoterStatus.VOTER:
             group.learners.discard(peer)
         else:
             group.learners.add(peer)
-        if peer in group.nodes and (voter_status <= VoterStatus.LEARNER or self._has_founding_members):
+        if is_stored and peer in group.nodes and (voter_status <= VoterStatus.LEARNER or self._has_founding_members):
             last = group.log.last_index if group.leader else -1
             self._send(peer, Introduced(INTRODUCED, group.shard, message.request, knows_other, group.term, last))
+
+    def _remember(self, peer: str, incarnation: str) -> bool:
+        """Stores a peer's incarnation. Returns False if the disk is full; the peer must then get no response."""
+        try:
+            self._identity.remember(self._group.shard, peer, incarnation)
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            return False
+        return True
 
     def _on_introduced(self, peer: str, message: Introduced) -> None:
         self._terms[peer] = message.term

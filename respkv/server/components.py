@@ -336,7 +336,7 @@ class ServerComponents:
     def _build_control(self, node: NodeParts) -> None:
         config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock
         self.evictor = Evictor(handles, self.replicas, messenger, self.timekeeper.latency.note, clock)
-        self.disk_space = DiskSpaceMonitor(config, node.disk, handles)
+        self.disk_space = DiskSpaceMonitor(config, node.disk, handles, lambda: node.journal.is_full)
         self.degradation = Degradation(self.node, node.replicas, self.disk_space, self.evictor, clock)
         self.connectivity = Connectivity(self.node, node.replicas, maps, clock)
         self.shared_users = SharedUsers(

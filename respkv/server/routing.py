@@ -151,11 +151,11 @@ class SlotRouter:
         return tuple(dict.fromkeys((*shard.replicas, self.owner(shard))))
 
     def is_loading(self, shard: Shard, node: str) -> bool:
-        """Returns whether the replica on `node` is known to be missing, or to be still copying the shard's data."""
+        """Returns whether the replica on `node` is known to be missing, halted, or still copying the shard's data."""
         handle = self.handles[shard.id]
         group = handle.group
         if node == self.node:
-            return group is None or not group.votes or node not in group.configuration.voters
+            return group is None or not group.votes or group.is_halted or node not in group.configuration.voters
         if group is None or not handle.leadership.follows_log:  # only voters know the state of the other replicas
             return False
         return node in group.learners or node not in group.configuration.voters

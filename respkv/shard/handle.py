@@ -481,6 +481,12 @@ class ShardHandle:
         self.inflight.installed()
         self.blocked.register_again()
 
+    def halted(self) -> None:
+        """Handles a replica that has halted. The node then relies on other nodes, as if it had no replica."""
+        self.leadership.review()
+        self.inflight.halted()
+        self.wake()
+
     def take_command_counts(self) -> Counter[str]:
         """Returns how many commands came through each node since the last call, to decide which node should lead.
 

@@ -260,8 +260,7 @@ def failed_sync(trial: Trial) -> Iterator[Nodes]:
 def failed_write(trial: Trial) -> Iterator[Nodes]:
     victim = _any(trial)
     where = trial.random.choice(["", "journal", "shard-"])
-    number = trial.random.choice([errno.EIO, errno.ENOSPC])
-    trial.injectors[victim.name].fail_writes(where, number, skip=trial.random.randrange(20))
+    trial.injectors[victim.name].fail_writes(where, errno.EIO, skip=trial.random.randrange(20))
     _wait_stopped(trial, victim)
     yield _others(trial, victim)
 
@@ -270,8 +269,10 @@ def failed_write(trial: Trial) -> Iterator[Nodes]:
 def disk_full(trial: Trial) -> Iterator[Nodes]:
     """Makes every write fail without warning, on a disk that had free space a moment ago."""
     victim = _leader(trial)
-    trial.injectors[victim.name].fail_writes("", errno.ENOSPC)
-    _wait_stopped(trial, victim)
+    halts = victim.log().count("replica_halted")
+    where = trial.random.choice(["", "journal", "shard-"])
+    trial.injectors[victim.name].fail_writes(where, errno.ENOSPC, skip=trial.random.randrange(20))
+    wait_until(lambda: victim.log().count("replica_halted") > halts or not victim.running, f"{victim.name} halts")
     yield _others(trial, victim)
 
 

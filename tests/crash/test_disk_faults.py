@@ -68,11 +68,7 @@ def write_of_the_data(injector: Injector) -> None:
     injector.fail_writes("shard-", errno.EIO)
 
 
-def disk_full(injector: Injector) -> None:
-    injector.fail_writes("", errno.ENOSPC)
-
-
-@pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data, disk_full])
+@pytest.mark.parametrize("fails", [sync_of_the_journal, write_of_the_journal, write_of_the_data])
 def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: Callable[[Injector], None]) -> None:
     """The failed operation is never retried or acknowledged. After a restart the node reads the real disk state."""
     cluster = faulty.cluster
@@ -87,6 +83,20 @@ def test_a_disk_failure_stops_the_node_and_loses_nothing(faulty: Faulty, fails: 
         faulty.heal()
         wait_for_progress(writers)
     assert_no_errors(on_other_nodes(writers, victim))
+    check(cluster, writers)
+
+
+@pytest.mark.parametrize("where", ["", "shard-"], ids=["all files", "data files"])
+def test_a_full_disk_halts_the_replicas_until_there_is_space_and_loses_nothing(faulty: Faulty, where: str) -> None:
+    cluster = faulty.cluster
+    victim = cluster.leader(0)
+    with writing(cluster.nodes) as writers:
+        faulty.injectors[victim.name].fail_writes(where, errno.ENOSPC)
+        wait_until(lambda: victim.info()["degraded"] == "disk", "the node is degraded")
+        wait_for_progress(writers)
+        faulty.injectors[victim.name].heal_disk()
+        wait_until(lambda: not victim.info()["degraded"], "the node recovers")
+        wait_for_progress(writers)
     check(cluster, writers)
 
 

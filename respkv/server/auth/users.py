@@ -17,7 +17,8 @@ starting node waits briefly for its peers' versions before it accepts clients.
 At startup, a node with a replica of shard 0 reads the record from it. Other nodes keep a copy in the file `users`, and
 confirm a change only after writing it there. They also write the file when they learn that no record exists. A node
 with neither authenticates no clients until a peer has sent it the record. After the first membership change every node
-keeps the file, because its replica of shard 0 may be incomplete or may be removed.
+keeps the file, because its replica of shard 0 may be incomplete or may be removed. A node whose disk is full confirms
+without the file, so that it cannot block changes. If it restarts, it is like a node that was disconnected.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from respkv.acl.users import Users, UsersError
 from respkv.cluster.map import ClusterMap
 from respkv.commands.core.table import Growth
 from respkv.control.system_record import SystemRecordClient
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import NONE, USERS, SystemRecord
 from respkv.net.schema import Count, Message
 from respkv.peers.messenger import Messenger
@@ -111,6 +112,7 @@ class SharedUsers(Service):
         self._persisted: SystemRecord | None = None  # the record in the local file
         self._persisting = False
         self._write_failed = False  # whether the last write of the file failed
+        self._is_disk_full = False  # whether that was the cause
         self._needs_file = False
         access.known = False
 
@@ -144,10 +146,13 @@ class SharedUsers(Service):
     def is_durable(self) -> bool:
         """Whether the enforced record would survive a restart.
 
-        While this is false, the record is not announced to peers, and the node's only copy on disk may be the one in
-        its replica of shard 0.
+        While this is false, the node's only copy on disk may be the one in its replica of shard 0.
         """
         return not self._needs_file or (self._persisted or NONE) == self._access.record
+
+    @property
+    def _may_confirm(self) -> bool:
+        return self.is_durable or self._is_disk_full
 
     @property
     def _must_write_file(self) -> bool:
@@ -257,7 +262,7 @@ class SharedUsers(Service):
 
     async def _wait_for_confirmations(self, version: int) -> None:
         """Waits until this node has persisted its record and every connected peer enforces `version`."""
-        while not self.is_durable or any(self._version_of(peer) < version for peer in self._messenger.peers):
+        while not self._may_confirm or any(self._version_of(peer) < version for peer in self._messenger.peers):
             self._progress.clear()
             await self._progress.wait()
 
@@ -267,7 +272,7 @@ class SharedUsers(Service):
         adopted = self._adopt(record)
         if adopted and record.version == before:
             self._peer_versions.clear()  # peers may have confirmed the other record with this version
-        if adopted and self.is_durable:
+        if adopted and self._may_confirm:
             self._announce_to_all()
         self._start_persisting()
 
@@ -295,7 +300,7 @@ class SharedUsers(Service):
 
     def _announce(self, peer: str) -> None:
         """Sends `peer` the enforced version, with the record itself if the peer may not have it."""
-        if self._access.known and self.is_durable:
+        if self._access.known and self._may_confirm:
             record = self._access.record
             has_record = self._version_of(peer) >= record.version
             message = UsersAck(SHARD, record.version) if has_record else UsersRecord(SHARD, *record)
@@ -326,12 +331,13 @@ class SharedUsers(Service):
             while self._must_write_file:
                 record = self._access.record
                 await self._worker.run(functools.partial(write_record, self._file, record, self._disk))
-                self._persisted, self._write_failed = record, False
-        except OSError:
+                self._persisted, self._write_failed, self._is_disk_full = record, False, False
+        except OSError as error:
             if not self._write_failed:  # `tick` retries several times per second
                 log.exception("users_file_not_written", file=str(self._file))
-            self._write_failed = True
-            return
+            was_disk_full, self._write_failed, self._is_disk_full = self._is_disk_full, True, is_out_of_space(error)
+            if was_disk_full or not self._is_disk_full:
+                return
         finally:
             self._persisting = False
         self._progress.set()

@@ -8,9 +8,11 @@ reports. Each rule applies per shard:
 | one is healthy and connected            | a degraded node does not lead, and *waives* its own restrictions         |
 | none is                                 | the leader stays, and each node's restrictions apply                     |
 | no majority has memory or a disk to use | the leader refuses writes, even if it is healthy                         |
+| a majority has a disk without this node | a follower halts below a quarter of `disk-headroom-bytes`                |
 
 A follower stores every committed write, so it would gain nothing by refusing those of its own clients. Its disk
-therefore keeps filling, and the node stops if that becomes full. The last rule lets this happen only to a minority.
+therefore keeps filling until it halts (`respkv.shard.replica.space`). The third rule lets this happen only to a
+minority. A follower that its shard needs uses up its last free space instead, so that deletes and elections still work.
 
 Replicas with equal limits reach them at almost the same time. A shortage therefore has only its local effect for the
 first `CONFIRM_S`, in which the reports of the other nodes arrive.
@@ -39,6 +41,7 @@ log = structlog.get_logger()
 
 CONFIRM_S: Final = 1.0
 RECOVERY_S: Final = 3.0  # keeps leadership from following usage that hovers around a limit
+_NO_REPORT: Final = Report()
 
 CAUSES: Final[dict[Resource, str]] = {
     "disk": "less than disk-headroom-bytes are free",
@@ -46,6 +49,7 @@ CAUSES: Final[dict[Resource, str]] = {
     "files": "its data files use nearly all file descriptors",
 }
 """The resources that a node can be short of, each with the clause that describes the shortage to an operator."""
+_HALTED: Final = "its disk is too full to store the writes of shard{} {}"
 
 
 @dataclass
@@ -81,15 +85,17 @@ class Degradation:
 
     def extend_report(self, report: Report) -> Report:
         """Adds this node's current shortages, and the shards whose search indexes it is building, to its report."""
+        halted = [str(shard) for shard, replica in self._replicas.items() if replica.group.is_halted]
         is_short = {
-            "disk": self._disk.is_low,
+            "disk": self._disk.is_low or bool(halted),
             "memory": self._evictor.is_full,
             "files": any(each.handle.admission.is_short_of("files") for each in self._replicas.values()),
         }
         shortages = tuple(resource for resource in CAUSES if is_short[resource])
-        cause = " and ".join(CAUSES[resource] for resource in shortages)
+        causes = CAUSES | {"disk": _HALTED.format("s" * (len(halted) > 1), ", ".join(halted))} if halted else CAUSES
+        cause = " and ".join(causes[resource] for resource in shortages)
         building = tuple(shard for shard, replica in self._replicas.items() if replica.machine.indexes.is_building)
-        is_critical = self._disk.is_critical
+        is_critical = self._disk.is_critical or bool(halted)
         return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical, unready=building)
 
     def tick(self, view: ReportView) -> None:
@@ -103,6 +109,9 @@ class Degradation:
             group, handle = replica.group, replica.handle
             group.degraded = degraded
             replica.transfers.unready = {node for node, each in view.reports.items() if group.shard in each.unready}
+            is_exhausted = self._disk.is_exhausted
+            is_needed = (is_exhausted or group.is_halted) and _is_needed(group, view)
+            replica.space.poll(is_exhausted=is_exhausted, is_needed=is_needed)
             has_substitute = self._node in degraded and _has_healthy_voter(group, view)
             group.elections.campaigns_last = has_substitute
             is_waived = has_substitute and self._node in confirmed
@@ -133,6 +142,21 @@ def _has_healthy_voter(group: Group, view: ReportView) -> bool:
     return any(report is not None and group.shard not in report.refilling for report in healthy)
 
 
+def _is_needed(group: Group, view: ReportView) -> bool:
+    """Returns whether the other voters that store entries, and that the leader reaches, are no majority.
+
+    A running replica counts only those with half of their headroom, so that two never halt in reliance on each other.
+    """
+    storing = [node for node in group.other_voters if view.is_alive(node) and node not in group.learners]
+    if (leader := group.leader_id) is not None:
+        cut_off = view.reports.get(leader, _NO_REPORT).unreachable
+        storing = [node for node in storing if node not in cut_off]
+        storing = [node for node in storing if leader not in view.reports.get(node, _NO_REPORT).unreachable]
+    if not group.is_halted:
+        storing = [node for node in storing if not view.reports.get(node, _NO_REPORT).is_disk_critical]
+    return 2 * len(storing) <= len(group.configuration.voters)
+
+
 def _disk_restriction(group: Group, view: ReportView, short: Mapping[str, Report]) -> Restriction | None:
     """Returns a restriction if the shard can commit only with a voter whose disk is about to fill up."""
     voters = group.configuration.voters
@@ -140,6 +164,10 @@ def _disk_restriction(group: Group, view: ReportView, short: Mapping[str, Report
     usable = sum(view.is_alive(node) and node not in critical for node in voters)
     if not critical or 2 * usable > len(voters):
         return None
+    halted = [node for node in critical if node in group.learners]
+    if halted and 2 * sum(view.is_alive(node) and node not in halted for node in voters) <= len(voters):
+        reason = f"the disk is full on {', '.join(halted)}, which shard {group.shard} needs for its majority"
+        return Restriction(errors.misconf(f"{reason}, free disk space"), Growth.FEW_BYTES)
     reason = (
         f"less than half of disk-headroom-bytes is free on {', '.join(critical)}, which shard {group.shard} needs for"
         " its majority, delete keys or free disk space"
@@ -150,7 +178,7 @@ def _disk_restriction(group: Group, view: ReportView, short: Mapping[str, Report
 def _memory_restriction(group: Group, short: Mapping[str, Report]) -> Restriction | None:
     """Returns a restriction if half or more of the voters are at their limit.
 
-    Unlike a full disk, that does not stop a node, so the shard may rely on it while another voter is down.
+    Unlike a full disk, that does not halt a replica, so the shard may rely on it while another voter is down.
     """
     voters = group.configuration.voters
     full = sum(node in short and "memory" in short[node].shortages for node in voters)

@@ -10,12 +10,13 @@ A delete writes a few bytes, and frees space only when its data files are merged
 it one at a time: a merge copies live data before it frees anything, so there may not be space for two. Merges leave the
 last quarter free for the journal and for the removal of expired and evicted keys, which is never refused.
 
-`respkv.server.limits.degradation` waives these restrictions for a shard that a healthy node can lead.
+`respkv.server.limits.degradation` waives these restrictions for a shard that a healthy node can lead, and halts the
+followers that would use up the last quarter.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import structlog
@@ -55,21 +56,34 @@ def restriction_for(free_bytes: int, headroom_bytes: int) -> Restriction | None:
     return None
 
 
+def _is_writable(handle: ShardHandle) -> bool:
+    """Returns false if the replica's storage engine has failed, so that it would never finish reclaiming space."""
+    return handle.group is None or handle.group.follower.may_apply
+
+
 class DiskSpaceMonitor:
     """Polls one node's free disk space, and makes the shards with a replica on it refuse writes when it is low.
 
     Attributes:
         is_low: less than `disk-headroom-bytes` were free at the last poll.
         is_critical: less than half of that was free.
+        is_exhausted: less than a quarter was free, and not half again since.
         has_surplus: the journal could grow by two more files before the disk is low.
     """
 
-    def __init__(self, live: Live, disk: Disk, handles: Sequence[ShardHandle]) -> None:
+    def __init__(
+        self,
+        live: Live,
+        disk: Disk,
+        handles: Sequence[ShardHandle],
+        is_journal_full: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_journal_full = is_journal_full
         self._live = live
         self._disk = disk
         self._handles = handles
         self._usage_known = True
-        self.is_low = self.is_critical = False
+        self.is_low = self.is_critical = self.is_exhausted = False
         self.has_surplus = True
         self._reclaimed = 0  # reclaim requests so far; selects the next engine round-robin
 
@@ -87,12 +101,18 @@ class DiskSpaceMonitor:
             self._usage_known = False
             return
         self._usage_known = True
-        engines: list[Maintenance] = [handle.machine.engine for handle in self._handles if handle.machine is not None]
+        if self._is_journal_full():  # the reported space does not reflect a quota
+            free = 0
+        engines: list[Maintenance] = [
+            handle.machine.engine for handle in self._handles if handle.machine is not None and _is_writable(handle)
+        ]
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
         self.has_surplus = free >= config.disk_headroom_bytes + 2 * config.journal_segment_bytes
         restriction = restriction_for(free, config.disk_headroom_bytes)
         self.is_critical = restriction is not None and restriction.least < Growth.ADDS
+        is_below_reserve = free < config.disk_headroom_bytes // RESERVE_DIVISOR
+        self.is_exhausted = is_below_reserve or (self.is_exhausted and self.is_critical)
         if self.is_low is not (restriction is not None):
             self.is_low = restriction is not None
             log.warning("disk_nearly_full" if restriction else "disk_has_room_again", free_bytes=free)

@@ -63,6 +63,11 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         lambda replica: int(not replica.group.votes),
     ),
     (
+        "shard_is_halted",
+        "1 if this replica stores no writes, because its disk is full.",
+        lambda replica: int(replica.group.is_halted),
+    ),
+    (
         "shard_repairs",
         "Times this replica was rebuilt because of corruption since the node started.",
         lambda replica: replica.repairs,

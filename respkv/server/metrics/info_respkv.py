@@ -64,6 +64,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "live_bytes": engine.live_bytes,
         "pending_bytes": replica.handle.pending_bytes,
         "standing": group.log.voter_status.name.lower(),
+        "halted": int(group.is_halted),
         "repairs": replica.repairs,
         "prepared": int(locks.are_held),
         "prepared_ms": int(locks.held_s * 1000),

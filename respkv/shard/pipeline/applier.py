@@ -57,7 +57,7 @@ class Applier:
         self._decoded[index] = command, entry
 
     def apply(self, index: int, term: int, command: bytes) -> None:
-        """Applies a committed entry. The Raft group calls this in log order. Any exception is fatal to the node."""
+        """Applies a committed entry. The Raft group calls this in log order. The replica handles any exception."""
         machine = self._state.writer
         assert machine is not None
         proposal = self._inflight.proposal_at(index, term)
@@ -65,7 +65,11 @@ class Applier:
         if command[0] != 0:
             machine.apply_noop(index, term)
         elif proposal is not None and proposal.columns is not None:
-            machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result)
+            try:
+                machine.apply(index, term, proposal.now_ms, proposal.columns, proposal.result)
+            except Exception:
+                self._inflight.proposed(index, proposal)  # the node may survive this, and must then answer its clients
+                raise
             self._complete(proposal)
         elif is_entry(command):
             known = cached is not None and cached[0] is command

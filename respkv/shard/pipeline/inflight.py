@@ -27,6 +27,7 @@ its outcome from the leader's response, from the local log, or by an outcome que
 |                   | deadline                                          | unknown                              |
 |                   | unknown, but kept as overdue                      | RESPONSE_OR_QUERY; QUERY if the link |
 |                   |                                                   | broke or the leader has given up     |
+|                   | the replica halts                                 | QUERY in place of LOG                |
 | RESPONSE_OR_LOG   | the link breaks                                   | LOG                                  |
 |                   | the log cannot tell                               | RESPONSE                             |
 |                   | an entry of a later term is applied               | queued                               |
@@ -91,6 +92,11 @@ _ON_LINK_LOST: Final = {
 _ON_LOG_LOST: Final = {
     Awaiting.RESPONSE_OR_LOG: Awaiting.RESPONSE,
     Awaiting.LOG: Awaiting.NOTHING,
+    Awaiting.LOG_OR_QUERY: Awaiting.QUERY,
+}
+_ON_HALT: Final = {
+    Awaiting.RESPONSE_OR_LOG: Awaiting.RESPONSE_OR_QUERY,
+    Awaiting.LOG: Awaiting.QUERY,
     Awaiting.LOG_OR_QUERY: Awaiting.QUERY,
 }
 _WITH_RESPONSE: Final = tuple(_ON_LINK_LOST)
@@ -432,6 +438,11 @@ class InFlightBatches:
     def installed(self) -> None:
         """Handles an installed snapshot, which does not show which of the in-flight batches it contains."""
         self.lose_log("this replica was replaced by a snapshot")
+
+    def halted(self) -> None:
+        """Handles a replica that has halted, so that the outcomes of the batches in flight will not reach its log."""
+        self._advance(self.forwards.values(), _ON_HALT)
+        self.lose_log("this node's disk is full")
 
     def lose_log(self, reason: str) -> None:
         """Stops relying on the local Raft log for the outcomes of batches in flight, as it was replaced or removed.

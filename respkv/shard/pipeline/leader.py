@@ -260,7 +260,7 @@ class LeaderRole:
         group = self._group
         if not group.leader:
             group.apply_committed()
-        while group.applied < acknowledged:
+        while group.applied < acknowledged <= group.commit:  # a failure of the storage lowers the commit index
             group.apply_committed()
         if acknowledged and (self.has_waiting_writes or self._is_in_round):
             self._wake()

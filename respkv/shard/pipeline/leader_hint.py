@@ -26,8 +26,8 @@ class LeaderHint:
 
     The node either *follows the log* of its local replica, which names the leader and shows the outcome of the
     write batches that this node has forwarded to the leader, or it relies on the responses of other nodes. The latter
-    applies without a replica, and also while the replica does not vote yet and may be far behind, or is being removed
-    and may receive no more entries.
+    applies without a replica, and also while the replica does not vote yet and may be far behind, is being removed
+    and may receive no more entries, or is halted or catching up after that.
 
     Attributes:
         replicas: the nodes to which the cluster topology assigns the shard. The first is the preferred leader.
@@ -86,6 +86,8 @@ class LeaderHint:
 
     def _is_current(self, group: Group) -> bool:
         """Whether a replica that does not lead can expect to receive the leader's entries without delay."""
+        if group.follower.is_behind:
+            return False
         if not self._has_changed:
             return True
         if self._is_retired or not group.votes or self._node not in group.configuration.voters:

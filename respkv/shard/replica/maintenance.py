@@ -126,7 +126,7 @@ class ReplicaMaintenance:
         return self.engine.written_bytes - self._synced_bytes >= self._tunables.data_sync_every_bytes
 
     def _should_sync(self) -> bool:
-        if self.engine.synced >= self.engine.applied:
+        if self.engine.synced >= self.engine.applied or not self.group.follower.may_apply:
             return False
         shard_log = self.group.log
         due = self._exceeds_sync_bytes or self._now() - self._synced_at >= self._tunables.data_sync_every_s
@@ -172,6 +172,8 @@ class ReplicaMaintenance:
 
     @property
     def _keep_bytes(self) -> int:
+        if self.group.is_halted:  # its node needs the space more than a follower will need the entries
+            return 0
         return self._config.journal_keep_bytes // max(1, len(self._journal.logs))
 
     def retention_used(self) -> float:

@@ -45,6 +45,7 @@ from respkv.shard.replica.loading import EngineLoader
 from respkv.shard.replica.maintenance import ReplicaMaintenance
 from respkv.shard.replica.membership import Membership, ShardProgress, prepare_start
 from respkv.shard.replica.snapshots import RateLimit, Snapshots
+from respkv.shard.replica.space import SpaceGuard
 from respkv.shard.replica.store import ReplicaStore, configuration_record
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.settings import MachineSettings
@@ -111,9 +112,13 @@ class Replica:
         machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
         self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
         store.is_only_replica = not group.is_replicated
+        self.space = SpaceGuard(
+            group, handle, journal, disk, engine=lambda: self.engine, reopen=self._reopen, fatal=fatal
+        )
         self.snapshots = Snapshots(group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used)
         self.maintenance: ReplicaMaintenance = self._make_maintenance(hooks)
-        self.leader_role = handle.attach(group, machine, hooks, offload=worker.submit, fatal=fatal, pace=pace)
+        on_error = self.space.on_error
+        self.leader_role = handle.attach(group, machine, hooks, offload=worker.submit, fatal=on_error, pace=pace)
         self.cleanup = GarbageCollector(handle, worker, fatal)
         self.transfers = LeaderTransfers(shard, node, group, handle, self.leader_role)
         self.receiver = SnapshotReceiver(
@@ -190,7 +195,7 @@ class Replica:
             self._journal,
             worker=self._worker,
             on_corruption=self._on_corruption,
-            fatal=self._fatal,
+            fatal=self.space.on_error,
             trimmable=self.snapshots.trimmable,
             needed_by_archivers=hooks.needed_by_archivers,
         )
@@ -264,6 +269,10 @@ class Replica:
             if self.store.is_only_replica:
                 raise
             self._start_over()
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            self.space.on_error(error)
 
     def tick(self) -> None:
         if self._loader is not None:
@@ -411,7 +420,16 @@ class Replica:
         with self.maintenance.files:
             if discard:
                 self.engine.fail()
-            self.engine.close()
+            try:
+                self.engine.close()
+            except OSError as error:
+                if not is_out_of_space(error):  # the journal has the entries that could not be synced
+                    raise
+
+    def _reopen(self) -> None:
+        """Recovers a storage engine that has failed on a full disk."""
+        self._close_files(discard=True)
+        self._use(self.store.reopen())
 
     def _use(self, engine: Engine) -> None:
         self.engine = engine

@@ -121,6 +121,10 @@ class ReplicaStore:
         self._journal.flush_and_wait()  # until this is durable, the corrupt files are the only evidence of the loss
         return self.quarantine() if existed else self._open_engine()
 
+    def reopen(self) -> Engine:
+        """Opens the data again after its engine was closed. Raises Damaged or OSError."""
+        return self._open_engine()
+
     def quarantine(self) -> Engine:
         """Moves the data directory out of the way and opens an empty one."""
         quarantine_directory(self.path, self.config.disk_headroom_bytes, self._disk, self._clock)

@@ -15,10 +15,11 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.storage import directory
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
@@ -48,6 +49,8 @@ _NOTHING: Final[Mapping[bytes, object]] = {}
 class RocksDB(RocksDBReader):
     """An open RocksDB data directory. Implements `respkv.storage.engine.Engine`, which documents the members;
     `EngineOptions` there documents the arguments.
+
+    Opening a database writes new files. On a full disk it is opened only for reading, and writes raise that `OSError`.
 
     Raises `Locked`, `WrongEngine`, `NewerFormat`, `Damaged` or `OSError`.
     """
@@ -81,6 +84,7 @@ class RocksDB(RocksDBReader):
         self.reserve_bytes = self.written_bytes = self._synced_bytes = 0
         self._write_corruption: Damaged | None = None  # found by a compaction; RocksDB then rejects all writes
         self._failure_cause = ""  # a write can fail before the error of a flush in another thread is reported
+        self._no_space: OSError | None = None  # the cause of the failure, if the disk was full
         self._disk = disk or Disk()
         self._sync_lock = threading.Lock()
         self._unsynced = snapshot.UnsyncedEntries()
@@ -98,7 +102,8 @@ class RocksDB(RocksDBReader):
             self._throttle = Throttle(database.statistic)
             # The bytes overwritten or deleted since the last manual compaction. After opening, only a bound is known.
             self._freed_bytes = self.file_bytes
-            self._delete_uncommitted_values()
+            if not self._failed:
+                self._delete_uncommitted_values()
             self._apply_snapshot_entries(pause)
             on_error.pop_all()
         self.on_damage = on_damage
@@ -114,13 +119,20 @@ class RocksDB(RocksDBReader):
             # Opening for writing deletes the files that a truncated MANIFEST does not list, so check that first.
             with closing(Database(store, read_only=True)) as database:
                 require_synced(database, store, self._recorded_synced)
-        return Database(
+        open_database = partial(
+            Database,
             store,
             cache_bytes=BLOCK_CACHE_BYTES_MIN + cache_bytes,
             file_bytes=min(max(self.segment_bytes, _FILE_BYTES_MIN), _FILE_BYTES_MAX),
-            create=not self._recorded_synced,
             on_damage=self._report,
         )
+        try:
+            return open_database(create=not self._recorded_synced)
+        except OSError as error:
+            if not is_out_of_space(error) or not (store / "CURRENT").exists():
+                raise
+            self._fail_with(error)
+            return open_database(read_only=True)
 
     def _delete_uncommitted_values(self) -> None:
         """Deletes the value rows of an `append_in_slices` that was interrupted."""
@@ -247,6 +259,8 @@ class RocksDB(RocksDBReader):
         if (corruption := self._write_corruption) is not None and not self.closed:
             self.on_damage(corruption)
             raise corruption.with_traceback(None)  # not `Failed`, because the caller can repair corruption
+        if self._no_space is not None and not self.closed:
+            raise self._no_space.with_traceback(None)  # not `Failed`, because the caller can wait for space
         if self._failed:
             raise Failed(f"an earlier write to {self.path} failed{self._failure_cause}")
         if self.closed:
@@ -259,6 +273,8 @@ class RocksDB(RocksDBReader):
         """Rejects further writes after a write or flush has raised `error`. May run in any thread."""
         if isinstance(error, Damaged):
             self._write_corruption = error
+        elif isinstance(error, OSError) and is_out_of_space(error):
+            self._no_space = error
         self._failure_cause = self._failure_cause or f": {error}"
         self._failed = True
 

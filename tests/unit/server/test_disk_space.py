@@ -30,6 +30,7 @@ class Shard:
     def __init__(self) -> None:
         self.restrictions: list[Any] = []
         self.machine: Any = MagicMock()
+        self.group = MagicMock()
 
     def refuse(self, resource: str, refusal: Any) -> None:
         assert resource == "disk"

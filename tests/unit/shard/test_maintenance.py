@@ -224,6 +224,7 @@ def add_peer(replica: Replica, monkeypatch: pytest.MonkeyPatch, *, leads: bool, 
     """Gives the replica's group the member n2, and returns the set of connected members."""
     group, connected = replica.group, {"n2"}
     view = SimpleNamespace(shard=0, log=group.log, applied=group.applied, nodes={"n2": None}, leader=leads)
+    view.follower, view.is_halted = group.follower, False
     view.is_connected, view.matched = connected.__contains__, lambda name: matched
     monkeypatch.setattr(replica.maintenance, "group", view)
     return connected

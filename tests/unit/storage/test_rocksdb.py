@@ -290,16 +290,19 @@ def test_a_snapshot_does_not_flush(tmp_path: Path) -> None:
         assert not list(tmp_path.rglob("*.sst"))
 
 
-def test_a_write_after_a_failed_flush_names_its_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("code", "raised"), [(errno.EIO, Failed), (errno.ENOSPC, OSError)])
+def test_a_write_after_a_failed_flush_names_its_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, raised: type[Exception]
+) -> None:
     def flush() -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
+        raise OSError(code, "the flush failed")
 
     with open_rocksdb(tmp_path) as engine:
         put(engine, b"0first")
         monkeypatch.setattr(engine._database, "flush", flush)
-        with pytest.raises(OSError, match="No space left"):
+        with pytest.raises(OSError, match="the flush failed"):
             engine.sync_point().run()
-        with pytest.raises(Failed, match="No space left"):
+        with pytest.raises(raised, match="the flush failed"):
             put(engine, b"0second")
 
 
