@@ -50,13 +50,18 @@ def check_availability(world: World) -> None:
         free_disk(node)
     degrade(victim, 0.1)
     world.run(0.5)
+    check_served(world, victim)
+    free_disk(victim)
+
+
+def check_served(world: World, victim: SimNode) -> None:
+    """Checks that healthy nodes soon lead, and that writes succeed through all nodes, while `victim` is degraded."""
     for shard, name in itertools.product(world.shards, world.names):
         end = world.now + RECOVERY_S
         while not _is_served(world, shard, name, victim):
             if world.now >= end:
                 raise Broken(f"only {victim.name} is degraded, but it leads shard {shard} or writes via {name} fail")
             world.run(0.5)
-    free_disk(victim)
 
 
 def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:

@@ -35,6 +35,7 @@ class SimDisk(PowerLossDisk):
         has_failed: a call has failed since this process started.
         is_corrupt: stored data has been corrupted.
         reported_free_bytes: the free space. Writes do not lower it, and fail only when a fault is injected.
+        capacity: if set, it decides the free space instead (`tests.sim.capacity`).
     """
 
     def __init__(self, root, rng, page_bytes):
@@ -44,6 +45,7 @@ class SimDisk(PowerLossDisk):
         self.has_failed = False
         self.is_corrupt = False
         self.reported_free_bytes = AMPLE_BYTES
+        self.capacity = None
 
     def free_bytes(self, directory):
         return self.reported_free_bytes

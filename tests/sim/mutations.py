@@ -67,6 +67,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     cut_link_mutations,
     degraded_mutations,
     forwarding_mutations,
+    full_disk_mutations,
     gate_mutations,
     membership_mutations,
     migration_mutations,

@@ -51,6 +51,9 @@ DATA_LOSS = {"disk loss": 6.0, "machine loss": 2.0}
 # Faults that make a node short of disk space (`tests.sim.degraded`), as shares of the weight of all other faults.
 DEGRADATION = {"low disk": 0.15, "disk freed": 0.1}
 
+# Faults that fill a disk (`tests.sim.full_disk`), likewise as shares.
+FULL_DISKS = {"full disk": 0.2, "disk emptied": 0.2}
+
 CHANGES_FROM = 100_000_000  # the first seed that changes members
 CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
 MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
@@ -58,6 +61,7 @@ LARGE_CLUSTER_FROM = 390_000_000  # the first of those seeds with `LARGE_CLUSTER
 LARGE_CLUSTER_NODES = 30
 DEGRADED_FROM = 400_000_000  # the first seed with degraded nodes
 CUT_LINK_FROM = 500_000_000  # the first seed in which a link stays cut
+FULL_DISK_FROM = 600_000_000  # the first seed in which disks fill up
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -124,6 +128,7 @@ class Parameters:
     mistakes: bool = False  # an operator mixes up the nodes' directories
     degrades: bool = False  # nodes run short of disk space
     keeps_link_cut: bool = False  # after the other faults, one link is cut until leadership has settled
+    fills_disks: bool = False  # disks fill up; after the other faults, one stays full until leadership has settled
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
     request_s: float = 1.0  # the maximum time between two requests
@@ -258,7 +263,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
         parameters = _with_changes(_with_mistakes(_with_more_kinds(parameters, seed), seed), seed)
         parameters = _with_migrations(_with_cross_shard_workload(parameters, seed), seed)
-        parameters = _with_cut_link(_with_degraded_nodes(parameters, seed), seed)
+        parameters = _with_full_disks(_with_cut_link(_with_degraded_nodes(parameters, seed), seed), seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -414,6 +419,18 @@ def _with_cut_link(parameters: Parameters, seed: int) -> Parameters:
         ((3, 2, 3), (3, 3, 3), (4, 4, 3), (5, 3, 3), (5, 5, 3), (5, 3, 5))
     )
     return replace(parameters, nodes=nodes, shards=shards, replicas=replicas, steps=min(parameters.steps, 10))
+
+
+def _with_full_disks(parameters: Parameters, seed: int) -> Parameters:
+    """Fills disks in the 100 million seeds from `FULL_DISK_FROM` on, and in 5 of 31 higher ones.
+
+    No directory is wiped or replaced, because a node needs space to start with a new one.
+    """
+    if seed < FULL_DISK_FROM or (seed >= FULL_DISK_FROM + CHANGES_FROM and seed % 31 >= 5):
+        return parameters
+    faults = {name: weight for name, weight in parameters.faults.items() if name not in DATA_LOSS | MISTAKES}
+    faults |= {name: share * sum(faults.values()) for name, share in FULL_DISKS.items()}
+    return replace(parameters, fills_disks=True, faults=faults, mistakes=False, leader_stays=False)
 
 
 def _with_large_cluster(parameters: Parameters) -> Parameters:

@@ -9,8 +9,20 @@ from typing import Any
 
 from respkv.cluster.map import NEWEST_VERSION
 from respkv.keyspace.hash_slot import slot_of
-from tests.sim import cut_link, degraded, directed, disk, list_check, model, operator_mistakes, seams, watch_check
+from tests.sim import (
+    cut_link,
+    degraded,
+    directed,
+    disk,
+    full_disk,
+    list_check,
+    model,
+    operator_mistakes,
+    seams,
+    watch_check,
+)
 from tests.sim.aimed_faults import AimedFaults
+from tests.sim.capacity import remove_limit
 from tests.sim.changes import Operator
 from tests.sim.clients import Client
 from tests.sim.faults import inject_fault
@@ -117,6 +129,9 @@ def _run(world: World) -> None:
     _serve_all(world)
     if parameters.keeps_link_cut:
         cut_link.check_availability(world)
+    if parameters.fills_disks:
+        full_disk.check_availability(world)
+        _serve_all(world)
     last_reads = _read_all(world)
     _check_converged(world)
     if world.event_log.counts["command_failed"]:
@@ -190,6 +205,7 @@ def _end_faults(world: World) -> None:
         node.sync_s = Parameters.sync_s
         node.disk.dies_in = 0
         node.disk.fails.clear()
+        remove_limit(node.disk)
         node.resume()
         if not node.up:
             node.start()

@@ -1,0 +1,255 @@
+"""Disks that really fill up, on a simulated cluster of three whose preferred leader is `a`."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
+from respkv.server.limits.degradation import CONFIRM_S
+from respkv.shard.protocol.messages import FORWARDED
+from respkv.tunables import Tunables
+from tests.scenarios.faults.load import wait_for_progress, writing
+from tests.sim.capacity import Capacity, remove_limit
+from tests.sim.cluster import Sim
+from tests.sim.degraded import degrade, free_disk
+from tests.sim.mutations import finds
+from tests.support.write_log import assert_no_errors, on_other_nodes
+
+KIB = 1 << 10
+HEADROOM_BYTES = 1024 * KIB
+SMALL_DISK = {"disk_headroom_bytes": HEADROOM_BYTES, "journal_segment_bytes": 64 * KIB, "segment_bytes": 64 * KIB}
+SMALL_WINDOW = Tunables(replication_window_bytes=64 * KIB, replication_message_bytes=16 * KIB)
+VALUE = Random(0).randbytes(16 * KIB)
+FORWARDS_AFTER_S = CONFIRM_S + 0.5  # until then, a degraded node rejects writes
+
+
+def is_halted(sim: Sim, name: str) -> bool:
+    return all(replica.group.is_halted for replica in sim[name].replicas.values())
+
+
+def halt(sim: Sim, name: str, **kind: bool) -> None:
+    """Lets another program take all free space of a follower."""
+    Capacity(sim[name].disk, 0, **kind)
+    sim.run_until(lambda: is_halted(sim, name), f"{name} halts")
+    sim.run(FORWARDS_AFTER_S)
+
+
+def write(sim: Sim, count: int, through: str = "a", *, pause_s: float = 0.02) -> list[str]:
+    keys = [f"key{number}" for number in range(count)]
+    with sim.connect(through) as client:
+        for key in keys:
+            assert client(["SET", key, VALUE]) == b"OK"
+            sim.run(pause_s)
+    return keys
+
+
+def terms(sim: Sim) -> list[int]:
+    return [sim.world.leader_of(shard).group.term for shard in sim.world.shards]
+
+
+def recover(sim: Sim, names: str) -> None:
+    for name in names:
+        remove_limit(sim[name].disk)
+    sim.run_until(lambda: not any(sim.info(name, "respkv")["degraded"] for name in names), "the nodes recover")
+    sim.assert_replicas_equal()
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_follower_whose_disk_fills_forwards_commands_and_catches_up_when_it_has_space(shards: int) -> None:
+    with Sim(shards=shards, **SMALL_DISK) as sim:
+        Capacity(sim["c"].disk, 2 * HEADROOM_BYTES)
+        keys = write(sim, 10)
+        with writing(sim, "ab"):
+            for number in range(150):  # a leader rejects writes in the first second of its shortage
+                sim.run_until(lambda key=f"more{number}": sim.call("a", ["SET", key, VALUE]) == b"OK")
+                sim.run(0.03)
+            assert is_halted(sim, "c")
+            for restarts in (False, True):
+                if restarts:
+                    sim.restart("c", power=True)
+                    sim.run_until(lambda: is_halted(sim, "c"), "c halts again")
+                sim.run(FORWARDS_AFTER_S)
+                assert sim.client("c").mget(keys) == [VALUE] * len(keys)
+                assert sim.call("c", "INCR counter") == 1 + restarts
+                assert sim["c"].server.readiness.problem() is None
+            info = sim.info("c")
+            assert (info["degraded"], "halted=1" in info["shard0"]) == ("disk", True)
+            assert info["degraded_reason"].startswith("its disk is too full to store the writes of shard")
+            recover(sim, "c")
+
+
+@finds("last_space_not_saved")
+def test_a_follower_that_is_not_needed_leaves_some_space_free() -> None:
+    with Sim(**SMALL_DISK) as sim:
+        capacity = Capacity(sim["c"].disk, HEADROOM_BYTES)
+        write(sim, 60, pause_s=0.1)
+        assert is_halted(sim, "c")
+        assert capacity.free_bytes() > HEADROOM_BYTES // 8
+
+
+@pytest.mark.parametrize("victim", ["a", "c"], ids=["leader", "follower"])
+@pytest.mark.parametrize("is_quota", [False, True], ids=["disk", "quota"])
+def test_a_disk_that_fills_suddenly_under_load_loses_nothing(victim: str, is_quota: bool) -> None:
+    with Sim(**SMALL_DISK) as sim, writing(sim, "abc") as writers:
+        Capacity(sim[victim].disk, 0, is_contended=True, is_quota=is_quota)
+        sim.send("b", *(["SET", f"large{number}", VALUE] for number in range(8)))
+        sim.run_until(lambda: is_halted(sim, victim), "the replica halts")
+        sim.run(FORWARDS_AFTER_S)
+        wait_for_progress(sim, writers)
+        assert sim.leader() != victim
+        if victim == "c":
+            assert_no_errors(on_other_nodes(writers, victim))
+        sim.restart(victim)
+        sim.run(FORWARDS_AFTER_S + 1)
+        wait_for_progress(sim, writers)
+        recover(sim, victim)
+
+
+@finds("halted_follower_rejects")
+def test_a_halted_follower_costs_its_leader_one_window_and_a_few_offers_of_a_snapshot() -> None:
+    with Sim(tunables=SMALL_WINDOW, **SMALL_DISK) as sim:
+        write(sim, 20)
+        halt(sim, "c", is_contended=True)
+        before, sent = terms(sim), sim.record(APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK, targets="c")
+        write(sim, 2)
+        for _ in range(60):
+            sim.run(1)
+            entries = [entry for message in sent if message[0] == APPEND for entry in message[-1]]
+            assert sum(len(entry[0]) for entry in entries) < 2 * SMALL_WINDOW.replication_window_bytes
+            write(sim, 1)
+        assert [message[0] for message in sent if message[0] != APPEND] in ([SNAPSHOT_BEGIN] * n for n in range(1, 7))
+        assert terms(sim) == before
+
+
+@finds("skipped_entries_not_requested")
+def test_a_follower_that_resumes_does_not_wait_for_the_leader_to_resend() -> None:
+    with Sim(tunables=SMALL_WINDOW, **SMALL_DISK) as sim:
+        halt(sim, "c")
+        write(sim, 10)
+        remove_limit(sim["c"].disk)
+        sim.run(1)
+        assert sim.replica("c").group.applied == sim.replica("a").group.applied
+
+
+@finds("halt_not_reported")
+def test_a_halted_follower_is_offered_a_snapshot_although_the_log_has_its_entries() -> None:
+    with Sim(**SMALL_DISK) as sim:
+        halt(sim, "c")
+        write(sim, 2)
+        sim.run_until("snapshot_refused", on="c")
+        assert sim.replica("a").group.successor() == "b"
+
+
+@finds("halted_log_followed")
+def test_a_node_with_a_halted_replica_learns_outcomes_and_waiters_from_other_nodes() -> None:
+    with Sim(nodes=5, replicas=5, **SMALL_DISK) as sim:
+        waiter = sim.send("e", "BLPOP jobs 0")
+        halt(sim, "e")
+        sim.hold(sources="a", targets="e", where=lambda message: message[0] != APPEND)
+        counter = sim.send("e", "INCR counter")
+        sim.run(0.1)
+        pusher = sim.send("b", "RPUSH jobs job")
+        assert pusher.reply() == 1
+        sim.kill("a")
+        assert (counter.reply(), waiter.reply()) == (1, [b"jobs", b"job"])
+        assert (sim.call("e", "GET counter"), sim.call("e", "LLEN jobs")) == (b"1", 0)
+
+
+@finds("halted_log_awaited")
+def test_a_write_in_flight_when_the_replica_halts_gets_its_reply() -> None:
+    with Sim(nodes=5, replicas=5, **SMALL_DISK) as sim:
+        sim.hold(APPEND, FORWARDED, sources="a", targets="e")
+        counter = sim.send("e", "INCR counter")
+        sim.run(0.05)
+        Capacity(sim["e"].disk, 0)
+        sim.run_until(lambda: is_halted(sim, "e"), "e halts")
+        sim.kill("a")
+        assert counter.reply() == 1
+
+
+def test_a_halted_replica_serves_no_stale_reads() -> None:
+    with Sim(**SMALL_DISK) as sim:
+        assert sim.call("a", "SET key old") == b"OK"
+        halt(sim, "c")
+        assert sim.call("a", "SET key new") == b"OK"
+        replies = sim.send("c", "READONLY", "GET key", cluster_view=True).replies(2)
+        assert str(replies[1]).startswith("MOVED ")
+
+
+@finds("full_disk_blocks_users")
+def test_a_node_with_a_full_disk_enforces_and_confirms_changes_of_the_users() -> None:
+    with Sim(**SMALL_DISK) as sim:
+        sim.join()  # from now on, every node keeps the users in a file
+        halt(sim, "c", is_contended=True)
+        for name, user in (("a", "alice"), ("c", "carol")):
+            assert sim.call(name, f"ACL SETUSER {user} on >secret +@all") == b"OK"
+            assert sim.call("c", f"AUTH {user} secret") == b"OK"
+
+
+@pytest.mark.parametrize("free_bytes", [0, HEADROOM_BYTES // 8])
+def test_a_halted_replica_can_be_moved_to_another_node(free_bytes: int) -> None:
+    with Sim(**SMALL_DISK) as sim:
+        write(sim, 20)
+        new = sim.join()
+        Capacity(sim["c"].disk, free_bytes)
+        sim.run_until(lambda: is_halted(sim, "c"), "c halts")
+        write(sim, 2)
+        sim.operate(f"MOVE 0 c {new}")
+        sim.run_until(lambda: not sim["c"].replicas, "c drops its replica")
+        assert sim.call("c", "GET key0") == VALUE
+
+
+@finds("needed_follower_halts")
+def test_deletes_and_elections_work_while_two_followers_are_nearly_full() -> None:
+    with Sim() as sim:
+        keys = write(sim, 3)
+        for name in "bc":
+            degrade(sim[name], 0.1)
+        sim.run(FORWARDS_AFTER_S)
+        assert str(sim.call("a", "SET key value")).startswith("MISCONF")
+        assert sim.call("b", ["DEL", keys[0]]) == 1
+        free_disk(sim["b"])
+        sim.run_until(lambda: is_halted(sim, "c"), "c halts")
+        assert sim.call("c", ["DEL", keys[1]]) == 1
+        sim.kill("a")
+        assert sim.call("c", ["DEL", keys[2]]) == 1
+
+
+def test_a_halted_follower_resumes_if_the_leader_cannot_reach_the_other_one() -> None:
+    with Sim() as sim:
+        keys = write(sim, 1)
+        degrade(sim["c"], 0.1)
+        sim.run_until(lambda: is_halted(sim, "c"), "c halts")
+        sim.disconnect("a", "b")
+        assert sim.call("a", ["DEL", *keys]) == 1
+
+
+@pytest.mark.parametrize("full", ["bc", "abc"])
+def test_a_majority_of_full_disks_rejects_writes_loses_nothing_and_recovers(full: str) -> None:
+    with Sim(**SMALL_DISK) as sim:
+        keys = write(sim, 10)
+        for name in full:
+            Capacity(sim[name].disk, 0, is_contended=True)
+        sim.send("a", *(["SET", f"large{number}", VALUE] for number in range(8)))
+        sim.run(10)
+        assert sim.running == "abc"
+        assert [sim.send(name, "DEL key0").outcome() for name in "abc"] == ["MISCONF"] * 3
+        if "a" not in full:  # otherwise no replica can apply the last entries
+            assert sim.client("c").mget(keys) == [VALUE] * len(keys)
+        sim.restart("abc", power=True)
+        sim.run(5)
+        recover(sim, full)
+        assert sim.client("c").mget(keys) == [VALUE] * len(keys)
+
+
+def test_a_single_node_waits_for_space() -> None:
+    with Sim(nodes=1, **SMALL_DISK) as sim:
+        keys = write(sim, 1)
+        Capacity(sim["a"].disk, 0, is_contended=True)
+        assert sim.call("a", ["SET", "last", VALUE]) == b"OK"  # the journal has preallocated space
+        sim.run(5)
+        remove_limit(sim["a"].disk)
+        sim.run_until(lambda: sim.call("a", "SET key value") == b"OK", "writes resume")
+        assert sim.client("a").mget([*keys, "last"]) == [VALUE] * 2
