@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
+from respkv.admin.concurrency import QUERIES_IN_FLIGHT
 from respkv.admin.probe import readiness_problem
 from respkv.cluster.topology import redis_id
 from respkv.config.advice import cluster_warnings, overridden_warning
@@ -18,7 +19,6 @@ from respkv.control.status import ClusterStatus
 from respkv.control.status_info import from_info
 from respkv.printable import printable
 
-_QUERIES_IN_FLIGHT: Final = 16
 _PROBE_TIMEOUT_S: Final = 2.0
 CLIENT_NAME: Final = "respkv-overview"
 """The client name of this module's connections. `respkv top` and the dashboard hide their slow log entries."""
@@ -123,7 +123,7 @@ def _query_members(first: Address, slow: int) -> list[NodeStatus]:
             others[id_] = _addresses_of(line, seed, first)
         elif len(seed.cluster_nodes) > 1:  # show every node with the same kind of port
             seed.address = str(_addresses_of(line, seed, first)[0])
-    with ThreadPoolExecutor(_QUERIES_IN_FLIGHT) as pool:
+    with ThreadPoolExecutor(QUERIES_IN_FLIGHT) as pool:
         found = dict(zip(others, pool.map(partial(_query_any, slow=slow), others.values()), strict=True))
     names = _names([seed, *found.values()])
     for id_, status in found.items():

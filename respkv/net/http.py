@@ -1,32 +1,117 @@
-"""A threaded WSGI server that looks up no names.
+"""A threaded WSGI server that limits its connections and looks up no names.
 
-Python's HTTP server looks up its own name when it binds, which blocks for as long as a name server is silent.
+Python's HTTP server looks up its own name when it binds, which blocks for as long as a name server is silent. It also
+keeps a thread and a descriptor for every idle connection, without a limit.
+
+A connection is *idle* while the server waits for its request, or for the client to read the response. It is closed
+after `IDLE_S`, or after `IDLE_WHEN_FULL_S` if a new connection needs its place.
 """
 
 from __future__ import annotations
 
+import socket
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from socketserver import TCPServer, ThreadingMixIn
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from respkv.net import resolver
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+
+if TYPE_CHECKING:
+    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+IDLE_S: Final = 30.0
+IDLE_WHEN_FULL_S: Final = 0.05
+_POLL_S: Final = 0.01
+_CONNECTION: Final = "respkv.connection"  # the key of a request's socket in its WSGI environment
 
 
-class _SilentHandler(WSGIRequestHandler):
+class _Handler(WSGIRequestHandler):
+    def get_environ(self) -> WSGIEnvironment:
+        return super().get_environ() | {_CONNECTION: self.connection}
+
     def log_message(self, *_args: Any) -> None:
         """Logs nothing: probes and scrapes arrive every few seconds."""
 
 
 class HttpServer(ThreadingMixIn, WSGIServer):
-    """Listens on the IP address `address` once it is created. Raises OSError."""
+    """Listens on the IP address `address` once it is created. Raises OSError.
+
+    `connections_max` returns the current limit, and is called from the server's thread.
+    """
 
     daemon_threads = True
+    request_queue_size = 511
 
-    def __init__(self, address: str, port: int) -> None:
+    def __init__(
+        self,
+        address: str,
+        port: int,
+        app: WSGIApplication,
+        connections_max: Callable[[], int],
+        clock: Clock = SYSTEM_CLOCK,
+    ) -> None:
         self.address_family = resolver.family_of(address)
-        super().__init__(resolver.socket_address(address, port), _SilentHandler)
+        self._app = app
+        self._connections_max = connections_max
+        self._now = clock.now
+        self._changed = threading.Condition()  # guards the next two
+        self._open_count = 0
+        self._idle_since: dict[socket.socket, float] = {}  # oldest first
+        super().__init__(resolver.socket_address(address, port), _Handler)
+        self.set_app(self._run_app)
 
     def server_bind(self) -> None:
         TCPServer.server_bind(self)
         self.server_name, self.server_port = self.socket.getsockname()[:2]
         self.setup_environ()
+
+    def get_request(self) -> tuple[socket.socket, Any]:
+        """Accepts a connection if there is room for it. Otherwise raises OSError, and `serve_forever` tries again."""
+        with self._changed:
+            if (surplus := self._open_count + 1 - self._connections_max()) > 0:
+                self._close_idle(IDLE_WHEN_FULL_S, surplus)
+                if not self._changed.wait_for(lambda: self._open_count < self._connections_max(), _POLL_S):
+                    raise BlockingIOError
+        connection, address = self.socket.accept()
+        with self._changed:
+            self._open_count += 1
+            self._idle_since[connection] = self._now()
+        return connection, address
+
+    def service_actions(self) -> None:
+        with self._changed:
+            self._close_idle(IDLE_WHEN_FULL_S, self._open_count - self._connections_max())
+            self._close_idle(IDLE_S, self._open_count)
+
+    def close_request(self, request: Any) -> None:
+        with self._changed:
+            request.close()
+            self._open_count -= 1
+            self._idle_since.pop(request, None)
+            self._changed.notify()
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        if not isinstance(sys.exception(), OSError):  # a broken connection is not worth a traceback
+            super().handle_error(request, client_address)
+
+    def _run_app(self, environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
+        connection = environ[_CONNECTION]
+        with self._changed:
+            self._idle_since.pop(connection, None)
+        try:
+            return self._app(environ, start)
+        finally:
+            with self._changed:
+                self._idle_since[connection] = self._now()
+
+    def _close_idle(self, idle_s: float, count: int) -> None:
+        """Shuts down up to `count` connections that have been idle for `idle_s`. Their threads then close them."""
+        for connection, since in list(self._idle_since.items())[: max(0, count)]:
+            if self._now() - since >= idle_s:
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)

@@ -1,8 +1,8 @@
-"""Listeners that accept several connections per event loop iteration.
+"""Plaintext listeners that accept several connections per event loop iteration.
 
 Since version 1.45, libuv accepts one connection per listener and iteration. Under load an iteration takes a millisecond
-or more, so the last of fifty simultaneous clients would wait fifty iterations for its first read, and a peer node would
-queue behind anyone who floods its port. This module registers each listening socket with the event loop several times,
+or more, so the last of fifty simultaneous clients would wait fifty iterations for its first read, and a probe would
+queue behind anyone who floods the port. This module registers each listening socket with the event loop several times,
 so that an iteration accepts up to `ACCEPTS_PER_ITERATION` connections. A single connection still costs only a few
 microseconds.
 """
@@ -15,7 +15,6 @@ import errno
 import functools
 import os
 import socket
-import ssl
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -25,7 +24,6 @@ from respkv.net import resolver
 from respkv.system import platform
 
 ACCEPTS_PER_ITERATION = 16
-HANDSHAKE_S = 10.0  # for TLS
 BIND_RETRIES = 30
 RETRY_S = 0.1
 
@@ -38,26 +36,22 @@ async def listen(
     addresses: Sequence[str],
     port: int,
     backlog: int,
-    context: ssl.SSLContext | None = None,
     *,
     option: str = "port",
 ) -> list[asyncio.Server]:
-    """Listens on every address that `addresses` resolve to, with TLS if `context` is given.
+    """Listens on every address that `addresses` resolve to.
 
     The caller must close all returned servers. Raises ConfigError, which names the configuration option at fault:
     `option`, the one that sets `port`, if the port is in use, and `bind` otherwise.
     """
-    handshake_s = HANDSHAKE_S if context is not None else None
 
     def open_at(address: str) -> Awaitable[asyncio.Server]:
-        return loop.create_server(
-            factory, address, port, backlog=backlog, ssl=context, ssl_handshake_timeout=handshake_s
-        )
+        return loop.create_server(factory, address, port, backlog=backlog)
 
     found = await open_each(addresses, port, option, open_at)
     if not any(server.sockets for server in found):  # addresses of an unsupported family are skipped
-        raise _no_address_error(addresses)
-    return [*found, *await _share(loop, factory, _sockets_of(found), ACCEPTS_PER_ITERATION - 1, backlog, context)]
+        raise no_address_error(addresses)
+    return [*found, *await _share(loop, factory, _sockets_of(found), ACCEPTS_PER_ITERATION - 1, backlog)]
 
 
 async def serve(
@@ -65,10 +59,9 @@ async def serve(
     factory: Callable[[], asyncio.BaseProtocol],
     sockets: Iterable[socket.socket],
     backlog: int,
-    context: ssl.SSLContext | None,
 ) -> list[asyncio.Server]:
     """Accepts connections on duplicates of `sockets`. The caller must close both the servers and the sockets."""
-    return await _share(loop, factory, sockets, ACCEPTS_PER_ITERATION, backlog, context)
+    return await _share(loop, factory, sockets, ACCEPTS_PER_ITERATION, backlog)
 
 
 async def open_each(
@@ -97,7 +90,7 @@ async def open_each(
         if found and first:
             break
     if not found:
-        raise _no_address_error(addresses)
+        raise no_address_error(addresses)
     return found
 
 
@@ -130,7 +123,7 @@ async def _bind_with_retry(port: int, bind: Callable[[], Awaitable[Opened]]) -> 
     return await bind()
 
 
-def _no_address_error(addresses: Sequence[str]) -> ConfigError:
+def no_address_error(addresses: Sequence[str]) -> ConfigError:
     return ConfigError("bind", f"{' '.join(addresses)}: no such address on this machine")
 
 
@@ -169,23 +162,6 @@ async def connect(
     raise errors[0]
 
 
-async def relisten(
-    loop: asyncio.AbstractEventLoop,
-    factory: Callable[[], asyncio.BaseProtocol],
-    servers: Sequence[asyncio.Server],
-    backlog: int,
-    context: ssl.SSLContext,
-) -> list[asyncio.Server]:
-    """Replaces `servers` with listeners on the same sockets that use a new TLS `context`.
-
-    No connection is refused or closed. Raises OSError, in which case `servers` keep listening.
-    """
-    renewed = await _share(loop, factory, _sockets_of(servers), ACCEPTS_PER_ITERATION, backlog, context)
-    for server in servers:
-        server.close()
-    return renewed
-
-
 def _sockets_of(servers: Sequence[asyncio.Server]) -> Iterable[socket.socket]:
     """Returns one socket for each address on which `servers` listen."""
     return {sock.getsockname(): sock for server in servers for sock in server.sockets}.values()
@@ -197,18 +173,14 @@ async def _share(
     sockets: Iterable[socket.socket],
     count: int,
     backlog: int,
-    context: ssl.SSLContext | None,
 ) -> list[asyncio.Server]:
     """Creates `count` asyncio servers for each of `sockets`, each on a duplicate of its descriptor."""
-    handshake_s = HANDSHAKE_S if context is not None else None
     found = []
     with contextlib.ExitStack() as on_error:
         for own in sockets:
             for _ in range(count):
                 shared = on_error.enter_context(socket.fromfd(own.fileno(), own.family, own.type, own.proto))
-                created = await loop.create_server(
-                    factory, sock=shared, backlog=backlog, ssl=context, ssl_handshake_timeout=handshake_s
-                )
+                created = await loop.create_server(factory, sock=shared, backlog=backlog)
                 on_error.callback(created.close)
                 found.append(created)
         on_error.pop_all()

@@ -69,7 +69,7 @@ async def _check_ports(config: Config) -> None:
     """Raises ConfigError if a port is taken, so that the cluster does not get a node that cannot start."""
     loop = asyncio.get_running_loop()
     for option, port in (("port", config.port), ("cluster-port", config.cluster_port), ("peer-port", config.peer_port)):
-        for server in await listen(loop, asyncio.Protocol, config.bind_addresses, port, 1, None, option=option):
+        for server in await listen(loop, asyncio.Protocol, config.bind_addresses, port, 1, option=option):
             server.close()
             await server.wait_closed()
 

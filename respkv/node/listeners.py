@@ -7,17 +7,21 @@ connections get the new certificates, and existing connections stay open.
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import structlog
 
 from respkv.config import Config, ConfigError
 from respkv.config.live import Live
-from respkv.net import shared_port, tls
-from respkv.net.listener import cannot_listen, listen, listen_unix, relisten, serve
+from respkv.net import handshakes, shared_port, tls
+from respkv.net.handshakes import HandshakeListener
+from respkv.net.listener import listen, listen_unix, serve
+from respkv.net.pending import PendingConnections
 
 log = structlog.get_logger()
 
@@ -28,73 +32,76 @@ _COVER_LOOPBACK: Final = (_LOOPBACK, "0.0.0.0")  # noqa: S104 - only compared
 Accept = Callable[[bool], asyncio.BaseProtocol]
 """Creates the protocol for a new connection. The argument says whether the client gets the cluster view."""
 
-
-class _TlsListener(NamedTuple):
-    option: str  # the configuration option that sets the port
-    factory: Callable[[], asyncio.BaseProtocol]
-    servers: list[asyncio.Server]
+_Factory = Callable[[], asyncio.BaseProtocol]
+_Listener = asyncio.Server | HandshakeListener[asyncio.BaseProtocol]
 
 
 class ClientListeners:
-    """All listening sockets for clients."""
+    """All listening sockets for clients. `pending` counts the TLS handshakes on all but the Sentinel port."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, config: Live, accept: Accept) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, config: Live, accept: Accept, pending: PendingConnections
+    ) -> None:
         self._loop = loop
         self._live = config
         self._accept = accept
-        self._plain: list[asyncio.Server] = []
-        self._secure: list[_TlsListener] = []
+        self._pending = pending
+        self._listeners: list[_Listener] = []
+        self._context: ssl.SSLContext | None = None
         self._shared = shared_port.SharedPort()
         self._opening_shared: asyncio.Task[object] | None = None
-
-    def _factory(self, cluster_view: bool) -> Callable[[], asyncio.BaseProtocol]:
-        return lambda: self._accept(cluster_view)
 
     async def open(self) -> None:
         """Opens all configured listeners. Raises ConfigError."""
         config = self._live.config
-        context = tls.for_clients(config) if config.tls_port or config.tls_cluster_port else None
         views = (
             ("port", False, config.port, config.tls_port),
             ("cluster-port", True, config.cluster_port, config.tls_cluster_port),
         )
         for option, cluster_view, port, tls_port in views:
-            factory = self._factory(cluster_view)
+            factory = partial(self._accept, cluster_view)
             if port != tls_port:
-                self._plain += await self._listen(option, port, factory)
+                await self._listen(option, port, factory, None)
             if tls_port:
-                servers = await self._listen(f"tls-{option}", tls_port, factory, context)
-                self._secure.append(_TlsListener(f"tls-{option}", factory, servers))
+                await self._listen(f"tls-{option}", tls_port, factory, self._pending)
         if config.unixsocket is not None:
-            factory, mode = self._factory(cluster_view=False), int(config.unixsocketperm, 8)
-            self._plain.append(await listen_unix(self._loop, factory, config.unixsocket, mode, config.tcp_backlog))
+            factory, mode = partial(self._accept, False), int(config.unixsocketperm, 8)
+            self._listeners.append(await listen_unix(self._loop, factory, config.unixsocket, mode, config.tcp_backlog))
 
-    async def _listen(
-        self,
-        option: str,
-        port: int,
-        factory: Callable[[], asyncio.BaseProtocol],
-        context: ssl.SSLContext | None = None,
-    ) -> list[asyncio.Server]:
+    async def _listen(self, option: str, port: int, factory: _Factory, pending: PendingConnections | None) -> None:
+        """Opens one port, with TLS if `pending` is given to count the handshakes."""
         config = self._live.config
-        listen_at = partial(listen, self._loop, factory, port=port, backlog=config.tcp_backlog, context=context)
-        servers = await listen_at(config.bind_addresses, option=option)
-        bound = {sock.getsockname()[0] for server in servers for sock in server.sockets}
+
+        async def listen_at(addresses: Sequence[str]) -> Sequence[_Listener]:
+            if pending is None:
+                return await listen(self._loop, factory, addresses, port, config.tcp_backlog, option=option)
+            sockets = await handshakes.bind(addresses, port, config.tcp_backlog, option=option)
+            return [self._serve_tls(sockets, factory, pending)]
+
+        listeners = await listen_at(config.bind_addresses)
+        self._listeners += listeners
+        bound = {sock.getsockname()[0] for listener in listeners for sock in listener.sockets}
         if config.keeps_loopback and bound.isdisjoint(_COVER_LOOPBACK):
             try:
-                servers += await listen_at([_LOOPBACK], option=option)
+                self._listeners += await listen_at([_LOOPBACK])
             except ConfigError as error:  # another server on this machine may use the same port
                 log.warning("loopback_listener_failed", option=option, reason=error.reason)
-        return servers
 
-    async def open_sentinel(self, factory: Callable[[], asyncio.BaseProtocol]) -> None:
+    def _serve_tls(self, sockets: Sequence[socket.socket], factory: _Factory, pending: PendingConnections) -> _Listener:
+        self._context = self._context or tls.for_clients(self._live.config)
+        return HandshakeListener(sockets, pending, factory, self._handshake)
+
+    async def _handshake(self, protocol: asyncio.BaseProtocol, sock: socket.socket, _address: object) -> bool:
+        with suppress(OSError):
+            await handshakes.attach(protocol, sock, self._context, handshakes.HANDSHAKE_S)
+            return True
+        return False
+
+    async def open_sentinel(self, factory: _Factory, pending: PendingConnections) -> None:
         """Opens the Sentinel port if it is configured, with TLS if the standalone view has it. Raises ConfigError."""
         config = self._live.config
-        if config.sentinel_port and config.tls_port:
-            servers = await self._listen("sentinel-port", config.sentinel_port, factory, tls.for_clients(config))
-            self._secure.append(_TlsListener("sentinel-port", factory, servers))
-        elif config.sentinel_port:
-            self._plain += await self._listen("sentinel-port", config.sentinel_port, factory)
+        if config.sentinel_port:
+            await self._listen("sentinel-port", config.sentinel_port, factory, pending if config.tls_port else None)
 
     async def open_shared(self, is_ready: Callable[[], bool], cluster_id: Callable[[], str]) -> None:
         """Opens the shared port if it is configured, with TLS if the standalone view has it. Raises ConfigError.
@@ -107,39 +114,24 @@ class ClientListeners:
         self._opening_shared = asyncio.current_task()
         while not (is_ready() and cluster_id()):  # noqa: ASYNC110 - readiness has no event
             await asyncio.sleep(READY_POLL_S)
-        config, factory = self._live.config, self._factory(cluster_view=False)
-        context = tls.for_clients(config) if config.tls_port else None
+        config, factory = self._live.config, partial(self._accept, False)
         sockets = await self._shared.open(config.bind_addresses, config.shared_port, config.tcp_backlog, cluster_id())
-        servers = await serve(self._loop, factory, sockets, config.tcp_backlog, context)
-        if context is None:
-            self._plain += servers
+        if config.tls_port:
+            self._listeners.append(self._serve_tls(sockets, factory, self._pending))
         else:
-            self._secure.append(_TlsListener(shared_port.OPTION, factory, servers))
+            self._listeners += await serve(self._loop, factory, sockets, config.tcp_backlog)
         self._opening_shared = None
 
-    async def renew(self, config: Config) -> None:
-        """Uses the certificates of `config` for new TLS connections.
-
-        Raises ConfigError if they are unusable, or if a listener cannot be replaced, for example for lack of file
-        descriptors. That listener and the remaining ones then keep their old certificates until the next renewal.
-        """
-        if not self._secure:
-            return
-        context = tls.for_clients(config)
-        for option, factory, servers in self._secure:
-            try:
-                servers[:] = await relisten(self._loop, factory, servers, config.tcp_backlog, context)
-            except OSError as error:
-                raise cannot_listen(option, "cannot replace the listener", error) from None
+    def renew(self, config: Config) -> None:
+        """Uses the certificates of `config` for new TLS connections. Raises ConfigError if they are unusable."""
+        if self._context is not None:
+            self._context = tls.for_clients(config)
 
     def close(self) -> None:
         if self._opening_shared is not None:
             self._opening_shared.cancel()
-        for server in self._plain:
-            server.close()
-        for listener in self._secure:
-            for server in listener.servers:
-                server.close()
+        for listener in self._listeners:
+            listener.close()
         self._shared.close()
         unixsocket = self._live.config.unixsocket
         if unixsocket is not None:

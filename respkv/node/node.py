@@ -44,7 +44,6 @@ from respkv.peers.service import TICK_S
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.segment import JournalCorrupt
-from respkv.server.clients.connection import Connection
 from respkv.server.limits.fd_budget import FdReserveDisk
 from respkv.server.limits.maxclients import ConnectionLimit
 from respkv.server.metrics.histogram import Histogram
@@ -102,7 +101,6 @@ class Node:
         self._disk = FdReserveDisk(self._on_reserve_used)
         self._stopping = asyncio.Event()
         self._is_reachable = False  # peers or clients may have connected
-        self._listeners = ClientListeners(self._loop, self.live, self._accept)
         self._fsync_seconds = Histogram()
         self._tasks: list[asyncio.Task[None]] = []
         self._stop_metrics: Callable[[], None] = lambda: None
@@ -135,11 +133,12 @@ class Node:
         startup.watch_address(config, core.maps)
         server = core.server
         self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
+        self._listeners = ClientListeners(self._loop, self.live, server.connect, server.clients.capacity.pending)
         self._keep_running(self._sync_periodically())
         if config.metrics_port:
             from respkv.server.metrics import endpoint
 
-            self._stop_metrics = await endpoint.serve(server.metric_sources, self._fsync_seconds)
+            self._stop_metrics = await endpoint.serve(server.metric_sources, self._fsync_seconds, self._pending_max)
         self._is_reachable = True
         await core.peers.start(config.bind_addresses, config.peer_port, core.gossip)
         await self._join_or_refuse()
@@ -150,7 +149,7 @@ class Node:
         self._keep_running(free_closed_engines(core.replicas.values(), self._worker))
         await server.shared_users.wait_for_peers(len(core.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
         await self._listeners.open()
-        await self._listeners.open_sentinel(server.sentinel.connect)
+        await self._listeners.open_sentinel(server.sentinel.connect, server.sentinel.capacity.pending)
         server.readiness.phase = None
         self._keep_running(
             self._listeners.open_shared(lambda: not server.readiness.problem(), lambda: core.vetting.manifest.cluster)
@@ -199,6 +198,7 @@ class Node:
             tls=tls.peer_contexts(config),
             on_peer_time=core.time_of_day.on_peer_time,
             on_topology_mismatch=core.on_topology_mismatch,
+            pending_max=self._pending_max,
             clock=self._clock,
             tunables=self._tunables,
         )
@@ -217,8 +217,8 @@ class Node:
                 raise StartError(FOUNDING_REFUSED)
             await asyncio.sleep(TICK_S)
 
-    def _accept(self, cluster_view: bool) -> Connection:
-        return self.core.server.connect(cluster_view)
+    def _pending_max(self) -> int:
+        return self._connection_limit.pending_max
 
     def _write_pid(self) -> None:
         file = self.config.dir / "respkv.pid"
@@ -261,7 +261,7 @@ class Node:
         try:
             tls.check(config)
             self.core.peers.use_tls(tls.peer_contexts(config))
-            await self._listeners.renew(config)
+            self._listeners.renew(config)
         except ConfigError as error:
             log.warning("certificates_not_renewed", option=error.option, reason=error.reason)
         else:
@@ -325,13 +325,15 @@ class Node:
             self._loop.call_soon_threadsafe(self._share_descriptors)
 
     def _share_descriptors(self) -> None:
-        """Limits client connections to the file descriptors that storage does not need.
+        """Limits connections to the file descriptors that storage does not need.
 
         Closes surplus connections if they hold descriptors that storage needs, or has had to take from the reserve.
         """
         self._connection_limit.poll()
+        self.core.peers.pending.trim()
         server = self.core.server
-        if self._disk.refill() or len(server.clients) > self._connection_limit.budget:
+        clients = max(len(server.clients), server.sentinel.client_count)
+        if self._disk.refill() or clients > self._connection_limit.budget:
             server.close_surplus()
 
     # -- shutdown

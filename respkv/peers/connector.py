@@ -28,7 +28,9 @@ from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Node, precedes
 from respkv.config import ConfigError
 from respkv.net import resolver
-from respkv.net.listener import cannot_listen, connect, listen
+from respkv.net.handshakes import HandshakeListener, bind
+from respkv.net.listener import cannot_listen, connect
+from respkv.net.pending import PendingConnections
 from respkv.net.tls import PeerTls
 from respkv.peers.acceptor import Acceptor
 from respkv.peers.link import Link
@@ -49,6 +51,7 @@ class Connector:
 
     Args:
         configured: the nodes of the configuration, whose addresses are dialed as well as those in the map.
+        pending: counts the accepted connections.
         make_link: creates a connection's asyncio protocol, given the id of the dialed node or None for an accepted one.
         link_to: returns the current link to a node, or None.
     """
@@ -62,6 +65,7 @@ class Connector:
         failures: FailureLog,
         tunables: Tunables,
         *,
+        pending: PendingConnections,
         make_link: Callable[[str | None], Link],
         link_to: Callable[[str], Link | None],
     ) -> None:
@@ -71,11 +75,12 @@ class Connector:
         self._configured = {each.id: each for each in configured}
         self._failures = failures
         self._tunables = tunables
-        self._acceptor = Acceptor(tls, lambda: make_link(None), failures, tunables.link_handshake_s)
+        self._acceptor = Acceptor(tls, failures, tunables.link_handshake_s)
+        self._pending = pending
         self._make_link = make_link
         self._link_to = link_to
         self._bind: tuple[Sequence[str], int] | None = None  # set while the connector runs
-        self._servers: list[asyncio.Server] = []
+        self._listener: HandshakeListener[Link] | None = None
         self._opening: asyncio.Task[None] | None = None
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._replacing: asyncio.Task[None] | None = None
@@ -98,7 +103,7 @@ class Connector:
         self._map = cluster_map
         if self._bind is None:
             return
-        if not self._servers and self._opening is None:
+        if self._listener is None and self._opening is None:
             self._opening = self._loop.create_task(self._listen_when_possible(*self._bind))
         others = {node.id for node in cluster_map.topology.nodes} - {self._node}
         for name in self._dialers.keys() - others:
@@ -117,15 +122,16 @@ class Connector:
         tasks = [*self._dialers.values(), *filter(None, [self._opening, self._replacing])]
         for task in tasks:
             task.cancel()
-        for server in self._servers:
-            server.close()
-        await asyncio.gather(*tasks, self._acceptor.stop(), return_exceptions=True)
+        if self._listener is not None:
+            self._listener.close()
+            await self._listener.wait_closed()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
     # -- listening
 
     def check_listener(self) -> None:
         """Raises ConfigError if the listener is closed and its port could not be opened now."""
-        if self._servers or self._bind is None:
+        if self._listener is not None or self._bind is None:
             return
         addresses, port = self._bind
         for address in addresses:
@@ -145,12 +151,15 @@ class Connector:
         return bool(len(self._map.topology.nodes) > 1 or self._map.removed or self._map.former_clusters)
 
     async def _listen(self, addresses: Sequence[str], port: int) -> None:
-        self._servers = await listen(self._loop, self._acceptor.accept, addresses, port, BACKLOG, option="peer-port")
+        sockets = await bind(addresses, port, BACKLOG, option="peer-port")
+        self._listener = HandshakeListener(
+            sockets, self._pending, lambda: self._make_link(None), self._acceptor.establish
+        )
 
     async def _listen_when_possible(self, addresses: Sequence[str], port: int) -> None:
         """Opens the listener of a running node. Until that succeeds, the node has only the links that it dials."""
         logged = None
-        while not self._servers:
+        while self._listener is None:
             try:
                 await self._listen(addresses, port)
             except ConfigError as error:

@@ -1,8 +1,8 @@
 """The links between nodes: one connection per pair of nodes, shared by all shards (`respkv.peers.link`).
 
 Either node may dial (`respkv.peers.connector`). Both ends prove that they know the cluster secret (`handshake`), and
-the first frame names the sender, its cluster and the hash of the initial topology. At most `HANDSHAKES_MAX` connections
-may be in this phase; beyond that the oldest is closed.
+the first frame names the sender, its cluster and the hash of the initial topology. Until then, an accepted connection
+is pending (`respkv.net.pending`).
 
 If both nodes dial at once, the link dialed by the lower node id is kept. A link that carries traffic is never replaced
 by one to a second process with the same node id. After a change of `tls-cluster`, a new link replaces one that differs
@@ -30,6 +30,7 @@ import structlog
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Node, Topology, precedes
 from respkv.config import Config, ConfigError
+from respkv.net.pending import PENDING_MAX, PendingConnections
 from respkv.net.tls import PeerTls
 from respkv.peers.admission import rejection_reason
 from respkv.peers.connector import Connector
@@ -41,8 +42,6 @@ from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
 log = structlog.get_logger()
-
-HANDSHAKES_MAX = 128
 
 
 class LinkVetter(Protocol):
@@ -81,6 +80,7 @@ class Peers:
         tls: whether and how links use TLS.
         on_peer_time: called with a peer's id and the current reading of its wall clock in milliseconds.
         on_topology_mismatch: called with the topology hash of a peer of this cluster whose topology differs.
+        pending_max: returns the current limit on pending connections.
     """
 
     def __init__(
@@ -100,6 +100,7 @@ class Peers:
         tls: PeerTls = PeerTls(),  # noqa: B008 - it is immutable
         on_peer_time: Callable[[str, int], None] = lambda name, unix_ms: None,
         on_topology_mismatch: Callable[[str], None] = lambda fingerprint: None,
+        pending_max: Callable[[], int] = lambda: PENDING_MAX,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.clock = clock
@@ -113,6 +114,7 @@ class Peers:
         self._blocked: dict[str, Link] = {}
         self.counts = Counts()
         self.failures = FailureLog(clock.now)
+        self.pending = PendingConnections(pending_max)
         self.on_peer_time = on_peer_time
         self._on_topology_mismatch = on_topology_mismatch
         self._map = ClusterMap.initial(topology)
@@ -128,11 +130,12 @@ class Peers:
             tls,
             self.failures,
             tunables,
+            pending=self.pending,
             make_link=partial(Link, self),
             link_to=self._link_to,
         )
         self._waiting: list[Link] = []
-        self._handshaking: dict[Link, asyncio.TimerHandle] = {}  # connections in the handshake, oldest first
+        self._handshaking: dict[Link, asyncio.TimerHandle] = {}  # connections in the handshake
         self._sending: set[Link] = set()  # during shutdown, the links whose peers may still send
         self._all_drained = asyncio.Event()
         self._watcher: asyncio.Task[None] | None = None
@@ -280,14 +283,17 @@ class Peers:
             self.vetter.receive(link.name, message)
 
     def admit(self, link: Link) -> None:
-        """Registers a connection that has not identified itself yet, and closes the oldest if there are too many."""
-        if len(self._handshaking) >= HANDSHAKES_MAX:
-            oldest = next(iter(self._handshaking))
-            self._end_handshake(oldest)
-            oldest.abort()
-        self._handshaking[link] = self.loop.call_later(self._tunables.link_handshake_s, link.time_out)
+        """Registers a connection that has not identified itself yet."""
+        self._handshaking[link] = self.loop.call_later(self._tunables.link_handshake_s, self._time_out, link)
+        if link.dialed is None:
+            self.pending.add(link, link.abort)
+
+    def _time_out(self, link: Link) -> None:
+        link.time_out()
+        self._end_handshake(link)  # a link that its listener has cancelled is never reported as lost
 
     def _end_handshake(self, link: Link) -> None:
+        self.pending.discard(link)
         timer = self._handshaking.pop(link, None)
         if timer is not None:
             timer.cancel()

@@ -66,6 +66,7 @@ from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.fairness import TimeSlices
 from respkv.server.limits.pause import Pause
+from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.metrics.stats import Stats
@@ -262,6 +263,7 @@ class ServerComponents:
             self.clock,
             on_unsubscribe=self._unsubscribe,
             on_remove=self._release,
+            probe_response=probes.response_when_full,
         )
         self.client_limits = ClientLimits(self.clients, self._tunables)
         self.traffic = Traffic(self.clients, self.peers, self.clock)

@@ -194,11 +194,13 @@ class Server(ServerComponents):
     def close_surplus(self) -> None:
         """Disconnects the longest-idle clients until no more than `maxclients` remain."""
         self.clients.close_surplus()
+        self.sentinel.close_surplus()
 
     # -- periodic work
 
     def tick(self) -> None:
         """Enforces the limits and removes expired keys. The node calls this about ten times per second."""
+        self.clients.capacity.tick()
         self.disk_space.poll()
         self.cluster_view.observe()
         if not self.debug_flags.cron_paused:

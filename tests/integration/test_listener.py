@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import socket
-import ssl
 from collections.abc import Iterator, Sequence
 
 import pytest
@@ -154,27 +152,3 @@ def test_our_outgoing_connections_do_not_block_listening_on_their_ports() -> Non
 
     for close in (False, True):  # after the close, another process may take the port
         assert any(listens(close) for _ in range(5))
-
-
-def test_a_failed_renewal_leaves_only_the_old_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
-    duplicate, duplicates = socket.fromfd, []
-
-    def duplicate_three(*args: int) -> socket.socket:
-        if len(duplicates) == 3:
-            raise OSError(errno.EMFILE, "Too many open files")
-        duplicates.append(duplicate(*args))
-        return duplicates[-1]
-
-    async def scenario() -> None:
-        loop, port = asyncio.get_running_loop(), free_ports(1)
-        servers = await listen(loop, asyncio.Protocol, [HOST], port, backlog=8)
-        monkeypatch.setattr(socket, "fromfd", duplicate_three)
-        with pytest.raises(OSError, match="Too many"):
-            await listener.relisten(loop, asyncio.Protocol, servers, 8, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
-        socket.create_connection((HOST, port)).close()
-        for server in servers:
-            server.close()
-        with pytest.raises(ConnectionRefusedError):
-            socket.create_connection((HOST, port)).close()
-
-    uvloop.run(scenario())

@@ -71,6 +71,9 @@ class _FlowControlledTransport(Transport):
         self.unsent: bytearray | None = None  # not None while the client does not read
         self._high_bytes = 0
 
+    def set_protocol(self, protocol: asyncio.Protocol) -> None:
+        self.protocol = protocol
+
     def arrive(self, data: bytes) -> None:
         self._input.append(data)
         self._read()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import socket
+import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -21,6 +22,7 @@ from urllib.parse import urlsplit
 
 from respkv.address import is_loopback
 from respkv.admin.client import Address
+from respkv.admin.concurrency import SAMPLES_MAX
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
 
@@ -55,6 +57,7 @@ def with_dashboard(
         addresses: returns the addresses at which to query this node, in order of preference.
     """
     page = (files(__package__) / "page.html").read_text()
+    samples = threading.Semaphore(SAMPLES_MAX)
     security_headers = [
         ("Content-Security-Policy", _policy(page)),
         ("Cache-Control", "no-store"),
@@ -77,7 +80,12 @@ def with_dashboard(
             return respond(start, "200 OK", "text/html", page)
         if not is_local and (refusal := remote_refusal()):
             return respond(start, "403 Forbidden", "text/plain", refusal)
-        sample = _sample([_as_user(each, environ.get("HTTP_AUTHORIZATION", "")) for each in addresses()])
+        if not samples.acquire(blocking=False):  # waiting requests would take the connections that probes need
+            return respond(start, "503 Service Unavailable", "text/plain", "the dashboard is busy with other visitors")
+        try:
+            sample = _sample([_as_user(each, environ.get("HTTP_AUTHORIZATION", "")) for each in addresses()])
+        finally:
+            samples.release()
         error = sample["nodes"][0]["error"]
         if error.startswith(_AUTH_ERRORS):
             login = "WWW-Authenticate", 'Basic realm="respkv"'

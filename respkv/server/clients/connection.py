@@ -61,7 +61,7 @@ class Registry(Protocol):
 
     slow_path_reasons: int
 
-    def admit(self, connection: Connection, *, protected: bool) -> RespError | None: ...
+    def admit(self, connection: Connection, transport: asyncio.Transport, *, protected: bool) -> None: ...
 
     def unsubscribe(self, connection: Connection) -> None: ...
 
@@ -157,10 +157,7 @@ class Connection(asyncio.Protocol):
         self.slow_path_reasons = self._registry.slow_path_reasons
         session.user, session.logged_in = access.initial_user(), access.open
         self.permissions_changed()
-        rejection = self._registry.admit(self, protected=access.is_protected)
-        if rejection is not None:
-            transport.write(encode(rejection, 2))
-            transport.close()
+        self._registry.admit(self, transport, protected=access.is_protected)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.chunk:

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, ValuesView
-from typing import Protocol
+from typing import Final, Protocol
 
 import structlog
 
-from respkv import errors
 from respkv.config.live import Live
-from respkv.reply import RespError
 from respkv.server.clients.buffers import Buffers, measure
+from respkv.server.clients.capacity import ClientCapacity, ProbeResponse
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.sockets import keep_alive
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
+
+NEEDED_FOR_FILES: Final = "data files need the file descriptors"
 
 
 class ConnectionCounters(Protocol):
@@ -31,6 +33,7 @@ class ClientRegistry(Mapping[int, Connection]):
         message_bytes: returns the size of a client's unsent push messages.
         on_unsubscribe: ends a client's subscriptions, tracking and monitoring.
         on_remove: releases the other resources of a client that has disconnected.
+        probe_response: answers a health probe when `maxclients` is reached.
 
     Attributes:
         slow_path_reasons: a bit mask of node-wide conditions, such as MONITOR or CLIENT PAUSE, that make every
@@ -47,12 +50,14 @@ class ClientRegistry(Mapping[int, Connection]):
         *,
         on_unsubscribe: Callable[[Connection], None],
         on_remove: Callable[[Connection], None],
+        probe_response: ProbeResponse,
     ) -> None:
         self.clock = clock
         self.slow_path_reasons = 0
         self._on_unsubscribe = on_unsubscribe
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
+        self.capacity = ClientCapacity(config, self._connections, clock, probe_response)
         self._config = config
         self._stats = stats
         self._writer = writer
@@ -71,23 +76,20 @@ class ClientRegistry(Mapping[int, Connection]):
     def values(self) -> ValuesView[Connection]:
         return self._connections.values()
 
-    def admit(self, connection: Connection, *, protected: bool) -> RespError | None:
-        """Registers a new client, or returns the error to reject it with.
+    def admit(self, connection: Connection, transport: asyncio.Transport, *, protected: bool) -> None:
+        """Registers a new client, or rejects it.
 
         A client is rejected if `maxclients` is reached, or if `protected-mode` applies (`protected`) and the client is
         not local.
         """
-        config = self._config.config
-        is_full = len(self._connections) >= config.maxclients
-        if is_full or (protected and not connection.is_local):
-            self._stats.rejected += 1
-            return errors.max_clients() if is_full else errors.protected_mode()
-        keep_alive(connection.socket, config.tcp_keepalive_s)
-        self._stats.connections += 1
         session = connection.session
+        if not self.capacity.admit(connection, transport, session, is_denied=protected and not connection.is_local):
+            self._stats.rejected += 1
+            return
+        keep_alive(connection.socket, self._config.config.tcp_keepalive_s)
+        self._stats.connections += 1
         session.created_at = session.last_at = self.clock.now()
         self._connections[session.id] = connection
-        return None
 
     def unsubscribe(self, connection: Connection) -> None:
         """Stops all push messages to a client that has disconnected, has lost its permissions or has sent RESET."""
@@ -96,6 +98,7 @@ class ClientRegistry(Mapping[int, Connection]):
     def remove(self, connection: Connection) -> None:
         """Forgets a client that has disconnected."""
         self._connections.pop(connection.session.id, None)
+        self.capacity.forget(connection.session)
         self.unsubscribe(connection)
         self._on_remove(connection)
 
@@ -137,12 +140,16 @@ class ClientRegistry(Mapping[int, Connection]):
                 connection.abort()
 
     def close_surplus(self) -> None:
-        """Closes the longest-idle connections until no more than `maxclients` remain."""
-        open_connections = [connection for connection in self.values() if not connection.closing]
-        surplus = len(open_connections) - self._config.config.maxclients
+        """Closes the longest-idle connections until no more than `maxclients` remain.
+
+        Those that are closing come first: they keep their descriptors for as long as the client does not read.
+        """
+        surplus = len(self) - self._config.config.maxclients
         if surplus > 0:
-            log.warning("clients_closed", count=surplus, reason="data files need the file descriptors")
-            for connection in sorted(open_connections, key=lambda each: each.session.last_at)[:surplus]:
+            chosen = sorted(self.values(), key=lambda each: (not each.closing, each.session.last_at))[:surplus]
+            if count := sum(not connection.closing for connection in chosen):
+                log.warning("clients_closed", count=count, reason=NEEDED_FOR_FILES)
+            for connection in chosen:
                 connection.abort()
 
     def close_blocked(self) -> None:

@@ -3,6 +3,16 @@
 A node that cannot open its next file must stop, whereas a rejected client can reconnect. Files and connections to other
 nodes therefore have priority, and clients get the remainder (`respkv.server.limits.maxclients`). `FdReserveDisk` keeps
 a few descriptors in reserve for demand that the budget does not predict.
+
+| connections                                 | limit                                                               |
+| ------------------------------------------- | ------------------------------------------------------------------- |
+| clients of the TCP ports and Unix socket    | `clients_max`                                                       |
+| clients of the Sentinel port                | `clients_max`                                                       |
+| pending on these ports                      | what their clients leave, and `PENDING_MIN`                         |
+| pending on the peer port                    | `pending_max`                                                       |
+| on the metrics port                         | `pending_max`                                                       |
+| links, and connections that this node dials | two per node                                                        |
+| the dashboard's queries                     | `SAMPLES_MAX` for each node, for up to `QUERIES_IN_FLIGHT` nodes    |
 """
 
 from __future__ import annotations
@@ -14,17 +24,20 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+from respkv.admin.concurrency import QUERIES_IN_FLIGHT, SAMPLES_MAX
 from respkv.config import Config, ConfigError
 from respkv.fileio.disk import Disk
 from respkv.net.listener import ACCEPTS_PER_ITERATION
-from respkv.peers.peers import HANDSHAKES_MAX
+from respkv.net.pending import CLOSING_MAX, PENDING_MAX, PENDING_MIN
 from respkv.storage.opening import count_files
 from respkv.system import platform
 
 DESCRIPTORS_MAX: Final = 1 << 20  # the default ceiling on Linux
 SPARES: Final = 32
 CLIENTS_MIN: Final = 10
-_PROCESS_FDS: Final = 64  # event loop, locks, pipes, logs, metrics connections, large reads
+_PROCESS_FDS: Final = 32  # event loop, locks, logs, name lookups, large reads, and the pipes to an export's process
+_BURST_FDS: Final = 2 * ACCEPTS_PER_ITERATION  # a plaintext port accepts these before it has closed the first again
+_PENDING_FDS: Final = PENDING_MIN + CLOSING_MAX
 _SHARD_FDS: Final = 6  # per shard: its lock, the next data file, and merge, hint and snapshot files in progress
 _EXTRA_SEGMENTS: Final = 4  # journal segments beyond those retained
 _Opened = TypeVar("_Opened")
@@ -39,19 +52,25 @@ def allowed() -> int:
 def _needed(config: Config, data_files: int, nodes: int = 0) -> tuple[int, int]:
     """Returns the numbers of descriptors that the node always needs, and that it may need in addition.
 
-    The additional ones are for connections from other nodes that have not authenticated yet, and for Raft snapshots,
-    which keep every Bitcask data file and its hint file open. `nodes` is the size of the cluster; 0 takes it from the
-    configuration.
+    The additional ones are for pending connections beyond `PENDING_MIN`, for bursts on several ports at once, and for
+    Raft snapshots, which keep every Bitcask data file and its hint file open. `nodes` is the size of the cluster; 0
+    takes it from the configuration.
     """
     nodes = nodes or len(config.cluster.nodes)
-    ports = len({config.port, config.cluster_port, config.tls_port, config.tls_cluster_port} - {0}) + (nodes > 1)
-    renewed = (config.tls_port > 0) + (config.tls_cluster_port > 0)  # open twice during a reload
-    for _ in filter(None, (config.sentinel_port, config.shared_port)):
-        ports, renewed = ports + 1, renewed + (config.tls_port > 0)
-    listeners = ACCEPTS_PER_ITERATION * (ports + renewed) * (len(config.bind_addresses) + config.keeps_loopback)
+    has_peer_port = nodes > 1 or bool(config.cluster.secret)
+    secure = {config.tls_port, config.tls_cluster_port} - {0}
+    plain = {config.port, config.cluster_port} - secure - {0}
+    (secure if config.tls_port else plain).update({config.sentinel_port, config.shared_port} - {0})
+    sockets = ACCEPTS_PER_ITERATION * len(plain) + len(secure) + has_peer_port
+    listeners = sockets * (len(config.bind_addresses) + config.keeps_loopback)
+    pending = _PENDING_FDS * (1 + bool(config.sentinel_port) + has_peer_port)
+    metrics = PENDING_MIN + SAMPLES_MAX * min(nodes, QUERIES_IN_FLIGHT) if config.metrics_port else 0
     journal = config.journal_keep_bytes // config.journal_segment_bytes + _EXTRA_SEGMENTS
     files = journal + _SHARD_FDS * config.cluster.shards + data_files
-    return _PROCESS_FDS + SPARES + listeners + nodes + files, (HANDSHAKES_MAX + 2 * data_files if nodes > 1 else 0)
+    always = _PROCESS_FDS + SPARES + listeners + _BURST_FDS + pending + metrics + 2 * nodes + files
+    more_pending = (PENDING_MAX - PENDING_MIN) * (has_peer_port + bool(config.metrics_port))
+    more_bursts = _BURST_FDS * max(0, len(plain) - 1)
+    return always, more_pending + more_bursts + (2 * data_files if nodes > 1 else 0)
 
 
 def _available_to_clients(config: Config, data_files: int, nodes: int = 0) -> int:
@@ -68,6 +87,16 @@ def clients_max(config: Config, data_files: int, nodes: int = 0) -> int:
     left = _available_to_clients(config, data_files, nodes)
     left -= min(_needed(config, data_files, nodes)[1], left // 2)
     return max(CLIENTS_MIN, left // 2 if config.sentinel_port else left)
+
+
+def pending_max(config: Config, data_files: int, nodes: int = 0) -> int:
+    """Returns the limit on the pending connections of the peer port, and on the connections of the metrics port.
+
+    If `clients_max` leaves only a part of the additional descriptors, the limit shrinks in proportion.
+    """
+    additional = _needed(config, data_files, nodes)[1]
+    reserved = min(additional, max(0, _available_to_clients(config, data_files, nodes)) // 2)
+    return PENDING_MIN + (PENDING_MAX - PENDING_MIN) * reserved // max(1, additional)
 
 
 def has_capacity(config: Config, data_files: int, nodes: int = 0) -> bool:

@@ -31,6 +31,7 @@ class ConnectionLimit:
 
     Attributes:
         budget: the connections for which descriptors were available at the last poll, whatever `maxclients` is.
+        pending_max: the limit for the peer port and for the metrics port at the last poll.
     """
 
     def __init__(self, live: Live, replicas: Collection[Replica], count_nodes: Callable[[], int] = lambda: 0) -> None:
@@ -50,6 +51,7 @@ class ConnectionLimit:
         """Recomputes the limit. Call several times per second, as data files are created and merged."""
         config, data_files, nodes = self._live.config, self._count_data_files(), self._count_nodes()
         self.budget = fd_budget.clients_max(config, data_files, nodes)
+        self.pending_max = fd_budget.pending_max(config, data_files, nodes)
         limit = min(self._configured, self.budget)
         if limit != config.maxclients:
             self._effective = limit

@@ -46,11 +46,13 @@ def remote_refusal(access: Access, config: Config) -> str | None:
     return None
 
 
-async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[], None]:
+async def serve(
+    sources: MetricSources, fsync_seconds: Histogram, connections_max: Callable[[], int]
+) -> Callable[[], None]:
     """Starts the HTTP server in a thread and returns the function that stops it.
 
     `sources` holds the node's components that are reported on, and `fsync_seconds` the durations of the Raft log's
-    syncs. Raises ConfigError if the port cannot be opened.
+    syncs. `connections_max` returns the current limit. Raises ConfigError if the port cannot be opened.
     """
     config, loop = sources.config.config, asyncio.get_running_loop()
 
@@ -64,4 +66,5 @@ async def serve(sources: MetricSources, fsync_seconds: Histogram) -> Callable[[]
         )
         return with_probes(dashboard, loop, sources.readiness)
 
-    return await node_metrics(sources, fsync_seconds).serve(config.metrics_port, config.bind_addresses, routes)
+    metrics = node_metrics(sources, fsync_seconds)
+    return await metrics.serve(config.metrics_port, config.bind_addresses, routes, connections_max)

@@ -7,6 +7,7 @@
 
 On a client port the request line of a probe parses as an invalid inline command, so it is recognized on the error path
 and costs valid commands nothing. The connection closes after the response: headers and body are never executed.
+While `maxclients` is reached, `/readyz` fails on these ports, and `/healthz` still passes.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from respkv import errors
 from respkv.server.metrics.readiness import Readiness
 
 if TYPE_CHECKING:
@@ -39,19 +41,28 @@ def _response(method: str, problem: str | None) -> _Response:
     return _Response("503 Service Unavailable" if problem else "200 OK", headers, b"" if method == "HEAD" else body)
 
 
-def _problem(path: str, readiness: Readiness) -> str | None:
+def _problem(path: str, not_ready: Callable[[], str | None]) -> str | None:
     """Returns why the probe fails, or None. `/healthz` always passes: this call proves that the event loop runs."""
-    return readiness.problem() if path == "/readyz" else None
+    return not_ready() if path == "/readyz" else None
 
 
 def response_to(args: Sequence[bytes], readiness: Readiness) -> bytes | None:
     """Returns the HTTP response if the command `args` is the request line of a probe, otherwise None."""
+    return _response_to(args, readiness.problem)
+
+
+def response_when_full(args: Sequence[bytes]) -> bytes | None:
+    """Like `response_to`, for a connection beyond `maxclients`: the node is alive, but cannot take a client."""
+    return _response_to(args, lambda: errors.max_clients().text.removeprefix("ERR "))
+
+
+def _response_to(args: Sequence[bytes], not_ready: Callable[[], str | None]) -> bytes | None:
     if len(args) != 3 or args[0] not in _METHODS or args[2] not in _VERSIONS:
         return None
     path = args[1].partition(b"?")[0].decode(errors="replace")
     if path not in _PATHS:
         return None
-    status, headers, body = _response(args[0].decode(), _problem(path, readiness))
+    status, headers, body = _response(args[0].decode(), _problem(path, not_ready))
     lines = [f"HTTP/1.1 {status}", *map(": ".join, headers), "Connection: close", "", ""]
     return "\r\n".join(lines).encode() + body
 
@@ -70,7 +81,7 @@ def with_probes(
             return other(environ, start)
         result: Future[str | None] = Future()
         try:
-            loop.call_soon_threadsafe(lambda: result.set_result(_problem(path, readiness)))
+            loop.call_soon_threadsafe(lambda: result.set_result(_problem(path, readiness.problem)))
             problem = result.result(timeout_s)
         except TimeoutError:
             problem = f"the event loop has not responded for {timeout_s:g} seconds"

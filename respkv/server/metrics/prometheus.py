@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 
 from respkv.net.http import HttpServer
 from respkv.net.listener import open_each
+from respkv.net.pending import PENDING_MAX
 from respkv.server.metrics.histogram import Histogram
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ class Metrics(Collector):
         port: int,
         addresses: Sequence[str],
         around: Callable[[WSGIApplication], WSGIApplication] = lambda metrics: metrics,
+        connections_max: Callable[[], int] = lambda: PENDING_MAX,
     ) -> Callable[[], None]:
         """Serves `/metrics` from a thread on the first of `addresses`, and returns the function that stops it.
 
@@ -96,10 +98,9 @@ class Metrics(Collector):
         registry.register(self)
 
         async def open_at(address: str) -> HttpServer:
-            return HttpServer(address, port)
+            return HttpServer(address, port, around(make_wsgi_app(registry)), connections_max)
 
         [server] = await open_each(addresses, port, "metrics-port", open_at, first=True)
-        server.set_app(around(make_wsgi_app(registry)))
         thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
         thread.start()
 

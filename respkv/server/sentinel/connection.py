@@ -26,11 +26,11 @@ WRITE_BUFFER_BYTES: Final = 64 << 10
 class Owner(Protocol):
     """The node's Sentinel service (`respkv.server.sentinel.service.Sentinel`), as a connection uses it.
 
-    `admit` registers a new connection or returns the error to reject it with, and `remove` forgets a closed one.
+    `admit` registers a new connection or rejects it, and `remove` forgets a closed one.
     `refresh` updates the choice of master.
     """
 
-    def admit(self, connection: SentinelConnection) -> RespError | None: ...
+    def admit(self, connection: SentinelConnection) -> None: ...
 
     def remove(self, connection: SentinelConnection) -> None: ...
 
@@ -56,10 +56,7 @@ class SentinelConnection(asyncio.Protocol):
         session.address = address_of(transport.get_extra_info("peername"))
         session.local_address = address_of(transport.get_extra_info("sockname"))
         session.is_tls = transport.get_extra_info("sslcontext") is not None
-        rejection = self._owner.admit(self)
-        if rejection is not None:
-            self.transport.write(encode(rejection, 2))
-            self.transport.close()
+        self._owner.admit(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._owner.remove(self)

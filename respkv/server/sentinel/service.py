@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import structlog
 
-from respkv import errors
 from respkv.acl.user import User
 from respkv.cluster.map_store import MapStore
 from respkv.config.live import Live
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
-from respkv.reply import RespError
 from respkv.server.auth.access import Access
-from respkv.server.clients.registry import ClientRegistry
+from respkv.server.clients.capacity import ClientCapacity
+from respkv.server.clients.registry import NEEDED_FOR_FILES, ClientRegistry
 from respkv.server.clients.sockets import is_loopback_client, keep_alive
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.metrics.readiness import Readiness
@@ -63,7 +62,8 @@ class Sentinel(Service):
         self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
         self._records = SentinelRecords(settings.sentinel_master_name, router, endpoints, self._selection, clock)
         self.replica_of = self._records.replica_of
-        self._connections: set[SentinelConnection] = set()
+        self._connections: dict[SentinelConnection, None] = {}  # oldest first
+        self.capacity = ClientCapacity(config, self._connections, clock)
         self._published: object = None  # the state of the cluster when subscribers were last notified
         self._is_running = settings.sentinel_port > 0
         self._has_been_ready = self._has_closed_clients = False
@@ -75,20 +75,29 @@ class Sentinel(Service):
         session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
         return SentinelConnection(self, SentinelClient(session, self._records))
 
-    def admit(self, connection: SentinelConnection) -> RespError | None:
-        """Registers a client, or returns the error to reject it with. `maxclients` and `protected-mode` apply."""
-        config = self._config.config
-        if len(self._connections) >= config.maxclients:
-            return errors.max_clients()
-        if self._access.is_protected and not is_loopback_client(connection.client.session.address):
-            return errors.protected_mode()
-        keep_alive(connection.transport.get_extra_info("socket"), config.tcp_keepalive_s)
-        self._connections.add(connection)
-        return None
+    @property
+    def client_count(self) -> int:
+        return len(self._connections)
+
+    def admit(self, connection: SentinelConnection) -> None:
+        """Registers a client, or rejects it. `maxclients` and `protected-mode` apply."""
+        session, transport = connection.client.session, connection.transport
+        is_denied = self._access.is_protected and not is_loopback_client(session.address)
+        if self.capacity.admit(connection, transport, session, is_denied=is_denied):
+            keep_alive(transport.get_extra_info("socket"), self._config.config.tcp_keepalive_s)
+            self._connections[connection] = None
 
     def remove(self, connection: SentinelConnection) -> None:
         """Forgets a client that has disconnected."""
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
+        self.capacity.forget(connection.client.session)
+
+    def close_surplus(self) -> None:
+        """Closes the oldest connections until no more than `maxclients` remain."""
+        if surplus := list(self._connections)[: -self._config.config.maxclients]:
+            log.warning("clients_closed", count=len(surplus), reason=NEEDED_FOR_FILES)
+            for connection in surplus:
+                connection.transport.abort()
 
     # -- peers
 
@@ -135,6 +144,7 @@ class Sentinel(Service):
         """Selects the master again, and disconnects the clients of `port` if the node is no longer ready."""
         if not self._is_running:
             return
+        self.capacity.tick()
         self.refresh()
         problem = self._readiness.problem()
         if problem is None:

@@ -13,6 +13,7 @@ import trustme
 import uvloop
 
 from respkv.config import ConfigError, Live, load
+from respkv.net.pending import PendingConnections
 from respkv.net.shared_port import SharedPort
 from respkv.node.listeners import ClientListeners
 from respkv.system import platform
@@ -50,7 +51,7 @@ def test_a_port_of_another_program_is_refused(host: str, reuse_port: bool) -> No
 
 def make_listeners(port: int, **flags: str) -> ClientListeners:
     config = load(environ={}, flags={"shared-port": str(port)} | {k.replace("_", "-"): v for k, v in flags.items()})
-    return ClientListeners(asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol())
+    return ClientListeners(asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol(), PendingConnections())
 
 
 def test_the_port_opens_only_when_the_node_is_ready() -> None:
@@ -97,7 +98,7 @@ def test_the_port_uses_tls_and_renewed_certificates_if_the_node_has_a_tls_port(t
             await listeners.open_shared(lambda: True, lambda: "ours")
             assert await asyncio.to_thread(ssl.get_server_certificate, (HOST, port)) == first
             second = issue()
-            await listeners.renew(load(environ={}, flags={k.replace("_", "-"): v for k, v in flags.items()}))
+            listeners.renew(load(environ={}, flags={k.replace("_", "-"): v for k, v in flags.items()}))
             assert await asyncio.to_thread(ssl.get_server_certificate, (HOST, port)) == second
             await sibling.open([HOST], port, 8, "ours")  # the renewed listener is still registered
 

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import itertools
-import os
 import socket
 import ssl
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trustme
 import uvloop
 from structlog.testing import capture_logs
 
-from respkv.config import ConfigError, Live, load
-from respkv.net.listener import relisten
+from respkv.config import Config, ConfigError, Live, load
+from respkv.net.pending import PendingConnections
 from respkv.node import listeners
 from tests.support.cluster import free_ports
 
@@ -35,33 +32,30 @@ async def served_certificates(ports: list[int]) -> list[bytes]:
     return [(await asyncio.to_thread(ssl.get_server_certificate, ("127.0.0.1", port))).encode() for port in ports]
 
 
-@pytest.mark.parametrize("failing", [0, 1])
-def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int
-) -> None:
+def make_listeners(config: Config) -> listeners.ClientListeners:
+    loop = asyncio.get_running_loop()
+    return listeners.ClientListeners(loop, Live(config), lambda _: asyncio.Protocol(), PendingConnections())
+
+
+def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(tmp_path: Path) -> None:
     file, first_port = tmp_path / "server.pem", free_ports(2)
     ports = [first_port, first_port + 1]
     flags = {"bind": "127.0.0.1", "tls-auth-clients": "no", "tls-cert-file": str(file)}
     flags |= dict.fromkeys(("port", "tls-port"), str(ports[0]))
     flags |= dict.fromkeys(("cluster-port", "tls-cluster-port"), str(ports[1]))
-    calls = itertools.count()
-
-    async def relisten_failing_once(*args: Any) -> list[asyncio.Server]:
-        if next(calls) == failing:
-            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        return await relisten(*args)
 
     async def scenario() -> None:
         old = issue_certificate(file)
         config = load(environ={}, flags=flags)
-        opened = listeners.ClientListeners(asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol())
+        opened = make_listeners(config)
         await opened.open()
         try:
+            file.write_text("not a certificate")
+            with pytest.raises(ConfigError, match="tls-cert-file"):
+                opened.renew(config)
+            assert await served_certificates(ports) == [old, old]
             new = issue_certificate(file)
-            with pytest.raises(ConfigError, match="Too many open files"):
-                await opened.renew(config)
-            assert (await served_certificates(ports))[failing] == old
-            await opened.renew(config)
+            opened.renew(config)
             assert await served_certificates(ports) == [new, new]
         finally:
             opened.close()
@@ -69,7 +63,6 @@ def test_listeners_can_be_renewed_and_closed_after_a_failed_renewal(
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port)).close()
 
-    monkeypatch.setattr(listeners, "relisten", relisten_failing_once)
     uvloop.run(scenario())
 
 
@@ -93,9 +86,9 @@ def test_host_without_bind_keeps_the_loopback_listeners(
     ports = config.port, config.cluster_port
 
     async def bound() -> set[tuple[str, int]]:
-        opened = listeners.ClientListeners(asyncio.get_running_loop(), Live(config), lambda _: asyncio.Protocol())
+        opened = make_listeners(config)
         await opened.open()
-        found = {sock.getsockname() for server in opened._plain for sock in server.sockets}
+        found = {sock.getsockname() for server in opened._listeners for sock in server.sockets}
         opened.close()
         return found
 

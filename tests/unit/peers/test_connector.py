@@ -35,7 +35,7 @@ async def test_a_single_node_starts_while_its_peer_port_is_taken_and_listens_onc
             with pytest.raises(ConfigError, match="peer-port"):
                 one.peers.check_listener()
             taken.close()
-            await until(lambda: bool(one.peers._connector._servers))
+            await until(lambda: bool(one.peers._connector._listener))
             one.peers.check_listener()
             one.peers.use(changed(topology(ports)))
             stranger = await greet(one, "n2", "process")
@@ -49,7 +49,7 @@ async def test_a_single_node_refuses_a_peer_that_has_dialed_another_node() -> No
     one = End(topology(peer_ports(1)), "n1")
     with capture_logs() as logs:
         async with started(one):
-            await until(lambda: bool(one.peers._connector._servers))
+            await until(lambda: bool(one.peers._connector._listener))
             stranger = await greet(one, "n2", "process", dialed="n3")
             await until(lambda: "expects its member n3" in reasons(logs))
             stranger.close()

@@ -12,8 +12,8 @@ import trustme
 from structlog.testing import capture_logs
 
 from respkv.config import Config, ConfigError
+from respkv.net.pending import PENDING_MAX
 from respkv.net.tls import PeerTls
-from respkv.peers.acceptor import PENDING_MAX
 from tests.support.clock import LONG_S
 from tests.support.loop import in_a_loop, until
 from tests.unit.peers.links import End, changed, end_with, peer_ports, reasons, started, topology
@@ -103,7 +103,7 @@ async def test_stalled_connections_are_limited_and_keep_no_peer_out(sent: bytes)
         stalled = [await asyncio.open_connection("127.0.0.1", two.port) for _ in range(PENDING_MAX)]
         for _, writer in stalled:
             writer.write(sent)
-        await until(lambda: len(two.peers._connector._acceptor._pending) == PENDING_MAX)
+        await until(lambda: len(two.peers.pending) == PENDING_MAX)
         async with started(one):
             await until(lambda: uses_tls(one, two) == [True, True])
             with contextlib.suppress(ConnectionError):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from respkv.admin.client import Address
+from respkv.admin.concurrency import SAMPLES_MAX
 from respkv.admin.dashboard import with_dashboard
 from respkv.config import Config
 from respkv.server.auth.access import Access
@@ -30,3 +31,17 @@ def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, st
     app = with_dashboard(None, node, lambda: remote_refusal(access, config), lambda: False, lambda: [node])
     app({"PATH_INFO": "/overview", "REMOTE_ADDR": "192.0.2.1"}, lambda line, _headers: statuses.append(line[:3]))
     assert statuses == [status]
+
+
+def test_only_a_few_samples_are_taken_at_a_time(monkeypatch) -> None:
+    node, statuses = Address("127.0.0.1", 6379), []
+    app = with_dashboard(None, node, lambda: None, lambda: True, lambda: [node])
+
+    def visit(_watcher: object = None) -> dict[str, object]:
+        app({"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"}, lambda line, _headers: statuses.append(line[:3]))
+        return {"nodes": [{"error": ""}]}
+
+    monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", visit)  # another visitor arrives during each sample
+    visit()
+    visit()
+    assert statuses == (["503"] + ["200"] * SAMPLES_MAX) * 2

@@ -14,6 +14,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from respkv.config import Config, ConfigError, Live, load
+from respkv.net.pending import PENDING_MAX, PENDING_MIN
 from respkv.server.limits import fd_budget
 from respkv.server.limits.fd_budget import CLIENTS_MIN, SPARES, FdReserveDisk
 from respkv.server.limits.maxclients import ConnectionLimit
@@ -63,6 +64,17 @@ def test_descriptors_are_reserved_for_peers_and_snapshots(config: Config) -> Non
     several = load(environ={}, flags=cluster)
     assert fd_budget.clients_max(several, 0) < fd_budget.clients_max(config, 0) - 100
     assert fd_budget.clients_max(several, 50) < fd_budget.clients_max(several, 0) - 100
+
+
+@pytest.mark.parametrize("flags", [{"metrics-port": "9121"}, {"cluster-secret": "s"}])
+def test_the_metrics_and_peer_ports_take_their_connections_from_the_budget(
+    config: Config, flags: dict[str, str]
+) -> None:
+    listening = load(environ={}, flags=flags)
+    assert fd_budget.pending_max(listening, 0) == PENDING_MAX
+    assert fd_budget.clients_max(listening, 0) <= fd_budget.clients_max(config, 0) - PENDING_MAX
+    assert PENDING_MIN < fd_budget.pending_max(listening, 700) < PENDING_MAX
+    assert fd_budget.pending_max(listening, 5000) == PENDING_MIN
 
 
 def test_startup_fails_if_the_descriptor_limit_leaves_no_room_for_clients(
