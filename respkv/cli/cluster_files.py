@@ -9,6 +9,7 @@ from typing import Final
 
 from respkv.address import is_loopback
 from respkv.cli.output import print_error
+from respkv.cli.ownership import acting_as_owner
 from respkv.config import Config, ConfigError
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
@@ -93,7 +94,8 @@ def rejects_remote_clients(config: Config) -> bool:
 def write(path: Path, content: str) -> None:
     """Atomically writes a file that only its owner may read."""
     try:
-        make_directory(path.parent)
-        replace_file(path, content.encode())
+        with acting_as_owner(path.parent if path.parent.exists() else path.parent.parent):
+            make_directory(path.parent)
+            replace_file(path, content.encode())
     except OSError as error:
         raise ConfigError(str(path), error.strerror or str(error)) from None

@@ -6,12 +6,12 @@ node whose shards belong to different engines refuses to start.
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 from typing import Final
 
 from respkv.cli.output import print_error, progress, say
+from respkv.cli.ownership import acting_as_owner
 from respkv.cli.process import require_stopped_node
 from respkv.cli.status import human_bytes
 from respkv.cluster import map_store
@@ -36,11 +36,8 @@ def run(directory: Path, engine: str) -> int:
     if not (directory / "journal").is_dir():
         raise ConfigError(str(directory), "its journal is missing; start the node to repair it, and then convert it")
     try:
-        with locked(directory):
-            try:
-                _convert_node(directory, engine)
-            finally:
-                _restore_owner(directory)
+        with acting_as_owner(directory), locked(directory):
+            _convert_node(directory, engine)
     except JournalInUse as error:
         raise ConfigError(str(directory), f"{error}; stop the node first") from None
     except Damaged as error:
@@ -114,19 +111,6 @@ def _needed_bytes(shards: list[Path]) -> int:
             peak_bytes = max(peak_bytes, growth_bytes)
             growth_bytes -= _size_of(shard)
     return peak_bytes + RESERVE_BYTES
-
-
-def _restore_owner(directory: Path) -> None:
-    """Gives the shards' files that root has created to the owner of `directory`, so that the node can open them."""
-    owner = directory.stat()
-    if os.geteuid() != 0 or owner.st_uid == 0:
-        return
-    for shard in replica_directories(directory):
-        for _, subdirectories, files, parent_fd in os.fwalk(shard):  # follows no symbolic links
-            for name in (*subdirectories, *files):
-                status = os.lstat(name, dir_fd=parent_fd)
-                if status.st_uid == 0 and (name in subdirectories or status.st_nlink == 1):
-                    os.chown(name, owner.st_uid, owner.st_gid, dir_fd=parent_fd, follow_symlinks=False)
 
 
 def _size_of(directory: Path) -> int:

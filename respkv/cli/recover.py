@@ -19,6 +19,7 @@ import msgspec
 from respkv import log
 from respkv.admin.tls import TlsOptions
 from respkv.cli.output import ask, print_error, say
+from respkv.cli.ownership import acting_as_owner
 from respkv.cli.process import require_data_directory
 from respkv.cli.recover_check import check_other_members
 from respkv.config import Config, ConfigError, load
@@ -67,16 +68,22 @@ def run(paths: Sequence[Path], flags: Flags) -> int:
         raise ConfigError("--save-summary", "cannot be combined with --summaries")
     log.setup("error")
     configs = {config.dir.resolve(): config for config in map(_config_of, paths)}
-    with contextlib.ExitStack() as locks:
+    with acting_as_owner(*configs), contextlib.ExitStack() as locks:
         for directory in configs:
             with _reading(directory):
                 manifest.refuse_newer_formats(directory)
                 locks.enter_context(rewrite.locked(directory))
         try:
-            return _resume(configs) if any(map(_pending_in, configs)) else _recover(configs, flags)
+            if any(map(_pending_in, configs)):
+                return _resume(configs)
+            local = {directory: _survey(directory, config) for directory, config in configs.items()}
+            if flags.save_summary is None:
+                return _recover(local, next(iter(configs.values())), flags)
         except Refused as refusal:
             print_error(f"{refusal}. Nothing was changed.")
             return 1
+    _save_summary(list(local.values()), flags.save_summary)  # the directories' owner may be unable to write there
+    return 0
 
 
 def _config_of(path: Path) -> Config:
@@ -114,13 +121,14 @@ def _survey(directory: Path, config: Config) -> Survivor:
         return survey(directory, config)
 
 
-def _recover(configs: dict[Path, Config], flags: Flags) -> int:
-    local = {directory: _survey(directory, config) for directory, config in configs.items()}
-    if flags.save_summary is not None:
-        say(*report.findings(list(local.values())))
-        flags.save_summary.write_bytes(msgspec.json.encode(list(local.values())) + b"\n")
-        say(f"Saved {flags.save_summary}. Keep the node stopped, and pass every survivor's summary to --summaries.")
-        return 0
+def _save_summary(survivors: list[Survivor], file: Path) -> None:
+    say(*report.findings(survivors))
+    file.write_bytes(msgspec.json.encode(survivors) + b"\n")
+    say(f"Saved {file}. Keep the node stopped, and pass every survivor's summary to --summaries.")
+
+
+def _recover(local: dict[Path, Survivor], config: Config, flags: Flags) -> int:
+    """Plans the recovery, and applies it to the `local` directories. `config` is that of one of them."""
     survivors = [each for file in dict.fromkeys(flags.summaries) for each in _read_summary(file)] or [*local.values()]
     plan = make_plan(survivors)
     remaining = {directory: each for directory, each in local.items() if each.cluster != plan.map.cluster}
@@ -128,7 +136,7 @@ def _recover(configs: dict[Path, Config], flags: Flags) -> int:
         say("Already recovered; nothing was changed.")
         return 0
     outdated = _compare_with_summaries(remaining, survivors)
-    answering = check_other_members(survivors, next(iter(configs.values())), flags.tls, force=flags.force)
+    answering = check_other_members(survivors, config, flags.tls, force=flags.force)
     say(*report.findings(survivors), "", "Plan:", *(f"  {line}" for line in report.actions(plan, survivors)))
     say(*(f"warning: {line}" for line in (*report.warnings(plan, survivors), *outdated, *answering)))
     if not flags.recreate_lost_shards:

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from respkv.cli.output import print_error, say
+from respkv.cli.ownership import acting_as_owner
 from respkv.cli.process import require_data_directory, running_pid
 from respkv.config import ConfigError
 from respkv.node.reset_users import REQUEST_FILE, TIMEOUT_S, Result
@@ -21,7 +22,8 @@ def run(directory: Path) -> int:
     request = directory / REQUEST_FILE
     try:
         request.unlink(missing_ok=True)  # left by a command that was killed
-        request.touch(mode=0o600, exist_ok=False)
+        with acting_as_owner(directory):
+            request.touch(mode=0o600, exist_ok=False)
     except OSError as error:
         raise ConfigError(str(request), f"{error.strerror}; run this command as the node's user or as root") from None
     try:

@@ -15,6 +15,7 @@ import itertools
 import os
 import signal
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import Any
 
 import structlog
@@ -469,6 +470,8 @@ def _with_remedy(error: BaseException) -> str:
             return f"{error}. {CANNOT_REPAIR}"
         case JournalInUse() | Locked():
             return f"{error}. Stop that process, or give this node its own directory."
+        case PermissionError(filename=str() | Path()):
+            return f"{error}. Give the node's files to the user that runs it, with `chown -R`."
     return str(error)
 
 

@@ -42,9 +42,15 @@ def warnings(config: Config) -> dict[str, str]:
     if stored is not None and stored.map.has_changed:
         topology = stored.map.topology
         nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.owning_shards)
-    return secret_warnings(cluster) | cluster_warnings(
-        nodes, replicas, has_example_secret=is_example_secret(cluster.secret)
-    )
+    about_cluster = cluster_warnings(nodes, replicas, has_example_secret=is_example_secret(cluster.secret))
+    return secret_warnings(cluster) | about_cluster | _owner_warnings(config)
+
+
+def _owner_warnings(config: Config) -> dict[str, str]:
+    if os.geteuid() != 0 or not config.dir.exists() or not (owner := config.dir.stat().st_uid):
+        return {}
+    problem = f"{config.dir} belongs to user {owner}, who cannot open the files that this node creates as root"
+    return {"dir": f"{problem}: run it as that user, or change their owner afterwards"}
 
 
 def _check_users(config: Config) -> None:

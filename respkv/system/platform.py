@@ -16,7 +16,7 @@ import struct
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
@@ -32,6 +32,9 @@ _TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received 
 _TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
 _STAT_ARG_START: Final = 45  # index in /proc/PID/stat, counted from the field after the command name
 _DARWIN_OPEN_MAX: Final = 10_240
+_CAPABILITY_VERSION: Final = 0x20080522
+_CAP_DAC_OVERRIDE: Final = 1 << 1
+_CAP_DAC_READ_SEARCH: Final = 1 << 2
 
 
 @cache
@@ -285,6 +288,30 @@ def prefer_for_oom_kill() -> None:
     """Makes this process the kernel's first choice when memory runs out. The fallback does nothing."""
     with suppress(OSError):
         (PROC / "self/oom_score_adj").write_text("1000")
+
+
+@contextmanager
+def creating_files_as(uid: int, gid: int) -> Iterator[None]:
+    """Makes a thread of root, and the threads that it starts, write files as another user. The fallback does nothing.
+
+    The thread can still read everything, such as this program and the path to that user's files. In a container without
+    CAP_DAC_READ_SEARCH, that takes CAP_DAC_OVERRIDE, so it can also write everything. Without CAP_SETUID it stays root.
+    """
+    if sys.platform != "linux":
+        yield
+        return
+    libc = _libc()
+    old_gid, old_uid = libc.setfsgid(gid), libc.setfsuid(uid)  # this clears the effective file capabilities
+    try:
+        header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0)
+        sets = (ctypes.c_uint32 * 6)()  # effective, permitted and inheritable, of the low and then the high bits
+        if libc.capget(header, sets) == 0:
+            sets[0] |= sets[1] & _CAP_DAC_READ_SEARCH or sets[1] & _CAP_DAC_OVERRIDE
+            libc.capset(header, sets)
+        yield
+    finally:
+        libc.setfsuid(old_uid)
+        libc.setfsgid(old_gid)
 
 
 def disable_huge_pages() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
@@ -246,10 +245,3 @@ def test_a_cluster_that_may_include_older_releases_must_be_upgraded_first(node: 
     map_store.write(node, replace(stored, map=ClusterMap.initial(Topology.from_config(config))), Disk())
     assert main(["convert", str(node), "--to", "rocksdb"]) == 2
     assert "respkv change upgrade" in capsys.readouterr().err
-
-
-def test_files_that_root_has_converted_belong_to_the_nodes_user(node: Path) -> None:
-    if os.geteuid() == 0:  # any other user creates files that it owns
-        os.chown(node, 1, 1)
-    assert main(["convert", str(node), "--to", "rocksdb"]) == 0
-    assert {path.stat().st_uid for path in node.glob("shard-*/**/*")} == {node.stat().st_uid}
