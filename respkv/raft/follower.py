@@ -128,6 +128,7 @@ class Follower:
     def resume(self) -> None:
         """Stores entries again."""
         self.is_halted = self.wants_snapshot = False
+        self.is_behind = not self._core.leader
 
     def refuse(self, name: str, sent: float) -> None:
         """Rejects an `APPEND` of an earlier term, which tells its sender that a later term exists."""

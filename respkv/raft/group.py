@@ -559,6 +559,7 @@ class Group:
 
     def _on_role_change(self) -> None:
         self.leader = self.core.leader
+        self.follower.is_behind &= self.follower.is_halted or not self.leader
         self.lease_until = self.confirmed = NEVER
         self.lease.start_over()
         self._transfer.target = None
