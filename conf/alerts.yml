@@ -44,7 +44,9 @@ groups:
           runbook_url: docs/operations.md#degraded-nodes
 
       - alert: RespkvDiskFull
-        expr: respkv_disk_free_bytes < respkv_disk_headroom_bytes
+        expr: >-
+          respkv_disk_free_bytes < respkv_disk_headroom_bytes
+          or respkv_disk_free_bytes and ignoring (resource) respkv_degraded{resource="disk"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
