@@ -32,7 +32,7 @@ def full_engine_is_fatal(replace: Replace) -> None:
     replace(SpaceGuard, "on_error", lambda self, error: self._fatal(error))
 
 
-@mutation("a full journal counts the entries that it could not write as durable", **_FULL_DISK)
+@mutation("a full journal counts the entries that it could not write as durable")
 def unwritten_entries_acknowledged(replace: Replace) -> None:
     original = Journal._on_write_error
 
@@ -40,7 +40,6 @@ def unwritten_entries_acknowledged(replace: Replace) -> None:
         original(self, error)
         for shard_log in self.logs.values():
             shard_log.durable = shard_log.last_index
-        self._records.clear()
 
     replace(Journal, "_on_write_error", on_write_error)
 
@@ -50,7 +49,7 @@ def full_journal_not_retried(replace: Replace) -> None:
     replace(Journal, "retry", lambda _self: False)
 
 
-@mutation("a storage engine that has found the disk full is never reopened", **_FULL_DISK)
+@mutation("a storage engine that has found the disk full is never reopened")
 def failed_engine_not_reopened(replace: Replace) -> None:
     replace(SpaceGuard, "_can_write", lambda _self: False)
 

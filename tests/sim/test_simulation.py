@@ -23,6 +23,7 @@ from tests.sim.parameters import (
     CROSS_SHARD_FROM,
     CUT_LINK_FROM,
     DEGRADED_FROM,
+    FULL_DISK_FROM,
     LARGE_CLUSTER_FROM,
     MIGRATIONS_FROM,
     choose,
@@ -35,6 +36,7 @@ MIGRATION_SEEDS = range(MIGRATIONS_FROM + 5, MIGRATIONS_FROM + 12)
 LARGE_CLUSTER_SEED = LARGE_CLUSTER_FROM + 1
 DEGRADED_SEEDS = range(DEGRADED_FROM, DEGRADED_FROM + 4)
 CUT_LINK_SEEDS = range(CUT_LINK_FROM, CUT_LINK_FROM + 6)
+FULL_DISK_SEEDS = range(FULL_DISK_FROM, FULL_DISK_FROM + 6)
 MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
@@ -102,6 +104,14 @@ def test_leadership_settles_while_a_link_stays_cut() -> None:
     result = simulate("seeds", str(CUT_LINK_SEEDS.start), str(CUT_LINK_SEEDS.stop))
     assert result.returncode == 0, result.stdout + result.stderr
     for event in ("coordinator_cannot_reach_shard", "leadership settled", "writable despite a cut link"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_nodes_stay_up_and_leadership_settles_with_a_full_disk() -> None:
+    result = simulate("seeds", str(FULL_DISK_SEEDS.start), str(FULL_DISK_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("replica_halted", "replica_resumed", "leadership settled", "writable despite a degraded node"):
         assert event in last_line(result)
 
 

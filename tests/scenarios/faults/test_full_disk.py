@@ -244,6 +244,17 @@ def test_a_majority_of_full_disks_rejects_writes_loses_nothing_and_recovers(full
         assert sim.client("c").mget(keys) == [VALUE] * len(keys)
 
 
+@finds("unwritten_entries_acknowledged")
+def test_an_entry_that_a_full_journal_could_not_write_counts_for_no_majority() -> None:
+    with Sim(**SMALL_DISK) as sim:
+        sim.kill("b")
+        Capacity(sim["c"].disk, 0, is_contended=True)
+        assert sim.send("a", ["SET", "key", 8 * VALUE]).outcome() == "TIMEOUT"  # it needs a new segment
+        remove_limit(sim["c"].disk)
+        sim.run_until(lambda: sim.call("a", "SET key value") == b"OK", "writes resume")
+
+
+@finds("failed_engine_not_reopened")
 def test_a_single_node_waits_for_space() -> None:
     with Sim(nodes=1, **SMALL_DISK) as sim:
         keys = write(sim, 1)
