@@ -16,7 +16,7 @@ from respkv.node.identity import manifest
 from respkv.printable import counted, printable
 from respkv.raft import journal_reader
 from respkv.storage import opening
-from respkv.storage.errors import EngineUnavailable, Locked, NewerFormat
+from respkv.storage.errors import Damaged, EngineUnavailable, Locked, NewerFormat
 
 
 def run(directory: Path) -> int:
@@ -30,7 +30,7 @@ def run(directory: Path) -> int:
         raise ConfigError(str(directory), f"cannot be checked: {error}") from None
     except Locked as error:
         raise ConfigError(str(directory), f"in use: {error}") from None
-    in_journal, base_indexes = journal_reader.check(journal)
+    in_journal, base_indexes = journal_reader.check(journal, partial(_applied, directory))
     findings += in_journal
     if not any(finding.is_damage for finding in findings):
         findings += _gaps(directory, base_indexes)
@@ -59,6 +59,14 @@ def _check_shards(directory: Path, shards: list[Path]) -> list[Finding]:
         for position, shard in enumerate(shards):
             findings += opening.check_directory(shard, partial(advance, report, position), **LAYOUT)
     return findings
+
+
+def _applied(directory: Path, shard: int) -> int:
+    """Returns the last entry in a shard's data files, or 0 if they are corrupt."""
+    try:
+        return opening.last_index(directory / f"shard-{shard}")
+    except Damaged:
+        return 0
 
 
 def _gaps(directory: Path, base_indexes: dict[int, int]) -> list[Finding]:

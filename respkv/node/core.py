@@ -30,6 +30,7 @@ from respkv.node.gossip import MapGossip
 from respkv.node.identity import manifest
 from respkv.node.identity.vetting import Vetting
 from respkv.node.idle_journal import IdleJournal
+from respkv.node.journal_protection import JournalScrubber, OutlineWriter
 from respkv.node.journal_sync import JournalSync, SyncDone, Syncer
 from respkv.node.replica_set import ReplicaSet
 from respkv.node.scheduler import Scheduler
@@ -191,6 +192,8 @@ class NodeCore:
         self._idle_journal = IdleJournal(
             self.journal, environment.worker.submit, self._persist, environment.clock, environment.tunables
         )
+        self._outlines = OutlineWriter(live, self.journal, self.scheduler.schedule, self._sync_journal)
+        self._scrubber = self._make_scrubber()
         self.vetting = Vetting(
             config.dir,
             directory.manifest,
@@ -245,6 +248,17 @@ class NodeCore:
             disk=environment.disk,
             worker=environment.worker,
             fatal=environment.fatal,
+        )
+
+    def _make_scrubber(self) -> JournalScrubber:
+        environment, verifier = self._environment, self.server.verifier
+        return JournalScrubber(
+            self.live,
+            self.journal,
+            environment.worker,
+            environment.clock,
+            request=lambda: verifier.latest_request,
+            sync=self._sync_journal,
         )
 
     def _follow_membership(self) -> None:
@@ -405,6 +419,7 @@ class NodeCore:
 
     def tick(self) -> None:
         """Drives elections, heartbeats and timeouts. Call it every `TICK_S`; any exception is fatal."""
+        self._outlines.tick()
         self.replica_set.tick()
         if not (self._shard_count.is_open or self.vetting.is_suspended):
             for replica in self.replicas.values():
@@ -438,6 +453,8 @@ class NodeCore:
         self.journal.release()
         self.journal_sync.retry()
         self._idle_journal.poll()
+        self._outlines.maintain()
+        self._scrubber.maintain()
         copying = self.maps.current.copying
         for shard, replica in self.replicas.items():
             replica.start_maintenance()
@@ -459,6 +476,6 @@ class NodeCore:
         self.scheduler.is_running = False
         self.server.cross_shard.cuts.close()
         self.server.migrations.close()
-        self.journal.close()
+        self.journal.close(outline=True)
         for replica in self.replicas.values():
             replica.close()

@@ -9,7 +9,8 @@ A leader that expects to be silent for longer than the election timeout asks for
 followers do not campaign during the extension as long as their links to it stay up.
 
 Only a voter campaigns, and it counts only the votes of the voters in its latest configuration. A replica votes for any
-node that asks, whatever its own configuration says, because the candidate's may be newer (thesis, 4.1).
+node that asks, whatever its own configuration says, because the candidate's may be newer (thesis, 4.1). A
+replica with missing entries votes, but does not campaign (`respkv.raft.salvage`).
 """
 
 from __future__ import annotations
@@ -125,6 +126,11 @@ class Elections:
     def _may_campaign(self) -> bool:
         return self._core.is_voter and self._core.votes and self.accepts_leadership and self.can_store
 
+    @property
+    def _has_whole_log(self) -> bool:
+        """Whether no entry is missing. A leader must be able to apply and send all of them."""
+        return not self._core.log.missing
+
     def _counts(self, name: str) -> bool:
         """Whether the vote or pre-vote of node `name` counts."""
         return name in self._core.other_voters
@@ -133,6 +139,8 @@ class Elections:
         core = self._core
         delay_s = 2 * core.timing.election_min if self.campaigns_last else 0.0
         if core.election_deadline + delay_s > now or self._is_timeout_extended or not self._may_campaign:
+            return
+        if not self._has_whole_log:
             return
         if not core.other_voters:
             self._campaign()
@@ -169,7 +177,8 @@ class Elections:
 
     def on_timeout_now(self, name: str, message: TimeoutNow) -> None:
         core = self._core
-        if message.term == core.term and core.leader_id == name and not core.leader and self._may_campaign:
+        is_from_leader = message.term == core.term and core.leader_id == name and not core.leader
+        if is_from_leader and self._may_campaign and self._has_whole_log:
             self._forced_term, self._transferred_by = core.term + 1, name
             self.transferred_term = core.term
             self._campaign()

@@ -4,6 +4,8 @@ By itself, PySyncObj would truncate a log that matches, accept a commit index be
 respond before anything is durable. It is therefore given only the entries that the log lacks, following an entry that
 is known to match. Its responses are held here until the entries and the term that they reflect are durable.
 
+A follower with missing entries (`respkv.raft.salvage`) asks for the log from the first of them on.
+
 A halted follower (`respkv.shard.replica.space`) stores no entries, and uses only the ordinary responses:
 
 - It responds to every `APPEND` with success, for the entries that it already has. The leader stays in office and keeps
@@ -84,10 +86,15 @@ class Follower:
         self._reject = None
         if self.is_halted:
             entries, commit = [], commit if self.may_apply else 0
-        if prev > last or shard_log[prev - base][2] != prev_term:
+        if shard_log.missing and shard_log.lacks_any_to(prev):
+            self._reject = min(shard_log.missing)
+            entries, commit = [], 0
+        elif prev > last or shard_log[prev - base][2] != prev_term:
             self._reject = self._where_to_resume(prev)
             entries, commit = [], 0
         else:
+            if shard_log.missing:  # each one among `entries` is restored here, or conflicts and is truncated
+                self.restore(entries)
             self.verified = max(self.verified, prev + len(entries))
             commit = min(commit, self.verified)
             entries = self._new_entries(entries)
@@ -133,6 +140,12 @@ class Follower:
     def refuse(self, name: str, sent: float) -> None:
         """Rejects an `APPEND` of an earlier term, which tells its sender that a later term exists."""
         self._send(name, Ack(ACK, self._shard, self._core.term, 0, False, False, sent))
+
+    def restore(self, entries: list[Entry]) -> None:
+        """Restores the log's missing entries that are among `entries`."""
+        shard_log = self._core.log
+        if restored := [entry[1] for entry in entries if shard_log.restore(*entry)]:
+            self._on_entries(shard_log[min(restored) - shard_log.base_index :])  # one may be a configuration
 
     def _new_entries(self, entries: list[Entry]) -> list[Entry]:
         """Returns the suffix of `entries` that the log lacks. PySyncObj truncates the log at its first element."""

@@ -357,6 +357,11 @@ class Group:
         self.elections.link_down(name)
         self.core.link_down(name)
 
+    def restore(self, entries: list[Entry]) -> None:
+        """Restores the log's missing entries that are among `entries`, which any replica may have sent."""
+        self.follower.restore(entries)
+        self._wake()
+
     def installed(self, index: int, term: int, committed: Indexed) -> None:
         """Adjusts the log after installing a snapshot that ends at entry `index` and has the configuration `committed`.
 

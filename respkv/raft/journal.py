@@ -20,7 +20,7 @@ The caller decides when to sync and on which thread: it syncs the descriptors fr
 `sync_done` on the event loop.
 
 `respkv.raft.journal_files` manages the segment files, `respkv.raft.journal_resizer` resizes them in the background, and
-`respkv.raft.journal_reader` reads them.
+`respkv.raft.journal_reader` reads them. `respkv.raft.salvage` explains how a corrupt journal is opened.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ import structlog
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.raft.journal_files import Segment, SegmentFiles
-from respkv.raft.journal_reader import replay
+from respkv.raft.journal_reader import read_frames, replay
 from respkv.raft.journal_resizer import Resizer
 from respkv.raft.log import ShardLog, Tombstone, VoterStatus
+from respkv.raft.outline import outline_record
 from respkv.raft.segment import (
     FRAME,
     Frame,
     JournalCorrupt,
-    scan,
 )
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
@@ -67,6 +67,8 @@ class Journal:
         written_bytes: the size of all frames appended since it was opened.
         is_idle: whether little has been written recently. The journal's owner sets it.
         resizer: grows and shrinks the segment files.
+        corruption: what opening has found, if it had to salvage the journal.
+        has_missing_records: the files record missing entries, so earlier versions cannot read them until a `rewrite`.
     """
 
     def __init__(
@@ -86,6 +88,8 @@ class Journal:
         self.synced_at = self._unix_s()
         self.frame_bytes = self.written_bytes = 0
         self.is_idle = False
+        self.corruption: JournalCorrupt | None = None
+        self.has_missing_records = False
         self._on_failure = on_failure
         self._is_recovered = False
         self._files = SegmentFiles(directory, segment_bytes, tunables.journal_page_bytes, disk)
@@ -113,6 +117,7 @@ class Journal:
         tunables: Tunables = DEFAULT_TUNABLES,
         status_if_new: VoterStatus = VoterStatus.VOTER,
         locked: Callable[[], None] = lambda: None,
+        keep_corrupt: Callable[[list[Path]], None] = lambda _: None,
         on_failure: OnFailure = _raise,
     ) -> Journal:
         """Reads and compacts the journal in `directory`, creating it if necessary, and returns it ready for appending.
@@ -121,11 +126,11 @@ class Journal:
         empty, with the voter status `status_if_new`, which says whether the replica may vote. If `shards` is None, the
         node holds whichever shards the journal contains. `locked` is called once the directory is locked, before any
         segment is read or created. `on_failure` gets the first disk error after this call has returned; by default it
-        is raised.
+        is raised. After a salvage, `keep_corrupt` may move the superseded segments away; otherwise they are deleted.
 
         Raises:
             ForeignJournal: it contains a shard that is not among `shards`.
-            JournalCorrupt: synced data is corrupt.
+            JournalCorrupt: synced data is corrupt, and the journal cannot be salvaged.
             JournalInUse: another process has it open.
             OSError: a disk error.
         """
@@ -137,7 +142,7 @@ class Journal:
         journal._files.lock()
         try:
             locked()
-            journal._recover(None if shards is None else list(shards), status_if_new)
+            journal._recover(None if shards is None else list(shards), status_if_new, keep_corrupt)
         except BaseException:
             journal.close()
             raise
@@ -310,6 +315,44 @@ class Journal:
     def _tombstone_records(self) -> list[bytes]:
         return [part for shard, tombstone in self.tombstones.items() for part in tombstone.record(shard)]
 
+    # -- corruption
+
+    def write_outline(self) -> bool:
+        """Appends an outline. If no other records are buffered, it is written at once and the result is True.
+
+        Nothing waits for a frame that holds only an outline, so it needs no sync of its own.
+        """
+        is_alone, written_bytes = not self._records, self.written_bytes
+        if self.logs:
+            self._records += outline_record(self.logs, self.tombstones)
+        if not is_alone or not self.flush():
+            return False
+        self.written_bytes = written_bytes  # outlines do not make a journal busy
+        return True
+
+    @property
+    def segments(self) -> list[Segment]:
+        """The segments in use, oldest first."""
+        return list(self._files.segments)
+
+    def rewrite(self) -> bool:
+        """Replaces all segments with a fresh one, from memory, and blocks until that is durable.
+
+        Returns False if the disk has no room for it. Either way the caller then syncs, which notifies the logs.
+        """
+        self.flush()
+        if self.is_full or self._failed:
+            return False
+        try:
+            if not self._files.compact(self.sequence + 1, *self._contents(), may_skip=True):
+                return False
+        except OSError as error:
+            self._fail(error)
+            return False
+        self.sequence += 1
+        self.has_missing_records = any(shard_log.missing for shard_log in self.logs.values())
+        return True
+
     # -- maintenance
 
     @property
@@ -330,6 +373,7 @@ class Journal:
 
     def release(self) -> None:
         """Frees the oldest segments that no log needs any more, keeping one for reuse."""
+        self._files.close_superseded(self.synced)
         while len(self._files.segments) > 1 and self._is_free(self._files.segments[0]):
             try:
                 self._files.free_oldest()
@@ -351,26 +395,31 @@ class Journal:
         unsynced = unsynced or any(segment is other for other in self._files.unsynced)
         return not unsynced and all(index <= logs[shard].durable_base for shard, index in segment.top.items())
 
-    def close(self) -> None:
-        """Writes and syncs the buffered records and unlocks the directory."""
+    def close(self, *, outline: bool = False) -> None:
+        """Writes and syncs the buffered records and unlocks the directory. With `outline`, an outline follows them."""
         try:
             if not self._failed and self._files.segments:
                 with contextlib.suppress(OSError):
                     self._complete_torn_frame()
                     if self._records:
                         self._write_frame(self._records)
+                        self._records.clear()
                 with contextlib.suppress(OSError):  # on a full disk, the earlier frames still need their sync
                     for segment in self._files.unsynced:
                         self._files.disk.sync(segment.fd)
+                    if outline and self.logs and not self._records:
+                        self._write_last_outline()
         finally:
             self._failed = True
             self._files.close()
 
     # -- internals
 
-    def _recover(self, shards: list[int] | None, status_if_new: VoterStatus) -> None:
+    def _recover(
+        self, shards: list[int] | None, status_if_new: VoterStatus, keep_corrupt: Callable[[list[Path]], None]
+    ) -> None:
         self._files.remove_leftovers()
-        frames, torn = scan(self.directory)
+        frames, torn, self.corruption = read_frames(self.directory)
         if torn is not None:
             log.warning("torn_tail_cut", file=str(torn[0]), offset=torn[1])
         self.logs, self.tombstones = replay(frames, self._new_log, shards)
@@ -385,16 +434,24 @@ class Journal:
                 raise JournalCorrupt(
                     self.directory, 0, f"shard {shard}: entries up to {shard_log.base_index} are missing"
                 )
-        self._compact(frames, torn=torn is not None)
+        self.has_missing_records = any(shard_log.missing for shard_log in self.logs.values())
+        if self.corruption is None:
+            self._compact(frames, torn=torn is not None)
+        else:  # salvaged frames cannot be continued in place
+            self._files.compact(self.sequence + 1, *self._contents(), may_skip=False, keep_old=keep_corrupt)
+            self.synced = self.sequence = self.sequence + 1
 
-    def _compact(self, frames: list[Frame], *, torn: bool) -> None:
-        """Writes the needed journal records to a fresh segment, then deletes the old segments, which hold `frames`."""
+    def _contents(self) -> tuple[list[bytes], dict[int, int]]:
+        """Returns all journal records that are still needed, and each shard's last log index."""
         parts = self._tombstone_records()
         for shard_log in self.logs.values():
             parts += shard_log.checkpoint()
             parts += shard_log.entries_as_records()
-        top = {shard: shard_log.last_index for shard, shard_log in self.logs.items()}
-        if self._files.compact(self.sequence + 1, parts, top, may_skip=bool(frames)):
+        return parts, {shard: shard_log.last_index for shard, shard_log in self.logs.items()}
+
+    def _compact(self, frames: list[Frame], *, torn: bool) -> None:
+        """Writes the needed journal records to a fresh segment, then deletes the old segments, which hold `frames`."""
+        if self._files.compact(self.sequence + 1, *self._contents(), may_skip=bool(frames)):
             self.synced = self.sequence = self.sequence + 1
             return
         self._files.continue_in_place(frames)
@@ -415,6 +472,12 @@ class Journal:
     def _roll(self, frame_bytes: int) -> None:
         """Starts a new segment with the tombstones and each log's base, term and vote, and room for `frame_bytes`."""
         self._count_frame(self._files.roll(self.sequence + 1, self.synced, self._checkpoint(), frame_bytes))
+
+    def _write_last_outline(self) -> None:
+        """Writes and syncs an outline whose frame shows that all others are synced, which they must be."""
+        self.synced = self.sequence
+        self._write_frame(outline_record(self.logs, self.tombstones))
+        self._files.disk.sync(self._files.segments[-1].fd)
 
     def _count_frame(self, frame_bytes: int) -> None:
         self.sequence += 1

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -105,6 +105,7 @@ class SegmentFiles:
         self._page_bytes = page_bytes
         self._salt = b""
         self._lock = -1
+        self._superseded: list[Segment] = []  # deleted by a compaction, but a sync may still use their descriptors
 
     # -- opening and closing
 
@@ -123,16 +124,23 @@ class SegmentFiles:
         for leftover in (*self.directory.glob("*.tmp"), *self.directory.glob("*.spare")):
             self.disk.unlink(leftover)
 
-    def compact(self, sequence: int, parts: list[bytes], top: dict[int, int], *, may_skip: bool) -> bool:
+    def compact(
+        self,
+        sequence: int,
+        parts: list[bytes],
+        top: dict[int, int],
+        *,
+        may_skip: bool,
+        keep_old: Callable[[list[Path]], None] = lambda _: None,
+    ) -> bool:
         """Writes `parts` as frame `sequence` of a fresh segment, syncs it, and deletes all other segments.
 
         `top` is the highest log index in `parts`, by shard. With `may_skip`, a full disk is not an error: the old
-        segments stay as they are, and the result is False.
+        segments stay as they are, and the result is False. `keep_old` may move them away before they are deleted.
         """
         old = list_segments(self.directory)
         number = old[-1][0] + 1 if old else 1
-        self._salt = os.urandom(SALT_BYTES)
-        head = Head(self._salt, number, fresh=True)
+        head = Head(os.urandom(SALT_BYTES), number, fresh=True)
         opening = head.encode() + encode_frame(head.frame_key, HEAD_BYTES, sequence, sequence - 1, parts)
         path = segment_path(self.directory, number)
         temporary = path.with_suffix(".tmp")
@@ -153,11 +161,22 @@ class SegmentFiles:
             self.disk.sync_dir(self.directory)
         self.offset = len(opening)
         segment = Segment(number, head.frame_key, path, fd, size, last=sequence, top=top)
+        self._salt = head.salt
+        self._superseded += self.segments
         self.segments = [segment]
         self.unsynced = [segment]
-        for _, stale in old:
+        keep_old([stale for _, stale in old])
+        for _, stale in list_segments(self.directory)[:-1]:
             self.disk.unlink(stale)
+        if old:  # if they came back, a corrupt header of the fresh segment would make them current again
+            self.disk.sync_dir(self.directory)
         return True
+
+    def close_superseded(self, synced: int) -> None:
+        """Closes the segments that a compaction has deleted, once frame `synced` shows that no sync uses them."""
+        while self._superseded and self._superseded[-1].asked <= synced:
+            with contextlib.suppress(OSError):
+                self.disk.close(self._superseded.pop().fd)
 
     def continue_in_place(self, frames: list[Frame]) -> None:
         """Reopens the old segments for appending, when there is no room to compact them.
@@ -191,9 +210,10 @@ class SegmentFiles:
 
     def close(self) -> None:
         """Closes the segments without syncing them, and unlocks the directory."""
-        for segment in self.segments:
+        for segment in (*self._superseded, *self.segments):
             with contextlib.suppress(OSError):
                 self.disk.close(segment.fd)
+        self._superseded.clear()
         self.segments.clear()
         if self._lock >= 0:
             os.close(self._lock)

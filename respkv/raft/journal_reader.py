@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from respkv.fileio.finding import Finding
 from respkv.raft.log import ShardLog, Tombstone
+from respkv.raft.salvage import salvage
 from respkv.raft.segment import (
     TOMBSTONE,
     Frame,
@@ -21,6 +23,24 @@ from respkv.raft.segment import (
 
 class ForeignJournal(JournalCorrupt):
     """The journal is intact but belongs to another node or another topology."""
+
+
+class Reading(NamedTuple):
+    """The frames to replay, the file and offset of a torn tail, and the corruption if the frames were salvaged."""
+
+    frames: list[Frame]
+    torn: tuple[Path, int] | None
+    corruption: JournalCorrupt | None
+
+
+def read_frames(directory: Path) -> Reading:
+    """Reads a journal's frames. Raises JournalCorrupt if it is corrupt and cannot be salvaged."""
+    try:
+        return Reading(*scan(directory), None)
+    except JournalCorrupt as corruption:
+        if (frames := salvage(directory)) is None:
+            raise
+        return Reading(frames, None, corruption.with_traceback(None))
 
 
 def replay(
@@ -56,33 +76,53 @@ def _read_only_log(shard: int) -> ShardLog:
 
 
 def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | None]:
-    """Returns a journal's logs by shard, and the file and offset of a torn tail. Read-only. Raises JournalCorrupt."""
-    frames, torn = scan(directory)
+    """Returns a journal's logs by shard, and the file and offset of a torn tail. Read-only. Raises JournalCorrupt.
+
+    The logs may have missing entries.
+    """
+    frames, torn, _ = read_frames(directory)
     return replay(frames, _read_only_log)[0], torn
 
 
 def read_tombstones(directory: Path) -> dict[int, Tombstone]:
     """Returns a journal's tombstones by shard. Read-only. Raises JournalCorrupt."""
-    return replay(scan(directory)[0], _read_only_log)[1]
+    return replay(read_frames(directory).frames, _read_only_log)[1]
 
 
-def check(directory: Path) -> tuple[list[Finding], dict[int, int]]:
+def check(directory: Path, applied: Callable[[int], int] = lambda _: 0) -> tuple[list[Finding], dict[int, int]]:
     """Checks the journal of a stopped node without changing it.
 
     Returns the corruption and torn writes found, and for each shard the index of the newest entry trimmed from its log.
-    The shard's data files must include that entry, or writes are missing.
+    The shard's data files must include that entry, or writes are missing. `applied(shard)` is the last entry that they
+    include; it is called only if the shard has missing entries.
     """
     if not list_segments(directory):
         return [Finding(directory, 0, "damage", "the journal's segments are missing")], {}
     try:
-        logs, torn = read_logs(directory)
+        frames, torn, corruption = read_frames(directory)
+        logs = replay(frames, _read_only_log)[0]
     except JournalCorrupt as error:
         return [Finding(error.file, error.offset, "damage", error.detail)], {}
-    findings = [
-        Finding(directory, 0, "damage", f"shard {shard_log.shard}: entries up to {shard_log.base_index} are missing")
-        for shard_log in logs.values()
-        if shard_log.has_gap
-    ]
+    findings = []
+    for shard, shard_log in logs.items():
+        if shard_log.has_gap:
+            findings.append(
+                Finding(directory, 0, "damage", f"shard {shard}: entries up to {shard_log.base_index} are missing")
+            )
+        elif shard_log.missing and (lost := describe_missing(shard_log, applied(shard))):
+            findings.append(Finding(directory, 0, "damage", f"{lost}; only another replica can supply them"))
+    if corruption is not None:
+        outcome = "keeps the intact entries" if findings else "repairs it, and nothing is lost"
+        detail = f"{corruption.detail}; the next start {outcome}"
+        findings.insert(0, Finding(corruption.file, corruption.offset, "damage", detail))
     if torn is not None:
         findings.append(Finding(*torn, "torn", "an unfinished write at the end"))
     return findings, {shard: shard_log.base_index for shard, shard_log in logs.items()}
+
+
+def describe_missing(shard_log: ShardLog, applied: int) -> str:
+    """Describes a log's missing entries after index `applied`. Returns an empty string if there are none."""
+    needed = [index for index in shard_log.missing if index > applied]
+    if not needed:
+        return ""
+    return f"shard {shard_log.shard} lacks {len(needed)} of the entries {min(needed)} to {max(needed)}"

@@ -15,11 +15,13 @@ from typing import NamedTuple
 
 from pysyncobj.journal import Journal as PySyncObjJournal
 
-from respkv.raft.segment import BASE, ENTRY, LOST, RECORD, STATE, TOMBSTONE, TRUNCATE, VOTER_STATUS
+from respkv.raft.segment import BASE, ENTRY, LOST, MISSING, RECORD, RESTORED, STATE, TOMBSTONE, TRUNCATE, VOTER_STATUS
 
 Entry = tuple[bytes, int, int]
 
 NO_OP = b"\x01"
+PLACEHOLDER = b"\x11\xff\xff\xff\xff"
+"""The command of a missing entry. It ends a large command whose chunks cannot exist, so every reader rejects it."""
 _UNKNOWN = -1
 _pack = RECORD.pack
 
@@ -72,8 +74,9 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         dirty: called with this log at its first change since the journal last wrote a frame.
 
     Attributes:
-        state_durable: whether the current term, vote and voter status are durable.
+        state_durable: whether the current term, vote and voter status, and all restored entries, are durable.
         durable_base: the index of the newest base whose record has been synced.
+        missing: the indexes of the missing entries (`respkv.raft.salvage`).
     """
 
     def __init__(self, shard: int, records: list[bytes], dirty: Callable[[ShardLog], None]) -> None:
@@ -92,6 +95,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self._written: deque[tuple[int, int]] = deque()
         self.durable_base = 1
         self._bases: deque[tuple[int, int]] = deque()
+        self.missing: set[int] = set()
 
     # -- called by PySyncObj
 
@@ -147,6 +151,10 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         position = index - self[0][1]
         return self[position][2] if 0 <= position < len(self) else None
 
+    def lacks_any_to(self, index: int) -> bool:
+        """Returns whether an entry at or below `index` is missing."""
+        return any(each <= index for each in self.missing)
+
     def truncate(self, index: int) -> None:
         """Drops the entries from `index` on."""
         position = index - self[0][1]
@@ -154,8 +162,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
             raise AssertionError(f"shard {self.shard}: truncation at {index} would cut the base {self[0][1]}")
         if position >= len(self):
             return
-        self.bytes -= sum(len(entry[0]) for entry in self[position:])
-        del self[position:]
+        self._cut(index)
         self.durable = min(self.durable, index - 1)
         self._written = deque((sequence, min(last, index - 1)) for sequence, last in self._written)
         self._note(_pack(TRUNCATE, self.shard, index, 0, 0))
@@ -170,20 +177,30 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         """Replaces the whole log with the base (`index`, `term`), after a snapshot up to there was installed."""
         if len(self) > 1:
             self._note(_pack(TRUNCATE, self.shard, self[0][1] + 1, 0, 0))
-        self[:] = [(NO_OP, index, term)]
-        self.bytes = 0
+        self._empty(index, term)
         self.durable = index
         self._written.clear()
         self._note(_pack(BASE, self.shard, index, term, 0))
 
     def lose(self) -> None:
         """Empties the log after the state machine's data was lost. The term and vote are kept."""
-        self[:] = [(NO_OP, 1, 0)]
-        self.bytes = 0
+        self._empty(1, 0)
         self.durable = self.durable_base = 1
         self._written.clear()
         self._bases.clear()
         self._note(_pack(LOST, self.shard, 0, 0, 0))
+
+    def restore(self, command: bytes, index: int, term: int) -> bool:
+        """Gives the missing entry with this index and term its command. Returns False if there is no such entry.
+
+        `durable` may already include the entry, so acknowledgements are held back as they are for a new term.
+        """
+        if not self._fill(command, index, term):
+            return False
+        self._note(_pack(RESTORED, self.shard, index, term, len(command)), command)
+        self.state_durable = False
+        self._state_sequence = -1
+        return True
 
     def set_voter_status(self, voter_status: VoterStatus) -> None:
         """Changes the voter status. As with a vote, no message that reflects it is sent before it is durable."""
@@ -206,7 +223,10 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
     def entries_as_records(self) -> list[bytes]:
         records: list[bytes] = []
         for command, index, term in self[1:]:
-            records += (_pack(ENTRY, self.shard, index, term, len(command)), command)
+            if index in self.missing:
+                records.append(_pack(MISSING, self.shard, index, term, 0))
+            else:
+                records += (_pack(ENTRY, self.shard, index, term, len(command)), command)
         return records
 
     def written(self, sequence: int) -> None:
@@ -250,15 +270,12 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         Raises:
             ValueError: the record is inconsistent with the log.
         """
-        if kind == ENTRY:
+        if kind in (ENTRY, MISSING):
             if index <= self[0][1] and not self.has_gap:
                 return  # a rollover writes the newest base before the records that were pending
-            if index <= self[0][1] or index > self[-1][1] + 1:
-                self[:] = [(NO_OP, index - 1, _UNKNOWN)]
-                self.bytes = 0
-            self._cut(index)
-            self.append((payload, index, term))
-            self.bytes += len(payload)
+            self._replay_entry(index, term, payload if kind == ENTRY else None)
+        elif kind == RESTORED:
+            self._fill(payload, index, term)
         elif kind == STATE:
             self.term = term
             self.voted_for = payload.decode() or None
@@ -268,13 +285,11 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
             if self.term_at(index) == term:
                 self._drop_to(index)
             elif index > self[0][1]:
-                self[:] = [(NO_OP, index, term)]
-                self.bytes = 0
+                self._empty(index, term)
             elif index == self[0][1] and self.has_gap:
                 self[0] = (NO_OP, index, term)
         elif kind == LOST:
-            self[:] = [(NO_OP, 1, 0)]
-            self.bytes = 0
+            self._empty(1, 0)
         elif kind == VOTER_STATUS:
             self.voter_status = VoterStatus(index)
         else:
@@ -282,14 +297,41 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         self.durable = self[-1][1]
         self.durable_base = self[0][1]
 
+    def _replay_entry(self, index: int, term: int, command: bytes | None) -> None:
+        if index <= self[0][1] or index > self[-1][1] + 1:
+            self._empty(index - 1, _UNKNOWN)
+        self._cut(index)
+        if command is None:
+            self.missing.add(index)
+            command = PLACEHOLDER
+        self.append((command, index, term))
+        self.bytes += len(command)
+
+    def _fill(self, command: bytes, index: int, term: int) -> bool:
+        if index not in self.missing or self.term_at(index) != term:
+            return False
+        self.missing.remove(index)
+        self[index - self[0][1]] = command, index, term
+        self.bytes += len(command) - len(PLACEHOLDER)
+        return True
+
+    def _empty(self, index: int, term: int) -> None:
+        self[:] = [(NO_OP, index, term)]
+        self.bytes = 0
+        self.missing.clear()
+
     def _drop_to(self, index: int) -> None:
         position = index - self[0][1]
         self.bytes -= sum(len(entry[0]) for entry in self[1 : position + 1])
         self[: position + 1] = [(NO_OP, index, self[position][2])]
+        if self.missing:
+            self.missing = {each for each in self.missing if each > index}
 
     def _cut(self, index: int) -> None:
         position = max(1, index - self[0][1])
         self.bytes -= sum(len(entry[0]) for entry in self[position:])
+        if self.missing:
+            self.missing.difference_update(entry[1] for entry in self[position:])
         del self[position:]
 
     def _note(self, *parts: bytes) -> None:

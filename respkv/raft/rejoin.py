@@ -11,6 +11,8 @@ had not. Its voter status is stored in the journal, so that it survives a crash,
 | `STRANGER` | the journal, with term and vote | do nothing                                  | it can bound its term |
 | `NEW`      | nothing or everything           | do nothing                                  | it knows which        |
 
+A replica whose corrupt journal was salvaged keeps its status (`respkv.raft.salvage`).
+
 In the arguments below there are n replicas and a majority is m. "Asked" always means by a request sent after the loss;
 requests are numbered so that older responses can be ignored.
 
@@ -84,7 +86,7 @@ _NO_LEADER = {
 
 def is_voting(group: Group | None) -> bool:
     """Whether a replica exists, has its data, and is a voter in its configuration, so that it adds redundancy."""
-    return group is not None and group.votes and group.is_voter
+    return group is not None and group.votes and group.is_voter and not group.log.missing
 
 
 class Introduction(NamedTuple):
@@ -142,8 +144,12 @@ class VoterRecovery:
 
     @property
     def _has_founding_members(self) -> bool:
-        """Whether this replica knows of no configuration entry, so that "all other replicas" is a fixed set."""
-        return self._group.configuration_index == 0 and self._group.is_voter
+        """Whether this replica knows of no configuration entry, so that "all other replicas" is a fixed set.
+
+        A missing entry may be one.
+        """
+        group = self._group
+        return group.configuration_index == 0 and group.is_voter and not group.log.missing
 
     def link_down(self, peer: str) -> None:
         self.reports.pop(peer, None)

@@ -39,7 +39,7 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import blake2b
@@ -48,6 +48,7 @@ from typing import NamedTuple
 
 from respkv.fileio.checksum import crc32
 from respkv.fileio.reader import Contents
+from respkv.system import platform
 
 MAGIC = b"RKVJRNL3"  # changes with the entry format, so that an earlier version cannot misread the entries
 EARLIER = b"RKVJRNL2"
@@ -58,13 +59,19 @@ RECORD = struct.Struct("<BHQQI")
 
 ENTRY = 1  # a Raft entry; an index at or below the last one replaces the tail from there
 STATE = 2  # current term; the payload names the node voted for (empty: none)
-BASE = 3  # entries up to (index, term) are stored by the state machine
+BASE = 3  # entries up to (index, term) are stored by the state machine; with index 0, an outline
 TRUNCATE = 4  # entries from index on are removed
 LOST = 5  # all entries are removed and the log is empty again
 VOTER_STATUS = 6  # index is the replica's `VoterStatus`; not written for a replica that has always been a voter
 TOMBSTONE = 7  # the replica was removed (`respkv.raft.log.Tombstone`); any later record of the shard starts a new log
+# These occur only after a salvage, until the journal is rewritten. Earlier versions take them for corruption.
+MISSING = 8  # like ENTRY, for a missing entry; it has no payload
+RESTORED = 9  # the command of a missing entry; the entries after it stay
 
 SUFFIX = ".journal"
+
+_VERIFY_SLICE_BYTES = 256 << 10
+_VERIFY_SLICE_FRAMES = 200
 
 _HEAD = struct.Struct("<8s16sQB3x")
 _U32 = struct.Struct("<I")
@@ -75,7 +82,7 @@ FrameKey = tuple[bytes, int]
 
 
 class JournalCorrupt(Exception):
-    """Synced journal data is corrupt at the given file and offset. The node must not start with it."""
+    """Synced journal data is corrupt at the given file and offset."""
 
     def __init__(self, file: Path, offset: int, detail: str) -> None:
         super().__init__(f"{file}: offset {offset}: {detail}")
@@ -238,6 +245,60 @@ def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, miss
     return (path, end) if remnant else None
 
 
+def intact_frames(directory: Path) -> list[Frame]:
+    """Returns every valid frame since the newest fresh segment, in the order of the files, whatever lies between them.
+
+    Raises JournalCorrupt if a file cannot be read.
+    """
+    segments = list_segments(directory)
+    salts = (_salt_of(*segment) for segment in reversed(segments))
+    salt = next(filter(None, salts), b"")  # no frame of a superseded segment is valid with it
+    return [frame for number, path in segments for frame in _search(path, frame_key_of(salt, number))]
+
+
+def _salt_of(number: int, path: Path) -> bytes | None:
+    """Returns a segment's salt, also if the header has one wrong byte. A frame must then confirm it."""
+    if (head := head_of(number, path)) is not None:
+        return head.salt
+    with _opened(path) as data:
+        header = data[0:HEAD_BYTES]
+    variants = (header[:at] + bytes([byte]) + header[at + 1 :] for at in range(len(header)) for byte in range(256))
+    head = next(filter(None, map(Head.decode, variants)), None)
+    return head.salt if head is not None and _search(path, frame_key_of(head.salt, number)) else None
+
+
+def _search(path: Path, frame_key: FrameKey) -> list[Frame]:
+    """Returns the valid frames at any offset of a segment."""
+    frames, at = [], HEAD_BYTES
+    with _opened(path) as data:
+        while at >= 0:
+            if (frame := _read_frame(path, data, frame_key, at)) is None:
+                at = data.find(frame_key[0], at + 1)
+            else:
+                frames.append(frame)
+                at += FRAME.size + len(frame.body)
+    return frames
+
+
+def verify(path: Path, frame_key: FrameKey, last: int, pause: Callable[[], None]) -> None:
+    """Verifies a segment's header and its frames up to sequence number `last`, while more may be appended.
+
+    It calls `pause` between slices of the work. Raises JournalCorrupt, or OSError if the file cannot be opened.
+    """
+    at, pause_at, sequence = HEAD_BYTES, _VERIFY_SLICE_BYTES, 0
+    with _opened(path, uncached=True) as data:
+        head = Head.decode(data[0:HEAD_BYTES])
+        if head is None or head.frame_key != frame_key:
+            raise JournalCorrupt(path, 0, "the segment's header is corrupt")
+        while sequence < last:
+            if (frame := _read_frame(path, data, frame_key, at)) is None:
+                raise JournalCorrupt(path, at, "a frame is corrupt")
+            at, sequence = at + FRAME.size + len(frame.body), frame.sequence
+            if at >= pause_at or sequence % _VERIFY_SLICE_FRAMES == 0:
+                pause_at = at + _VERIFY_SLICE_BYTES
+                pause()
+
+
 def _read_frame(path: Path, data: Contents, frame_key: FrameKey, at: int) -> Frame | None:
     mark, seed = frame_key
     header = data[at : at + FRAME.size]
@@ -254,9 +315,11 @@ def _read_frame(path: Path, data: Contents, frame_key: FrameKey, at: int) -> Fra
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[Contents]:
+def _opened(path: Path, *, uncached: bool = False) -> Iterator[Contents]:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
+        if uncached:
+            platform.evict(fd)
         yield Contents(path, fd, os.fstat(fd).st_size, JournalCorrupt)
     finally:
         os.close(fd)

@@ -51,11 +51,12 @@ def check(fields: Sequence[Any]) -> Message:
     return message
 
 
-def _check_configuration(command: bytes, index: int) -> None:
+def check_configuration(command: bytes, index: int) -> None:
+    """Raises BadMessage if `command`, that of the configuration entry `index`, is invalid."""
     try:
         Configuration.from_entry(command)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise BadMessage(f"Append: configuration entry {index}: {error}") from None
+        raise BadMessage(f"configuration entry {index}: {error}") from None
 
 
 def _check_entries(append: messages.Append) -> None:
@@ -66,7 +67,7 @@ def _check_entries(append: messages.Append) -> None:
         if index != last_index or term < last_term:
             raise BadMessage(f"Append: entry {index} of term {term} at index {last_index} after term {last_term}")
         if command[0] == CONFIGURATION:
-            _check_configuration(command, index)
+            check_configuration(command, index)
         last_term = term
     if last_term > append.term:
         raise BadMessage(f"Append: an entry of term {last_term} from a leader of term {append.term}")

@@ -13,6 +13,7 @@ from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.service import Migrations
 from respkv.control.migration.stats import MigrationStats
+from respkv.control.verification.missing_entries import MissingEntries
 from respkv.control.verification.verifier import Verifier
 from respkv.fileio.disk import Disk
 from respkv.peers.capabilities import Capabilities
@@ -174,6 +175,7 @@ class ServerComponents:
             self.shared_users,
             self.changes,
             self.verifier,
+            self.missing_entries,
         ]
 
     def _metric_sources(self) -> MetricSources:
@@ -380,6 +382,7 @@ class ServerComponents:
         self.verifier = Verifier(
             config, handles, node.replicas, messenger, worker=node.worker, clock=clock, unix_ms=node.unix_ms
         )
+        self.missing_entries = MissingEntries(node.replicas, messenger, clock)
         self.sentinel: Sentinel = Sentinel(
             config,
             maps=maps,

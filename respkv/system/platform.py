@@ -103,6 +103,12 @@ def prefetch(fd: int, offset: int, size_bytes: int) -> None:
         os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_WILLNEED)
 
 
+def evict(fd: int) -> None:
+    """Asks the kernel to drop a file's clean pages, so that they are read from the disk. The fallback does nothing."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def start_writeback(fd: int, offset: int, size_bytes: int) -> None:
     """Asks the kernel to start writing part of a file to the disk, without waiting. The fallback does nothing.
 

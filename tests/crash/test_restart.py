@@ -69,11 +69,11 @@ def test_a_node_with_a_corrupt_journal_is_repaired_while_the_others_serve(cluste
         assert subscriber.reply()[2] == b"a peer has left"
         oldest = min((victim.directory / "journal").glob("*.journal"))
         content = bytearray(oldest.read_bytes())
-        content[90] ^= 4  # in the last frame, it would count as a torn write
+        content[90] ^= 4
         oldest.write_bytes(content)
         logged = len(victim.log())
         victim.start()
-        wait_until(lambda: victim.log()[logged:].count("replica_repaired") == 3, "the node is repaired")
+        wait_until(lambda: "journal_salvaged" in victim.log()[logged:], "the journal is salvaged")
         wait_for_progress(writers)
     assert "replica_damaged" in victim.log()[logged:]
     check(cluster, writers)

@@ -9,4 +9,6 @@ leader, so a difference is never caused by timing.
 Nothing is written to the log or to disk. The leader sends a *comparison report*, with its progress and results, to all
 nodes (`verifier.py`), so that any node can show them and a new leader can continue. Peers of cluster version 1 receive
 none of these messages.
+
+Apart from that, replicas whose journals were corrupt complete their logs from each other (`missing_entries.py`).
 """

@@ -56,6 +56,7 @@ class Verifier(Service):
 
     Attributes:
         reports: the newest known report of each shard, by its number. Other threads may read it.
+        latest_request: the id of the latest comparison that a client of any node has requested, or 0.
     """
 
     messages = (ChecksumRequest, ChecksumResponse, ComparisonReportMessage, Start)
@@ -73,6 +74,7 @@ class Verifier(Service):
         unix_ms: Callable[[], int],
     ) -> None:
         self.reports = {handle.shard: ComparisonReport() for handle in handles}
+        self.latest_request = 0
         self._live = live
         self._node = live.config.node
         self._handles = handles
@@ -149,6 +151,8 @@ class Verifier(Service):
 
     def receive(self, sender: str, message: Message) -> None:
         comparison = self._comparisons.get(message.shard)
+        if isinstance(message, Start):
+            self.latest_request = message.request
         match message:
             case ChecksumRequest():
                 self._responder.on_request(sender, message)

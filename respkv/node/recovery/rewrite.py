@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -31,7 +32,8 @@ from respkv.raft.journal import Journal
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.repair import QUARANTINE_SUFFIX, quarantine_directory
+from respkv.shard.replica.journal_opening import quarantine_segments
+from respkv.shard.replica.repair import quarantine_directory
 from respkv.system.clock import SYSTEM_CLOCK
 
 _SEGMENT_BYTES: Final = 1 << 20  # the node replaces this segment when it starts
@@ -137,15 +139,12 @@ def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) ->
 def _open_journal(directory: Path, disk: Disk) -> Journal:
     """Opens the journal. If it is corrupt, its segment files are quarantined; the rest of `journal/` has to stay."""
     path = directory / "journal"
+    quarantine = partial(quarantine_segments, disk=disk, clock=SYSTEM_CLOCK)
     try:
-        return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, clock=SYSTEM_CLOCK)
+        return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, keep_corrupt=quarantine)
     except JournalCorrupt:
-        quarantine = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(SYSTEM_CLOCK.unix_s())}")
-    make_directory(quarantine, disk)
-    for _, segment in reversed(list_segments(path)):
-        disk.rename(segment, quarantine / segment.name)
-    disk.sync_dir(path)
-    return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, clock=SYSTEM_CLOCK)
+        quarantine([segment for _, segment in list_segments(path)])
+    return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk)
 
 
 def _discard(path: Path, shard: int, journal: Journal, identity: Identity, disk: Disk) -> None:
@@ -179,6 +178,8 @@ def _make_only_voter(
     if shard not in journal.logs:
         journal.add(shard)
     shard_log = journal.logs[shard]
+    if replica is not None and replica.index + 1 in shard_log.missing:
+        shard_log.truncate(replica.index + 1)
     if replica is not None and shard_log[-1][1:] != (replica.index, replica.term):  # the data is ahead of the log
         shard_log.reset(replica.index, replica.term)
     index = force_configuration(shard_log, identity, configuration, term)

@@ -172,6 +172,7 @@ def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed, map_ep
     """Reconciles a replica's log with its data, as a starting node would. Raises Damaged on corruption.
 
     `known` is the committed Raft configuration that the node keeps in a separate file, with its log index.
+    A log counts only up to its first missing entry that the data lacks.
     `map_epoch` is the shard's slot epoch in the node's cluster map.
     """
     with open_data(path) as engine:
@@ -182,6 +183,9 @@ def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed, map_ep
                 path, 0, f"it holds entries up to {index}, but the journal starts after {shard_log.base_index}"
             )
         continuing = shard_log if shard_log is not None and (index == 1 or shard_log.term_at(index) == term) else None
+        missing = [each for each in continuing.missing if each > index] if continuing is not None else []
+        if continuing is not None and missing:
+            continuing.truncate(min(missing))
         slots = SlotState(engine, continuing).summary(map_epoch)
     if continuing is not None:
         history.append(continuing)
@@ -191,6 +195,6 @@ def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed, map_ep
         index=index,
         clock_ms=clock_ms,
         voters=tuple(history.latest.configuration.voters) if history.latest.at else (),
-        is_intact=shard_log is not None and shard_log.voter_status is VoterStatus.VOTER,
+        is_intact=shard_log is not None and shard_log.voter_status is VoterStatus.VOTER and not missing,
         slots=slots,
     )

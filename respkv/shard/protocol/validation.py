@@ -45,12 +45,12 @@ def check_append(
     chunks. A message that does not continue the local log is not checked, because the Raft group rejects it.
     """
     _, _, _, _, prev, prev_term, _, entries = message
-    if prev > log.last_index or log.term_at(prev) not in {None, prev_term}:
+    if prev > log.last_index or log.term_at(prev) not in {None, prev_term} or (log.missing and log.lacks_any_to(prev)):
         return
     new_from = None  # position of the first entry that is not in the log
     for position, (command, index, term) in enumerate(entries):
         if new_from is None:
-            if index <= log.base_index or log.term_at(index) == term:
+            if index <= log.base_index or (log.term_at(index) == term and index not in log.missing):
                 continue
             new_from = position
         try:

@@ -1,13 +1,18 @@
 """Opens a node's journal at startup, and decides what follows if it is corrupt or missing.
 
-A corrupt or missing journal makes all replicas on the node strangers: they have lost their log, term and vote. After a
-membership change only the journal says which replicas the node held, so the node starts without any and waits for the
-leaders' invitations (`respkv.node.replica_set`).
+A corrupt journal is salvaged if possible (`respkv.raft.salvage`), and its old segments are quarantined. Its replicas
+keep their voter status, and lose at most the entries that are neither in an intact frame nor in their data files.
+
+Otherwise all replicas on the node become strangers: they have lost their log, term and vote. After a membership change
+only the journal says which replicas the node held, so the node starts without any and waits for the leaders'
+invitations (`respkv.node.replica_set`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
 
 import structlog
 
@@ -16,14 +21,16 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk, make_directory
 from respkv.raft import identity
+from respkv.raft.group import Group
 from respkv.raft.identity import journal_existed
 from respkv.raft.journal import Journal, OnFailure
-from respkv.raft.journal_reader import ForeignJournal
+from respkv.raft.journal_reader import ForeignJournal, describe_missing
 from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.repair import CANNOT_REPAIR, StartError, quarantine_directory
+from respkv.shard.replica.repair import CANNOT_REPAIR, QUARANTINE_SUFFIX, StartError, quarantine_directory
+from respkv.storage.engine import Engine
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
@@ -40,7 +47,7 @@ def open_journal(
     on_failure: OnFailure,
     has_changed: bool = False,
 ) -> Journal:
-    """Opens the node's journal. If it is corrupt or missing, returns an empty one whose replicas are strangers.
+    """Opens the node's journal. If it is lost, returns an empty one whose replicas are strangers.
 
     `shards` are the shards that the topology places on this node. `has_changed` means that the cluster has had a
     membership change; then the journal alone says which replicas exist, and an empty one holds none.
@@ -82,21 +89,58 @@ def open_journal(
             disk=disk,
             status_if_new=voter_status,
             locked=locked,
+            keep_corrupt=partial(quarantine_segments, disk=disk, clock=clock),
             on_failure=on_failure,
             clock=clock,
             tunables=tunables,
         )
 
     try:
-        return open_with(voter_status)
+        journal = open_with(voter_status)
     except JournalCorrupt as error:
         if alone or isinstance(error, ForeignJournal):
             raise
-        corruption = error
-    log.error("replica_damaged", file=str(corruption.file), offset=corruption.offset, reason=corruption.detail)
+        _log_corruption(error)
+    else:
+        if journal.corruption is not None:
+            _log_corruption(journal.corruption)
+            log.info("journal_salvaged", missing_entries=sum(len(each.missing) for each in journal.logs.values()))
+        return journal
     stored_map = map_store.read(config.dir)
     quarantine_directory(directory, config.disk_headroom_bytes, disk, clock)
     if stored_map is not None:  # the configuration cannot replace it
         make_directory(directory, disk)
         map_store.write(config.dir, stored_map, disk)
     return open_with(VoterStatus.STRANGER)
+
+
+def _log_corruption(corruption: JournalCorrupt) -> None:
+    log.error("replica_damaged", file=str(corruption.file), offset=corruption.offset, reason=corruption.detail)
+
+
+def quarantine_segments(segments: list[Path], disk: Disk, clock: Clock) -> None:
+    """Quarantines a journal's `segments`, given oldest first. Its other files stay. Raises OSError."""
+    directory = segments[0].parent
+    quarantine = directory.with_name(f"{directory.name}{QUARANTINE_SUFFIX}{int(clock.unix_s())}")
+    make_directory(quarantine, disk)
+    for segment in reversed(segments):
+        disk.rename(segment, quarantine / segment.name)
+    disk.sync_dir(quarantine)
+    disk.sync_dir(directory)
+
+
+def trim_missing_entries(group: Group, engine: Engine, directory: Path) -> None:
+    """Trims a starting replica's log up to the last missing entry that its data files include.
+
+    Raises StartError, and closes `engine`, if a later entry is missing and the shard has no other voter. `directory` is
+    the journal's.
+    """
+    shard_log = group.log
+    shard_log.trim(max((index for index in shard_log.missing if index <= engine.synced), default=0))
+    if shard_log.missing and not group.is_replicated:
+        problem = f"{directory}: the journal was corrupt, and {describe_missing(shard_log, engine.synced)}"
+        engine.close()
+        raise StartError(
+            f"{problem}. No other replica has them. Keep the directory and check the disk. Restore a backup, or run"
+            " `respkv recover`, which gives up the writes from the first of those entries on."
+        )

@@ -40,6 +40,7 @@ from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import GarbageCollector
 from respkv.shard.replica.indexing import IndexingTask
+from respkv.shard.replica.journal_opening import trim_missing_entries
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.loading import EngineLoader
 from respkv.shard.replica.maintenance import ReplicaMaintenance
@@ -111,6 +112,7 @@ class Replica:
         self.indexing = IndexingTask(handle, worker, hooks.announce_stall, fatal)
         machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
         self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
+        trim_missing_entries(group, self.engine, journal.directory)
         store.is_only_replica = not group.is_replicated
         self.space = SpaceGuard(
             group, handle, journal, disk, engine=lambda: self.engine, reopen=self._reopen, fatal=fatal

@@ -64,8 +64,10 @@ def lose_a_data_file(root):
 
 
 def flip_in_journal(root):
-    """Flips a bit in the oldest segment. In the last frame of the newest one, it would count as a torn write."""
-    flip(min(root.glob("journal/*.journal")), 90)
+    """Corrupts the salt of every segment, so that nothing can be salvaged."""
+    for file in root.glob("journal/*.journal"):
+        flip(file, 10)
+        flip(file, 11)
 
 
 def lose_journal(root):
