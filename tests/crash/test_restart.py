@@ -74,6 +74,7 @@ def test_a_node_with_a_corrupt_journal_is_repaired_while_the_others_serve(cluste
         logged = len(victim.log())
         victim.start()
         wait_until(lambda: "journal_salvaged" in victim.log()[logged:], "the journal is salvaged")
+        cluster.wait_ready()
         wait_for_progress(writers)
     assert "replica_damaged" in victim.log()[logged:]
     check(cluster, writers)

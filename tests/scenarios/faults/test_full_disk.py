@@ -87,6 +87,7 @@ def test_a_follower_that_is_not_needed_leaves_some_space_free() -> None:
         write(sim, 60, pause_s=0.1)
         assert is_halted(sim, "c")
         assert capacity.free_bytes() > HEADROOM_BYTES // 8
+        assert {event["reason"] for event in sim.events("replica_halted")} == {"the disk is nearly full"}
 
 
 @pytest.mark.parametrize("victim", ["a", "c"], ids=["leader", "follower"])
@@ -144,7 +145,7 @@ def test_a_halted_follower_is_offered_a_snapshot_although_the_log_has_its_entrie
 
 @finds("halted_log_followed")
 def test_a_node_with_a_halted_replica_learns_outcomes_and_waiters_from_other_nodes() -> None:
-    with Sim(nodes=5, replicas=5, **SMALL_DISK) as sim:
+    with Sim(nodes=5, replicas=5, seed=2, **SMALL_DISK) as sim:
         waiter = sim.send("e", "BLPOP jobs 0")
         halt(sim, "e")
         sim.hold(sources="a", targets="e", where=lambda message: message[0] != APPEND)
