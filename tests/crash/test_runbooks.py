@@ -214,25 +214,30 @@ def undo_a_flushall(directory: Path) -> None:
     site.follow("Check the archive")
 
 
-def upgrade_from_0_2_and_roll_back(directory: Path) -> None:
-    (directory / "src/respkv-c092177").rename(directory / "src/respkv-0.2.0")
-    site = start_cluster(directory, "0.2.0")
-    site.follow("From 0.2.0")
-    assert (
-        site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip()
-        == f"respkv_version:{__version__}"
-    )
-    site.follow("Roll back to 0.2.0")
-    assert site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip() == "respkv_version:0.2.0"
+def running_version(site: Site) -> str:
+    return site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip().partition(":")[2]
+
+
+def upgrade_roll_back_and_raise(directory: Path) -> None:
+    """Starts from the release in `src`, which takes the place of the one that the runbook names."""
+    [source] = (directory / "src").iterdir()
+    source.rename(directory / "src/respkv-0.3.0")
+    site = start_cluster(directory, "0.3.0")
+    released = running_version(site)
+    site.follow("Upgrade the nodes")
+    assert running_version(site) == __version__ != released
+    site.follow("Roll back")
+    assert running_version(site) == released
     site["n1"].check_keys()
-    site.follow("From 0.2.0")
+    site.follow("Upgrade the nodes")
     site.follow("Raise the cluster version")
+    assert site.status()["version"] == 4
     assert site["n1"].call("JSON.SET", "document", "$", "1") == b"OK"
 
 
 def upgrade_and_roll_back(directory: Path) -> None:
     site = start_cluster(directory, "bf34db6")
-    site.follow("From 0.2.0")
+    site.follow("Upgrade the nodes")
     assert site.status()["version"] == 1
     site.follow("Roll back to commit bf34db6")
     site["n1"].check_keys()
@@ -267,7 +272,8 @@ def test_undo_a_flushall(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("scenario", "release"),
     [
-        (upgrade_from_0_2_and_roll_back, "c092177"),
+        (upgrade_roll_back_and_raise, "0268fc1"),
+        (upgrade_roll_back_and_raise, "c092177"),
         (upgrade_and_roll_back, "bf34db6"),
         (upgrade_from_the_release, "e0675e3"),
     ],
