@@ -120,7 +120,11 @@ class Client:
         for operation in self.waiting:
             if (database := world.workload.database_of(operation.args)) != self._database:
                 self._database = self._selects[operation] = database
-        self._unsent = _chunks(self.waiting, self._selects, RUN_ALL_OR_NONE if world.parameters.degrades else RUN_ALL)
+        self._unsent = _chunks(
+            self.waiting,
+            self._selects,
+            RUN_ALL_OR_NONE if world.parameters.degrades or world.parameters.fills_disks else RUN_ALL,
+        )
         self._send_next()
         timeout_s = world.timeout_ms / 1000 + TIMEOUT_MARGIN_S + sum(map(_wait_s, commands))
         if timeout_s < FOREVER:
