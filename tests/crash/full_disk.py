@@ -8,8 +8,8 @@ reserve, and then by deleting one large collection.
 2. The disks fill up again. Writes are rejected as not applied before anything is appended, reads and restarts work, and
 writes resume when there is more space.
 
-3. One node loses its free space without warning. It stops, the others continue, and it recovers by itself once there is
-space. Until it stops, it may reject writes to the shards it leads.
+3. One node loses its free space without warning. Its replicas halt, the others continue, and it recovers by itself once
+there is space. Until it has given up its shards, writes to them may be rejected or time out.
 
 4. A single node with default settings serves a client at full speed. Writes are rejected in time, repeated starts need
 little space, and FLUSHALL frees space even with a single data file. The same holds on a small disk whose headroom is
@@ -181,25 +181,19 @@ def check_all_disks_full(cluster: TestCluster, disks: list[Disk]) -> None:
 def check_one_disk_full(cluster: TestCluster, disk: Disk) -> None:
     victim, *others = reversed(cluster.nodes)
     disk.fill()
-    refusals: set[tuple[str, bool]] = set()
+    refusals: set[str] = set()
     with others[0].client() as client:
-        for number in range(2000):
+        for number in range(500):
             try:
                 assert client.set(f"more{number % 100}", VALUE)
-            except redis.ResponseError as error:  # as a shard leader, it may detect the full disk before it stops
-                refusals.add((str(error).split(" ")[0], str(error).endswith("not applied")))
-            if not victim.running:
-                break
-        assert refusals <= {("MISCONF", True)}
-        wait_until(lambda: not victim.running, "the node with the full disk stops")
-        assert client.set("without", "it")
-    assert "No space left on device" in victim.log()
+            except redis.ResponseError as error:
+                refusals.add(str(error).split(" ")[0])
+        assert refusals <= {"MISCONF", "TIMEOUT"}
+    wait_until(lambda: "replica_halted" in victim.log() and accepts_writes(victim), "the node forwards writes")
     disk.empty()
-    victim.start()
-    cluster.wait_ready()
-    wait_until(lambda: accepts_writes(victim), "the node accepts writes")
+    wait_until(lambda: has_capacity(victim), "the node recovers")
     cluster.assert_replicas_equal()
-    print("one node: stopped, was not missed, came back")
+    print("one node: halted, forwarded, caught up")
 
 
 def check_client_at_full_speed(directory: Path) -> None:

@@ -24,7 +24,7 @@ def test_status_names_the_cause_while_writes_continue_through_every_node(tmp_pat
         report = json.loads(done.stdout)
         (node,) = [each for each in report["nodes"] if each["degraded"]]
         assert (done.returncode, node["node"], node["state"]) == (1, victim.name, "degraded")
-        assert "disk-headroom-bytes" in node["degraded"]
+        assert "disk" in node["degraded"]
         assert 0 < node["disk_free_bytes"] <= shutil.disk_usage(tmp_path).total
 
 

@@ -166,7 +166,7 @@ def test_nodes_are_converted_one_by_one_and_refill_each_other_across_engines(clu
 
 
 @pytest.mark.campaign
-def test_a_full_disk_refuses_writes_or_stops_the_node_and_loses_nothing(tmp_path: Path) -> None:
+def test_a_full_disk_refuses_writes_or_halts_the_replica_and_loses_nothing(tmp_path: Path) -> None:
     if (reason := unavailable_reason()) is not None:
         warnings.warn(f"no disk was really filled: {reason}; tests/contract covers failed flushes", stacklevel=1)
         return
@@ -192,18 +192,19 @@ def _fill_the_disk(directory: Path) -> None:
         acknowledged = 0
         with node.client() as client:
 
-            def has_stopped() -> bool:
+            def has_halted() -> bool:
                 nonlocal acknowledged
                 try:
                     disk.fill()  # trimming the journal frees space
                     acknowledged = client.incr("counter")
-                except redis.ConnectionError:
-                    return not node.running
+                except redis.RedisError:
+                    return "replica_halted" in node.log()
                 return False
 
-            wait_until(has_stopped, "a failed flush stops the node")
-        assert "No space left on device" in node.log()
+            wait_until(has_halted, "a failed flush halts the replica")
         disk.empty()
+        wait_until(lambda: full_disk.accepts_writes(node), "writes resume")
+        assert node.stop() == 0
         assert main(["check", str(disk.path / "data")]) == 0
         cluster.start()
         assert node.call("MGET", *keys[:101]) == [value] * 100 + [None]
