@@ -1,6 +1,6 @@
 """Generates the fixture folder of a released version: python -m tests.released COMMIT
 
-All its data directories hold the same data. Files are kept small so that some are full, have hint files and are merged.
+All its data directories get one workload. Files are small so that some are full, have hint files and are merged.
 
 | name | contents |
 | --- | --- |
@@ -10,6 +10,7 @@ All its data directories hold the same data. Files are kept small so that some a
 | `cluster` | three nodes, shut down cleanly |
 | `rocksdb` | one RocksDB node, killed (from cluster version 2) |
 | `resharded` | three nodes after `shard add` and `shard remove 1`, shut down cleanly (from cluster version 2) |
+| `archive` | the continuous backup of `resharded`, from before these changes and further writes (from 0.3.0) |
 | `store` | a store written by `respkv.storage` as a library |
 """
 
@@ -18,15 +19,18 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import signal
 import sys
 import tarfile
 import tempfile
 from pathlib import Path
 from typing import Any
 
+from respkv.admin.backup.directory import DirectoryDestination
 from tests.released import datatypes, workload
 from tests.released.interface import interface
 from tests.released.version import HERE, Program, Version, cluster, single
+from tests.support.archiving import ArchiverProcess, now_us, wait_restorable
 from tests.support.cluster import NodeProcess, wait_until
 
 SMALL = {"SEGMENT_BYTES": "64kb", "JOURNAL_SEGMENT_BYTES": "256kb"}
@@ -66,9 +70,11 @@ def write(version: Version, directory: Path) -> None:
             contents["rocksdb"] = fill(version, node, None)
         shutil.copytree(directory / "cluster", directory / "resharded")
         with cluster(directory / "resharded", program, **SMALL) as nodes:
-            for words in (("add",), ("remove", "1")):
-                program.python("-m", "respkv", "shard", *words, "--yes", "--url", f"127.0.0.1:{nodes.nodes[0].port}")
-            contents["resharded"] = contents["cluster"]
+            if version.has_documents:
+                contents["archive"] = reshard_with_backup(program, nodes.nodes[0], directory / "archive")
+            else:
+                reshard(program, nodes.nodes[0])
+            contents["resharded"] = read(version, nodes.nodes[0])
             nodes.stop()
     contents["store"] = json.loads(program.python("-c", STORE, str(directory / "store")).splitlines()[-1])
     (directory / "interface").mkdir()
@@ -96,10 +102,36 @@ def fill(version: Version, node: NodeProcess, data: Path | None, *, lose_power: 
                 shutil.copytree(shard, data / f"synced.{shard.name}")
             node.thaw()
         workload.resume(client)
-        if version.strings_only:
-            return workload.contents(client)
-        datatypes.write(node)
-        return workload.contents(client) | {"datatypes": datatypes.contents(node)}
+    if not version.strings_only:
+        datatypes.write(node, documents=version.has_documents)
+    return read(version, node)
+
+
+def read(version: Version, node: NodeProcess) -> dict[str, Any]:
+    with node.client() as client:
+        return workload.contents(client) | ({} if version.strings_only else {"datatypes": datatypes.contents(node)})
+
+
+def reshard(program: Program, node: NodeProcess) -> None:
+    for words in (("add",), ("remove", "1")):
+        program.python("-m", "respkv", "shard", *words, "--yes", "--url", f"127.0.0.1:{node.port}")
+
+
+def reshard_with_backup(program: Program, node: NodeProcess, archive: Path) -> dict[str, Any]:
+    """Archives writes and shard changes. Returns the time at which the cluster still had its initial contents."""
+    destination = DirectoryDestination(archive, creates=True)
+    with ArchiverProcess(str(archive), archive.with_suffix(".log"), root=program.root) as archiver:
+        archiver.start(node)
+        wait_restorable(destination, archiver.check_running)
+        unchanged_at_us = now_us()
+        wait_restorable(destination, archiver.check_running)
+        datatypes.modify(node, 1)
+        reshard(program, node)
+        datatypes.modify(node, 2)
+        wait_restorable(destination, archiver.check_running)
+        archiver.signal(signal.SIGTERM)
+        assert archiver.exit_status() == 0
+    return {"unchanged_at_us": unchanged_at_us}
 
 
 def roll_back(data: Path) -> None:

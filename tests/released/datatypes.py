@@ -1,11 +1,13 @@
 """A deterministic workload for everything beyond the strings of database 0: collections, databases and scripts.
 
-Each collection is written in several sizes, from a single page to many, and is then modified.
+Each collection is written in several sizes, from a single page to many, and is then modified. So are JSON documents, if
+the version has them.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -48,16 +50,32 @@ SETRANGE {{k}}patched 900{{n}} patch
 EVAL redis.call('RPUSH',KEYS[1],ARGV[1]) 1 {{k}}list script{{n}}
 """
 
+DOCUMENT_MODIFICATIONS = f"""
+JSON.NUMINCRBY {{k}}document $.price 10
+JSON.ARRAPPEND {{k}}document $.rows {{n}}
+JSON.DEL {{k}}document $.rows[3]
+JSON.SET {{k}}document $.added{{n}} null
+PEXPIREAT {{k}}document {YEAR_2100_S}00{{n}}
+"""
+SCHEMA = (
+    "$.name AS name TEXT $.kind AS kind TAG $.price AS price NUMERIC SORTABLE"
+    " $.at AS at VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2"
+)
+QUERY = ("FT.SEARCH", "shop", "tea @kind:{green} @price:[100 +inf]", "SORTBY", "price", "RETURN", 1, "price")
+
 READS: dict[bytes, list[str]] = {
     b"string": ["GET {}"],
     b"list": ["LRANGE {} 0 -1"],
     b"zset": ["ZRANGE {} 0 -1 WITHSCORES"],
+    b"ReJSON-RL": ["JSON.GET {}"],
     b"stream": ["XRANGE {} - +", "XPENDING {} workers"],
 }
 
 
-def write(node: NodeProcess) -> None:
-    """Creates all keys, a function library and a cached script."""
+def write(node: NodeProcess, *, documents: bool = False) -> None:
+    """Creates all keys, a function library and a cached script; with `documents`, also those and an index of them."""
+    if documents:
+        execute(node, 0, _create_documents())
     for database in DATABASES:
         execute(node, database, (command for size in SIZES for command in _create(size)))
     execute(node, 0, [("FUNCTION", "LOAD", LIBRARY), ("SCRIPT", "LOAD", SCRIPT)])
@@ -77,15 +95,34 @@ def _create(size: int) -> Iterator[Command]:
     yield "XGROUP", "CREATE", f"{tag}stream", "workers", 0
 
 
+def _create_documents() -> Iterator[Command]:
+    yield "FT.CREATE", "products", "ON", "JSON", "SCHEMA", *SCHEMA.split()
+    yield "FT.ALIASADD", "shop", "products"
+    for size in SIZES:
+        rows = [{"id": i, "text": "x" * 20} for i in range(size)]
+        document = {"name": f"grüner tea {size}", "kind": "green", "price": size, "at": [size, 1], "rows": rows}
+        yield "JSON.SET", f"{{{size}}}document", "$", json.dumps(document)
+
+
+def _has_documents(node: NodeProcess) -> bool:
+    return bool(execute(node, 0, [("EXISTS", f"{{{SIZES[0]}}}document")])[0])
+
+
 def modify(node: NodeProcess, round_number: int) -> list[Any]:
     """Modifies every key of `write` and returns the replies. `round_number` must increase, from 0 to at most 9."""
-    script = "".join(MODIFICATIONS.format(k=f"{{{size}}}", n=round_number) for size in SIZES)
-    commands = [tuple(line.split()) for line in script.splitlines() if line]
-    return [execute(node, database, commands) for database in DATABASES]
+    replies = [execute(node, database, _commands(MODIFICATIONS, round_number)) for database in DATABASES]
+    if _has_documents(node):
+        replies.append(execute(node, 0, _commands(DOCUMENT_MODIFICATIONS, round_number)))
+    return replies
+
+
+def _commands(template: str, round_number: int) -> list[Command]:
+    script = "".join(template.format(k=f"{{{size}}}", n=round_number) for size in SIZES)
+    return [tuple(line.split()) for line in script.splitlines() if line]
 
 
 def contents(node: NodeProcess) -> dict[str, Any]:
-    """Type, digest of the value and expiry time in ms of every key of `write`, and what function and script return."""
+    """Type, digest and expiry time in ms of every key of `write`, and what function, script and query return."""
     found: dict[str, Any] = {}
     for database in DATABASES:
         keys = sorted(map(text, execute(node, database, [("KEYS", "{[0-9]*}*")])[0]))
@@ -96,6 +133,8 @@ def contents(node: NodeProcess) -> dict[str, Any]:
             found[f"{database}:{key}"] = [text(kind), digest, expire_ms]
     sha = hashlib.sha1(SCRIPT.encode()).hexdigest()
     found["function"], found["script"] = execute(node, 0, [("FCALL", "seven", 0), ("EVALSHA", sha, 0)])
+    if _has_documents(node):
+        found["query"] = repr(execute(node, 0, [QUERY])[0])
     return found
 
 

@@ -35,7 +35,7 @@ def test_the_version_is_raised_only_on_request_and_without_older_nodes(version: 
             assert node.stop() == 0
             CURRENT.run(node)
             nodes.start()
-        wait_until(lambda: versions(first) == [3, 3, 1], "all nodes are connected")
+        wait_until(lambda: versions(first) == [4, 4, 1], "all nodes are connected")
         assert "an older release of respkv runs on n3" in nodes.operate("change", "upgrade", "--yes").stderr
         assert "respkv change upgrade" in nodes.operate("shard", "replicas", "1", "--yes").stderr
 
@@ -47,12 +47,12 @@ def test_the_version_is_raised_only_on_request_and_without_older_nodes(version: 
         nodes.start()
 
         old.kill()
-        wait_until(lambda: versions(first) == [3, 3, None], "n3 is seen as down")
+        wait_until(lambda: versions(first) == [4, 4, None], "n3 is seen as down")
         assert "--dead n3" in nodes.operate("change", "upgrade", "--yes").stderr
         nodes.change("change", "upgrade", "--dead", "n3")
-        wait_until(lambda: status(second)["version"] == 3, "n2 has the new map")
+        wait_until(lambda: status(second)["version"] == 4, "n2 has the new map")
         nodes.join("n4")
-        wait_until(lambda: versions(first) == [3, 3, None, 3], "n4 is connected")
+        wait_until(lambda: versions(first) == [4, 4, None, 4], "n4 is connected")
         nodes.change("node", "replace", "n3", "n4")
 
         assert second.stop() == 0
@@ -77,10 +77,10 @@ def test_no_command_fails_during_an_upgrade_a_rollback_and_the_first_changes(ver
                 program.run(node)
                 nodes.start()
                 wait_for_progress(writers)
-            wait_until(lambda: versions(first) == [3, 3, 3], "all nodes are connected")
+            wait_until(lambda: versions(first) == [4, 4, 4], "all nodes are connected")
             nodes.change("change", "upgrade")
             new = nodes.join("n4")
-            wait_until(lambda: versions(first) == [3, 3, 3, 3], "n4 is connected")
+            wait_until(lambda: versions(first) == [4, 4, 4, 4], "n4 is connected")
             nodes.change("node", "replace", "n3", "n4")
             wait_until(lambda: not third.running, "n3 exits")
             wait_for_round(collection_writers[:2])

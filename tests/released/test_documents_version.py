@@ -1,4 +1,4 @@
-"""Cluster version 3 and the releases that support only version 2."""
+"""JSON and search, and the releases that support only cluster version 2."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 import respkv
 from respkv.admin.client import ClientError
 from tests.released import datatypes
-from tests.released.version import CURRENT, VERSION_2_PEERS, Program, Version, cluster, single
-from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, wait_until
+from tests.released.version import CURRENT, VERSION_2_PEERS, Program, Version, cluster, restart, single
+from tests.support.cluster import STABLE_LEADERS, NodeProcess, wait_until
 from tests.support.recovery import recover
 
 pytestmark = pytest.mark.parametrize("version", VERSION_2_PEERS, ids=str)
 
-NEWER_FORMAT = "written by a newer version of respkv (format 3; this version reads up to 2)"
+NEWER_FORMAT = "written by a newer version of respkv (format 4; this version reads up to 2)"
 
 
 @pytest.fixture
@@ -27,12 +27,6 @@ def assert_refuses_documents(node: NodeProcess) -> None:
     for command in ("JSON.SET document $ 1", "FT.CREATE index SCHEMA field TAG"):
         with pytest.raises(ClientError, match=r"need cluster version 3; .* run `respkv change upgrade`"):
             node.call(*command.split())
-
-
-def restart(nodes: TestCluster, node: NodeProcess, program: Program) -> None:
-    assert node.stop() == 0
-    program.run(node)
-    nodes.start()
 
 
 def test_a_cluster_can_roll_back_until_its_version_is_raised(
@@ -67,7 +61,7 @@ def test_a_cluster_can_roll_back_until_its_version_is_raised(
 
         joining = nodes.add_node("n4")
         released.run(joining)
-        assert "the cluster has version 3; upgrade respkv on the new node" in joining.startup_error()
+        assert "the cluster has version 4; upgrade respkv on the new node" in joining.startup_error()
         assert old.stop() == 0
         released.run(old)
         assert NEWER_FORMAT in old.startup_error()

@@ -15,7 +15,7 @@ from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
 from tests.released.checks import assert_holds, change
 from tests.released.load import wait_for_round, writing_collections
-from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, single
+from tests.released.version import CURRENT, VERSION_3_PEERS, VERSIONS, Program, Version, cluster, single
 from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, TestCluster, wait_until
 
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
@@ -234,6 +234,9 @@ def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
     options = STABLE_LEADERS | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
     with cluster(version.unpack("cluster", tmp_path), sending, start=False, **options) as nodes:
         first, second, lagging = nodes.nodes
+        if version in VERSION_3_PEERS:  # n2 leads shard 1, so snapshots of both engines are sent
+            sending.python("-m", "respkv", "convert", str(second.directory), "--to", "rocksdb")
+            second.options["ENGINE"] = "rocksdb"
         first.start()
         second.start()
         nodes.wait_ready()

@@ -24,7 +24,7 @@ def test_a_released_directory_with_one_shard_grows(version: Version, tmp_path: P
         workload.begin(client)
         workload.resume(client)
         if not version.strings_only:
-            datatypes.write(node)
+            datatypes.write(node, documents=version.has_documents)
         expected = contents(node, version)
         assert node.stop() == 0
 

@@ -2,7 +2,7 @@
 
 | file | contents |
 | --- | --- |
-| `NAME.tar.xz` | a data directory; `__main__` lists them |
+| `NAME.tar.xz` | a data directory or a backup archive; `__main__` lists them |
 | `contents.json` | the data in each directory, as read by that version |
 | `interface.json` | its interface, as discovered by `interface` |
 | `settings.toml` | all its options, as its own conf/respkv.toml shows them |
@@ -31,6 +31,7 @@ import pytest
 from tests.support.cluster import DEFAULT_OPTIONS, ROOT, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 HERE = Path(__file__).parent
+_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3}
 
 
 @dataclass(frozen=True)
@@ -58,8 +59,13 @@ class Version:
 
     @property
     def cluster_version(self) -> int:
-        """The highest cluster version that it supports. Version 2 came with RocksDB and shard changes."""
-        return 1 if self.commit in ("e0675e3", "bf34db6") else 2
+        """The highest cluster version that it supports. docs/upgrading.md lists what each one enables."""
+        return _CLUSTER_VERSIONS[self.commit]
+
+    @property
+    def has_documents(self) -> bool:
+        """Whether the version has JSON documents, search and the continuous backup."""
+        return self.cluster_version >= 3
 
     def json(self, name: str) -> dict[str, Any]:
         found: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())
@@ -96,6 +102,7 @@ def _compiled_source(commit: str) -> Path:
 VERSIONS = [Version(path.parent.name) for path in sorted(HERE.glob("*/contents.json"))]
 VERSION_1_PEERS = [version for version in VERSIONS if version.interoperates and version.cluster_version == 1]
 VERSION_2_PEERS = [version for version in VERSIONS if version.cluster_version == 2]
+VERSION_3_PEERS = [version for version in VERSIONS if version.cluster_version == 3]
 
 
 @dataclass(frozen=True)
@@ -160,6 +167,13 @@ def cluster(
         yield found
     finally:
         found.kill_all()
+
+
+def restart(nodes: TestCluster, node: NodeProcess, program: Program) -> None:
+    """Stops `node`, and starts it with `program`."""
+    assert node.stop() == 0
+    program.run(node)
+    nodes.start()
 
 
 def is_serving(node: NodeProcess) -> bool:

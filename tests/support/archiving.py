@@ -139,9 +139,15 @@ def archiving(
 
 
 class ArchiverProcess:
-    """`respkv backup run DESTINATION FLAGS`, which logs to `log_file`. `variables` are added to its environment."""
+    """`respkv backup run DESTINATION FLAGS`, which logs to `log_file`. `variables` are added to its environment.
 
-    def __init__(self, destination: str, log_file: Path, *flags: str, variables: Mapping[str, str] = {}) -> None:
+    `root` is the source tree to run.
+    """
+
+    def __init__(
+        self, destination: str, log_file: Path, *flags: str, variables: Mapping[str, str] = {}, root: Path = ROOT
+    ) -> None:
+        self._root = root
         self._command = [sys.executable, "-m", "respkv", "backup", "run", destination, *flags]
         self._environment = environment({}) | dict(variables)
         self._log_file = log_file
@@ -160,7 +166,7 @@ class ArchiverProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                cwd=ROOT,
+                cwd=self._root,
                 env=self._environment,
             )
 

@@ -1,0 +1,106 @@
+"""Cluster version 4 and the releases that support only version 3."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.released import datatypes
+from tests.released.checks import assert_holds
+from tests.released.version import CURRENT, VERSION_3_PEERS, Program, Version, cluster, restart, single
+from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, wait_until
+
+pytestmark = pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
+
+NEWER_FORMAT = "written by a newer version of respkv (format 4; this version reads up to 3)"
+
+
+@pytest.fixture
+def released(version: Version, tmp_path: Path) -> Program:
+    return version.program(tmp_path / "program")
+
+
+def test_a_cluster_can_roll_back_until_its_version_is_raised(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    expected = version.json("contents")["cluster"]
+    with cluster(version.unpack("cluster", tmp_path), start=False, **STABLE_LEADERS) as nodes:
+        first, second, old = nodes.nodes
+        released.run(old)
+        nodes.start()
+        wait_until(lambda: first.is_connected_to("n2") and first.is_connected_to("n3"), "all nodes are connected")
+        assert "an older release of respkv runs on n3" in nodes.operate("change", "upgrade", "--yes").stderr
+        restart(nodes, second, released)  # the refused upgrade has marked nothing
+        assert_holds(second, expected)
+
+        restart(nodes, second, CURRENT)
+        old.kill()
+        wait_until(lambda: first.is_connected_to("n2") and not first.is_connected_to("n3"), "only n3 is down")
+        nodes.change("change", "upgrade", "--dead", "n3")
+        wait_until(lambda: second.info()["cluster_version"] == "4", "n2 has the new map")
+
+        old.start()
+        wait_until(lambda: "n3 supports only cluster version 3" in first.log(), "the released node is refused")
+        restart(nodes, old, CURRENT)
+        assert "Traceback" not in old.log()
+        assert_holds(old, expected)
+        nodes.assert_replicas_equal()
+
+        joining = nodes.add_node("n4")
+        released.run(joining)
+        assert "the cluster has version 4; upgrade respkv on the new node" in joining.startup_error()
+        assert old.stop() == 0
+        released.run(old)
+        assert NEWER_FORMAT in old.startup_error()
+
+
+def test_a_single_node_keeps_its_version_until_it_is_raised(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    data = version.unpack("stopped", tmp_path)
+    with single(data) as node:
+        assert node.info()["cluster_version"] == "3"
+        assert node.operate("change", "upgrade", "--yes").returncode == 0
+    with pytest.raises(AssertionError, match="written by a newer version"):
+        released.python("-m", "respkv", "check", str(data))
+
+
+def test_a_new_cluster_with_a_released_node_starts_at_version_3(released: Program, tmp_path: Path) -> None:
+    with cluster(tmp_path / "data", start=False, **STABLE_LEADERS) as nodes:
+        released.run(nodes["n3"])
+        nodes.start()
+        wait_until(lambda: {node.info()["cluster_version"] for node in nodes.nodes} == {"3"}, "the version is raised")
+
+
+def corrupt(node: NodeProcess, value: bytes) -> None:
+    """Changes one byte of `value` in the data files of a stopped node."""
+    [file] = [file for file in node.directory.glob("shard-?/*.data") if value in file.read_bytes()]
+    with file.open("r+b") as opened:
+        opened.seek(opened.read().index(value))
+        opened.write(b"X")
+
+
+@pytest.mark.parametrize("corrupt_on", ["released", "current"])
+def test_a_corrupt_replica_is_repaired_by_the_other_version(
+    version: Version, released: Program, corrupt_on: str, tmp_path: Path
+) -> None:
+    intact, other = (CURRENT, released) if corrupt_on == "released" else (released, CURRENT)
+    value = b"a value that one replica loses"
+    with cluster(version.unpack("cluster", tmp_path), intact, start=False, **STABLE_LEADERS) as nodes:
+        first, _, damaged = nodes.nodes
+        other.run(damaged)
+        nodes.start()
+        nodes.wait_preferred_leaders()
+        [key] = nodes.keys_of_shard(0, 1)
+        first.call("SET", key, value, timeout_s=START_S)
+        datatypes.modify(first, 1)  # so that the record is not the last of its file
+        nodes.wait_settled()
+        assert damaged.stop() == 0
+        corrupt(damaged, value)
+        nodes.start()
+        wait_until(lambda: nodes.operate("verify").returncode == 0, "the replicas match")
+        assert "replica_damaged" in damaged.log()
+        nodes.transfer_leadership(damaged)
+        assert damaged.call("GET", key, timeout_s=START_S) == value
+        assert not any("unknown kind" in node.log() for node in nodes.nodes)
