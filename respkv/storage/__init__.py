@@ -19,6 +19,8 @@ Terms that all engines share:
 - A key is *due* if it expires at or before the given time.
 - *Columns* are parallel lists with one element per record. A record's *extent* is its offset and size in a file.
 - A *frozen view* is a range of buckets as it was at one log index. Later writes do not affect it.
+- A key is *unreadable* if it is stored, but one of its records is corrupt. A *marker* is an intact record that keeps
+  a key unreadable (`respkv.storage.unreadable`).
 - A *time slice* is a step of work that is short enough not to block the event loop.
 - A *maintenance pass* is one call of `maintain`, which the engine's owner makes periodically.
 """

@@ -45,8 +45,6 @@ EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # equal to GONE, but distingu
 
 _CLEAR: Final = Record(record.CLEAR, 0, b"")
 
-_FIELDS: Final = {record.TOMBSTONE: TOMBSTONE_FIELD, record.CLEAR: CLEAR_FIELD}
-
 
 class Patch:
     """A batch's partial update of a large string: its expiry, its new `length`, and the (offset, data) `pieces` in
@@ -413,6 +411,6 @@ def _fields(types: Sequence[int] = (), expiries: Sequence[int] = ()) -> Sequence
     """Returns `Columns.fields`: each record's `expire_ms`, or a marker for a tombstone or a clear. The result is empty
     if all records are strings without expiry."""
     distinct = set(types)
-    if not distinct.isdisjoint(_FIELDS):
-        return list(map(_FIELDS.get, types, expiries))
+    if not distinct.isdisjoint(record.DELETING_FIELDS):
+        return list(map(record.DELETING_FIELDS.get, types, expiries))
     return expiries if any(expiries) or distinct != {record.STRING} else ()

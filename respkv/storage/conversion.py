@@ -8,8 +8,8 @@ directory therefore opens with all its data, in either the old or the new engine
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Unpack
 
@@ -50,11 +50,28 @@ def convert(
         raise StorageError(f"{path} holds no data to convert")
     if found == engine:
         return False
+    with open_engine(path, **options) as source, building(path, engine, source, reserve_bytes, **options) as loader:
+        _copy(source, loader, progress)
+    directory.install(path, path / directory.CONVERTING, options.get("disk") or Disk())
+    for closed in (source, loader.target):
+        for _ in closed.free_index():
+            options.get("pause", lambda: None)()
+    return True
+
+
+@contextmanager
+def building(
+    path: Path, engine: str, source: Engine, reserve_bytes: int, **options: Unpack[EngineOptions]
+) -> Iterator[Loader]:
+    """Provides a loader that fills a new `engine` in the subdirectory `converting` of `path` with the keys of `source`.
+
+    After the block, that directory has the index of `source` and can be installed. After an error it is removed.
+    """
     pause, output = options.get("pause", lambda: None), path / directory.CONVERTING
     disk = options.get("disk") or Disk()
 
     def require_space(needed_bytes: int) -> None:
-        needed_bytes, free_bytes = needed_bytes + reserve_bytes, disk.free_bytes(path)
+        needed_bytes, free_bytes = needed_bytes + reserve_bytes, disk.free_bytes(source.path)
         if free_bytes < needed_bytes:
             reason = f"the conversion needs {-(-needed_bytes >> 20)} MiB of free space, but {free_bytes >> 20} are free"
             raise OSError(errno.ENOSPC, reason, str(path))
@@ -63,27 +80,23 @@ def convert(
         require_space(0)  # the size of the copy is only estimated, and others write to the disk too
         pause()
 
-    with open_engine(path, **options) as source:
-        require_space(_copy_bytes(source))
+    require_space(_copy_bytes(source))
+    try:
+        target = open_engine(output, engine, **options)
         try:
-            target = open_engine(output, engine, **options)
-            try:
-                _copy(source, target, progress, between_batches)
-            except BaseException:
-                target.fail()
-                raise
-            finally:
-                target.close()
+            loader = Loader(source, target, between_batches)
+            yield loader
+            loader.finish()
         except BaseException:
-            with suppress(OSError):
-                remove_tree(output)
+            target.fail()
             raise
+        finally:
+            target.close()
+    except BaseException:
+        with suppress(OSError):
+            remove_tree(output)
+        raise
     (output / directory.LOCK_NAME).unlink()
-    directory.install(path, output, disk)
-    for closed in (source, target):
-        for _ in closed.free_index():
-            pause()
-    return True
 
 
 def estimate_copy_bytes(path: Path, **options: Unpack[EngineOptions]) -> int:
@@ -117,23 +130,23 @@ def open_snapshot(
     return open_engine(path, engine, on_damage, **options)
 
 
-def _copy(source: Engine, target: Engine, progress: Progress, pause: Callable[[], None]) -> None:
-    everything = range(source.bucket_count)
-    loader, done, total = _Loader(source, target, pause), 0, source.key_count(everything)
+def _copy(source: Engine, loader: Loader, progress: Progress) -> None:
+    everything, target = range(source.bucket_count), loader.target
+    done, total = 0, source.key_count(everything)
     for stored in source.export():
         if stored.field >= 0:
             if done % _BATCH_RECORDS == 0:
                 progress(done, total)
             done += 1
         loader.add(stored)
-    loader.finish()
+    loader.flush()
     copied = target.key_count(everything), target.expiring_count
     if copied != (total, source.expiring_count):
         raise Damaged(source.path, 0, f"it counts {total} keys, {source.expiring_count} expiring, but holds {copied}")
     progress(total, total)
 
 
-class _Loader:
+class Loader:
     """Appends records to the new engine `target` in batches, and finally gives it the index of `source`.
 
     Only that final, empty entry has the source's index, so a copy that has lost data never passes for a complete one.
@@ -141,7 +154,7 @@ class _Loader:
 
     def __init__(self, source: Engine, target: Engine, pause: Callable[[], None]) -> None:
         self._source = source
-        self._target = target
+        self.target = target
         self._pause = pause
         self._batch: list[tuple[bytes, int, int, bytes]] = []
         self._batch_bytes = self._synced_bytes = 0
@@ -153,19 +166,28 @@ class _Loader:
             self._batch.append((key, record_type, field, b"".join(chunks)))
             self._batch_bytes += len(key) + value_bytes
             if len(self._batch) >= _BATCH_RECORDS or self._batch_bytes >= _BATCH_BYTES:
-                self._write_batch()
+                self.flush()
             return
-        self._write_batch()
-        columns = Columns([self._target.bucket_of(key)], [key], [OVERHEAD_BYTES + len(key) + value_bytes], b"", [field])
+        self.flush()
+        columns = Columns([self.target.bucket_of(key)], [key], [OVERHEAD_BYTES + len(key) + value_bytes], b"", [field])
         body = record.encode_in_parts(record_type, field, key, value_bytes, chunks)
-        for job in self._target.append_in_slices(*self._next_entry(), columns, body):
+        for job in self.target.append_in_slices(*self._next_entry(), columns, body):
             job()
             self._pause()
         self._sync_if_due()
 
+    def add_all(self, records: Iterable[StoredRecord]) -> None:
+        for stored in records:
+            self.add(stored)
+
+    def apply(self, columns: Columns) -> None:
+        """Appends the records of a log entry."""
+        self.flush()
+        self._append(columns)
+
     def finish(self) -> None:
-        self._write_batch()
-        source, target = self._source, self._target
+        self.flush()
+        source, target = self._source, self.target
         target.is_loading = False
         if source.applied:
             target.append(source.applied, source.applied_term, source.clock_ms, Columns([], [], [], b""))
@@ -173,25 +195,28 @@ class _Loader:
 
     def _next_entry(self) -> tuple[int, int, int]:
         source = self._source
-        return min(self._target.applied + 1, source.applied - 1), source.applied_term, source.clock_ms
+        return min(self.target.applied + 1, source.applied - 1), source.applied_term, source.clock_ms
 
-    def _write_batch(self) -> None:
+    def flush(self) -> None:
+        """Appends the records that were added so far."""
         if not self._batch:
             return
         keys, types, fields, values = zip(*self._batch, strict=True)
         self._batch, self._batch_bytes = [], 0
-        buckets = list(map(self._target.bucket_of, keys))
-        columns = Columns(buckets, list(keys), *record.encode_all(keys, types, fields, values), fields)
-        self._target.append(*self._next_entry(), columns)
+        buckets = list(map(self.target.bucket_of, keys))
+        self._append(Columns(buckets, list(keys), *record.encode_all(keys, types, fields, values), fields))
+
+    def _append(self, columns: Columns) -> None:
+        self.target.append(*self._next_entry(), columns)
         self._pause()
         self._sync_if_due()
 
     def _sync_if_due(self) -> None:
-        if self._target.written_bytes - self._synced_bytes >= _SYNC_BYTES:
+        if self.target.written_bytes - self._synced_bytes >= _SYNC_BYTES:
             self._sync()
 
     def _sync(self) -> None:
-        target = self._target
+        target = self.target
         point, self._synced_bytes = target.sync_point(), target.written_bytes
         point.run()
         target.synced_to(point)

@@ -60,7 +60,8 @@ class EngineOptions(BucketLayout, total=False):
 
     `disk` performs the file operations. `segment_bytes` is the target size of a data file, and data is compacted when
     more than `merge_dead_ratio` of it is overwritten or deleted. `cache_bytes` is the memory for read caches. `pause`
-    is called periodically while the data is loaded, and may sleep to limit the CPU usage.
+    is called periodically while the data is loaded, and may sleep to limit the CPU usage. With `repairs_files`, an
+    engine that can do so opens corrupt files whose keys are known, and repairs them (`Maintenance.corrupt_files`).
     """
 
     disk: Disk | None
@@ -68,6 +69,7 @@ class EngineOptions(BucketLayout, total=False):
     merge_dead_ratio: float
     cache_bytes: int
     pause: Callable[[], None]
+    repairs_files: bool
     tunables: Tunables
 
 
@@ -186,7 +188,7 @@ class ExpiryIndex(Protocol):
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         """The number of due keys in `buckets`. It takes a bounded time, so it may be an estimate if more than 500 keys
-        have an expiry. Corruption is passed to `Reader.on_damage`, but not raised."""
+        have an expiry. Corruption is passed to `on_damage`, but not raised."""
 
     def sample(self, sample_size: int, rng: random.Random) -> list[bytes]:
         """`sample_size` distinct keys that have an expiry, or all if there are fewer. See `Reader.sample`."""
@@ -208,6 +210,9 @@ class Statistics(Protocol):
     proportion to the number of keys either."""
     tunables: Tunables
     """Those of the node. Batches and the keyspace on this engine use them too."""
+
+    @property
+    def on_damage(self) -> OnDamage: ...
 
     # --- counts
 
@@ -288,9 +293,6 @@ class Reader(Statistics, Protocol):
     """Strings that were read recently. The engine keeps it consistent with writes."""
     bucket_of: Callable[[bytes], int]
     hidden: range
-
-    @property
-    def on_damage(self) -> OnDamage: ...
 
     @property
     def group_of(self) -> Callable[[bytes], range]:
@@ -475,18 +477,34 @@ class Maintenance(Statistics, Protocol):
         be freed."""
 
     def verify(self) -> Iterator[Callable[[], None] | None]:
-        """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged` if any of it is corrupt."""
+        """Verifies the checksums of all data, in slices like `maintain`. Raises `Damaged` if any of it is corrupt.
+
+        A marker is not corrupt, but its key is passed to `on_damage`.
+        """
+
+    @property
+    def corrupt_files(self) -> list[Path]:
+        """The corrupt files that `maintain` will repair. It passes their unreadable keys to `on_damage`, and rewrites
+        a file once those keys have been overwritten or deleted."""
 
 
 class Engine(Writer, Maintenance, Protocol):
     """An open storage engine, for the code that opens, converts, replaces and closes it."""
 
     is_loading: bool
-    """Set by the caller while it fills a new engine from `export`: an entry may then repeat the index `applied`."""
+    """Set by the caller while it writes records that belong to no entry: `append` may then repeat the index
+    `applied`."""
 
     def export(self) -> Iterator[StoredRecord]:
         """Yields the records of all keys, including hidden and expired ones: each base, followed by its deltas.
         Appending them to an empty engine reproduces the data. The iterator is valid until the next write."""
+
+    def salvage(self) -> Iterator[list[StoredRecord]]:
+        """Works like `export` on corrupt data, and yields the records of one key at a time.
+
+        It yields a marker for an unreadable key, and omits the keys that it cannot list. It may run in any thread, but
+        no entry may be applied and no maintenance may run meanwhile.
+        """
 
     def move_to(self, path: Path) -> None:
         """Moves the files of this newly opened engine to the directory `path`, and replaces the data there.

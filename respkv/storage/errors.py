@@ -13,14 +13,16 @@ class StorageError(Exception):
 class Damaged(StorageError):
     """Data that was durable is corrupt. The engine has not modified or truncated anything.
 
-    `file` is the corrupt file, and `offset` is the start of its first bad record or frame.
+    `file` is the corrupt file, and `offset` is the start of its first bad record or frame. `key` is the key that is
+    unreadable as a result, if overwriting or deleting that key undoes the damage; otherwise None.
     """
 
-    def __init__(self, file: Path, offset: int, reason: str) -> None:
+    def __init__(self, file: Path, offset: int, reason: str, key: bytes | None = None) -> None:
         super().__init__(f"{file} is corrupt at byte {offset}: {reason}")
         self.file = file
         self.offset = offset
         self.reason = reason
+        self.key = key
 
 
 class NewerFormat(StorageError):

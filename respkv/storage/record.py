@@ -50,6 +50,13 @@ KEY_BYTES_MAX = VALUE_BYTES_MAX = 0xFFFFFFFF
 TOMBSTONE_FIELD = -(1 << 63)
 CLEAR_FIELD = TOMBSTONE_FIELD + 1
 """These two values mark a tombstone and a clear in `Columns.fields`, which otherwise holds `expire_ms`."""
+DELETING_FIELDS = {TOMBSTONE: TOMBSTONE_FIELD, CLEAR: CLEAR_FIELD}
+DELETING_TYPES = {field: record_type for record_type, field in DELETING_FIELDS.items()}
+
+MARKER = 253
+MARKER_VALUE = b"\0respkv: the value is lost"
+"""The type and value of a marker (`respkv.storage.unreadable`). A user of `Bitcask` may store other values with this
+type."""
 
 _HEADER = Struct("<BqII")
 _PLAIN_HEADER = Struct("<9sII")

@@ -191,6 +191,7 @@ class ReplicaStore:
             merge_dead_ratio=self.config.merge_dead_ratio,
             cache_bytes=self.config.read_cache_bytes // max(1, len(self._journal.logs)),
             pause=pause,
+            repairs_files=False,
             tunables=self._tunables,
         )
         engine = opener(on_damage=lambda corruption: self._on_damage(corruption) if is_open else None, **options)

@@ -44,6 +44,7 @@ from respkv.storage.bitcask.chain import CHAIN_MIN, newest
 from respkv.storage.bitcask.data_meter import DataMeter
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
+from respkv.storage.bitcask.key_log import KeyLog
 from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, Keydir, locate, locate_all
 from respkv.storage.bitcask.maintenance import BitcaskMaintenance
 from respkv.storage.bitcask.queries import KeydirQueries
@@ -53,11 +54,18 @@ from respkv.storage.bitcask.syncing import SyncPoint
 from respkv.storage.bitcask.write_times import WriteTimes
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
-from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Columns, LargeRecord, pieces_of
+from respkv.storage.record import CLEAR_FIELD, MARKER, TOMBSTONE_FIELD, Columns, LargeRecord, pieces_of
+from respkv.storage.unreadable import is_readable
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _JOIN_BYTES_MAX = 1 << 20
 _NOTHING: Mapping[bytes, object] = {}
+
+
+def _report(maintenance: BitcaskMaintenance, on_damage: OnDamage, corruption: Damaged) -> None:
+    """Schedules the repair of a corrupt file, and then calls `on_damage`."""
+    maintenance.note_corruption(corruption)
+    on_damage(corruption)
 
 
 class Bitcask(KeydirQueries):
@@ -81,6 +89,7 @@ class Bitcask(KeydirQueries):
         cache_bytes: memory for caching strings that were read (`respkv.storage.cache`).
         pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
         on_damage: called with each corruption that is detected after opening, before `Damaged` is raised.
+        repairs_files: keep key logs, open corrupt files whose keys are known, and repair them (`corrupt_files`).
         tunables: internal limits, which only tests change.
 
     Raises `Locked` if the directory is already open, `WrongEngine` if another engine wrote it, `Damaged` if its data is
@@ -103,6 +112,7 @@ class Bitcask(KeydirQueries):
         cache_bytes: int = 0,
         pause: Callable[[], None] = lambda: None,
         on_damage: OnDamage = ignore_damage,
+        repairs_files: bool = False,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
@@ -110,6 +120,7 @@ class Bitcask(KeydirQueries):
         disk = disk or Disk()
         keydir = Keydir(buckets, bucket_of, hidden, groups, tunables)
         super().__init__(Path(path), keydir, disk, cache_bytes, tunables, on_damage)
+        self.repairs_files = repairs_files
         self.segment_bytes = segment_bytes
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False
@@ -129,13 +140,15 @@ class Bitcask(KeydirQueries):
         """Set while a conversion fills a new directory: a commit may then repeat the index `applied`."""
         self._lock_fd = directory.acquire(self.path, directory.BITCASK, disk)
         try:
-            recovery = Recovery(self.path, self._keydir, segment_bytes, disk, pause)
+            recovery = Recovery(self.path, self._keydir, segment_bytes, disk, pause, repairs_files=repairs_files)
             recovery.run()
             self._start(recovery)
         except BaseException:
             os.close(self._lock_fd)
             raise
         self._maintenance = BitcaskMaintenance(self)
+        if repairs_files:
+            self.on_damage = partial(_report, self._maintenance, on_damage)
 
     def _start(self, recovery: Recovery) -> None:
         self.files: list[DataFile] = recovery.files
@@ -161,6 +174,10 @@ class Bitcask(KeydirQueries):
             self._active.named = True
         else:
             self._active = last
+        if self.repairs_files:  # recovery has synced the frames that it has added to the key logs
+            point = SyncPoint(self, [])
+            point.run()
+            point.finish()
 
     @property
     def merge_dead_ratio(self) -> float:
@@ -283,6 +300,8 @@ class Bitcask(KeydirQueries):
         """Updates the keydir and the caches for records that were written at `offset` of the active file."""
         active, keydir, meter = self._active, self._keydir, self._meter
         buckets, keys, sizes, _, fields = columns
+        if (key_log := active.key_log) is not None:
+            key_log.add(offset - FRAME_HEAD_BYTES, active.index, active.term, active.clock_ms, keys, sizes, fields)
         if fields and fields[0] == CLEAR_FIELD:
             for key in keys[: fields.count(CLEAR_FIELD)]:
                 keydir.clear(key)
@@ -379,6 +398,7 @@ class Bitcask(KeydirQueries):
             raise ValueError(f"a batch of {frame_bytes} bytes is too large for one file")
         file = DataFile.create(self.path, head, self.take_number(), size, self.disk, synced=synced)
         file.term, file.clock_ms = self.applied_term, self.clock_ms
+        file.key_log = KeyLog(file.seed) if self.repairs_files else None
         self.files.append(file)
         self.numbered[file.number] = file
         return file
@@ -520,17 +540,36 @@ class Bitcask(KeydirQueries):
     def verify(self) -> Iterator[Callable[[], None] | None]:
         """Verifies everything written so far, in slices like `maintain`. Do not interleave the two.
 
-        Raises `Damaged` for corruption, after passing the error to the `on_damage` callback.
+        Passes the first corruption in each file, and each marker, to `on_damage`. At the end it raises `Damaged` if a
+        file is corrupt.
         """
-        try:
-            for file in self.files.copy():
-                if FileHead.decode(file.contents(ahead_bytes=0)[0:FILE_HEAD_BYTES]) != file.head:
-                    raise Damaged(file.path, 0, "the file header is corrupt")
-                for step in slices(file, self.tunables.maintenance_slice_records):
-                    yield step if isinstance(step, Task) else None
-        except Damaged as corruption:
-            self.on_damage(corruption)
-            raise
+        found: list[Damaged] = []
+        for file in self.files.copy():
+            try:
+                yield from self._verify_file(file)
+            except Damaged as corruption:
+                self.on_damage(corruption)
+                found.append(corruption)
+        if found:
+            raise found[0]
+
+    def _verify_file(self, file: DataFile) -> Iterator[Task | None]:
+        if FileHead.decode(file.contents(ahead_bytes=0)[0:FILE_HEAD_BYTES]) != file.head:
+            raise Damaged(file.path, 0, "the file header is corrupt")
+        for step in slices(file, self.tunables.maintenance_slice_records):
+            if isinstance(step, Task):
+                yield step
+                continue
+            for records in step:
+                for position, (record_type, _) in records.specials.items():
+                    if record_type == MARKER:
+                        is_readable(self, records.keys[position])  # reports the marker unless it is dead
+            yield None
+
+    @property
+    def corrupt_files(self) -> list[Path]:
+        """The corrupt files that `maintain` will repair; none without `repairs_files`."""
+        return [file.path for file in self.files if file.corrupt and self.repairs_files]
 
     def snapshot(self) -> Snapshot:
         """Returns the current state as a set of open files, which later writes and merges do not affect."""

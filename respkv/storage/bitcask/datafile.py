@@ -7,6 +7,7 @@ There is no manifest; the file names define the log:
 | `000012.0.data`        | file 12, never merged; the newest such file is the active one, which gets the appends |
 | `000003-000007.2.data` | the second-generation merge of files 3 to 7; older generations of these are leftovers |
 | `000012.0.hint`        | the keys of the data file with the same name, for fast startup; can be rebuilt        |
+| `000012.0.keys.hint`   | the key log of that data file, until it has a hint; can be rebuilt                    |
 | `000012.0.data.tmp`    | an incomplete data file (likewise for hints), removed when the directory is opened    |
 | `lock`                 | locked while a `Bitcask` has the directory open                                       |
 | `installed`, `moving`  | directories of a snapshot that is being installed (see `respkv.storage.directory`)    |
@@ -24,10 +25,12 @@ from typing import NamedTuple
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead
+from respkv.storage.bitcask.key_log import KeyLog
 from respkv.storage.errors import Damaged
 
 DATA_SUFFIX = ".data"
 HINT_SUFFIX = ".hint"
+KEY_LOG_SUFFIX = ".keys.hint"  # versions without key logs then delete them with the data, and otherwise ignore them
 TEMPORARY_SUFFIX = ".tmp"
 
 _NAME = re.compile(r"(\d{6,})(?:-(\d{6,}))?\.(\d+)\.(data|hint)")
@@ -73,9 +76,12 @@ def list_directory(path: Path) -> Listing:
     data: list[Name] = []
     hints: set[Name] = set()
     leftovers: list[Path] = []
+    key_logs: list[Path] = []
     for entry in sorted(path.iterdir()):
         parsed = Name.parse(entry.name)
-        if parsed is None:
+        if entry.name.endswith(KEY_LOG_SUFFIX):
+            key_logs.append(entry)
+        elif parsed is None:
             if entry.name.endswith(TEMPORARY_SUFFIX) and Name.parse(entry.name.removesuffix(TEMPORARY_SUFFIX)):
                 leftovers.append(entry)
         elif parsed[1] == DATA_SUFFIX:
@@ -85,6 +91,8 @@ def list_directory(path: Path) -> Listing:
     names = sorted(name for name in data if not any(other.replaces(name) for other in data))
     leftovers += [path / f"{name}{DATA_SUFFIX}" for name in data if name not in names]
     leftovers += [path / f"{name}{HINT_SUFFIX}" for name in sorted(hints) if name not in names]
+    current = {f"{name}{KEY_LOG_SUFFIX}" for name in names if name not in hints}
+    leftovers += [entry for entry in key_logs if entry.name not in current]
     expected = 1
     for name in names:
         if name.first_id != expected:
@@ -99,16 +107,18 @@ class DataFile:
     `number` identifies it in the keydir and, unlike its id, is not stored; a merge result has a different number from
     its sources. `length` is the number of bytes in use, and `size` the size of the file, which is larger and
     zero-filled until it is sealed. `index`, `term` and `clock_ms` are the Raft index, term and timestamp of its last
-    frame.
+    frame. `key_log` is None if the file has a hint, or if the `Bitcask` does not repair files.
     """
 
     __slots__ = (
         "clock_ms",
+        "corrupt",
         "disk",
         "fd",
         "head",
         "hinted",
         "index",
+        "key_log",
         "length",
         "live_bytes",
         "name",
@@ -145,6 +155,8 @@ class DataFile:
         self.named = False  # the directory entry is known to be durable
         self.sealed = False
         self.hinted = False
+        self.key_log: KeyLog | None = None
+        self.corrupt = False
         self.rows = 0  # records, live or dead; a count from a hint starts at the last clear
         self.put_bytes = 0  # the size of all records with a value, live or dead
         self.tombstone_bytes = 0  # the size of all tombstones and clears
@@ -181,6 +193,10 @@ class DataFile:
     @property
     def hint_path(self) -> Path:
         return self.path.with_suffix(HINT_SUFFIX)
+
+    @property
+    def key_log_path(self) -> Path:
+        return self.path.with_suffix(KEY_LOG_SUFFIX)
 
     @property
     def clean(self) -> bool:

@@ -157,6 +157,11 @@ class Hint:
         keys = split_keys(self._blob[start_byte:end_byte], lengths)
         return keys, self._extents[start_row : start_row + count], end_byte
 
+    def deleting_rows(self) -> dict[int, int]:
+        """Returns the record type of each tombstone, and of each clear with a key, by row number."""
+        specials = zip(self._special_rows, self._expiries, strict=True)
+        return {row: record.DELETING_TYPES[field] for row, field in specials if field in record.DELETING_TYPES}
+
     def load_columns(self, columns: memoryview, rows: int, specials: int) -> None:
         """Loads the columns of a hint file whose lengths have been validated."""
         ends = list(accumulate((8 * rows, 4 * rows, 8 * specials, 8 * specials)))

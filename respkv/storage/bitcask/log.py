@@ -13,6 +13,7 @@ from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.table import Table
 from respkv.storage.engine import PendingSync
+from respkv.storage.errors import OnDamage
 from respkv.tunables import Tunables
 
 
@@ -33,6 +34,8 @@ class Log(Protocol):
     failed: bool
     is_appending: bool
     is_busy: bool
+    repairs_files: bool
+    on_damage: OnDamage
     segment_bytes: int
     written_bytes: int
 

@@ -24,7 +24,7 @@ much of it is dead. Merges and hints leave a configured amount of disk space fre
 do not fit are not chosen.
 
 A merge or hint that runs out of space is undone and retried many passes later. A file that is found to be corrupt gets
-no hint and is not merged for as long as the directory stays open.
+no hint, and is merged only to repair it (see the module `repair`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from collections.abc import Generator, Iterator
 from contextlib import suppress
 from itertools import repeat
 from operator import and_
-from pathlib import Path
 
 import structlog
 
@@ -47,6 +46,7 @@ from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, NUMBER_SHIFT, offset_o
 from respkv.storage.bitcask.live import locations
 from respkv.storage.bitcask.log import Log
 from respkv.storage.bitcask.merge import Merge
+from respkv.storage.bitcask.repair import FileRepair
 from respkv.storage.bitcask.slices import Steps, Task, slices
 from respkv.storage.columns import SIZE_MASK
 from respkv.storage.engine import BUSY_PASSES
@@ -86,7 +86,7 @@ class BitcaskMaintenance:
         self._quiet_from = 0  # the first pass for which the recent writes average out to a light load
         self._last_pass_at = 0  # `written_bytes` at the start of the last pass
         self._merges_from = self._hints_from = 0  # the first pass that may try each again
-        self._corrupt_files: set[Path] = set()
+        self._repairs: dict[DataFile, FileRepair | None] = {}  # None if the file cannot be repaired
         self.reclaiming = False
         self.is_full_reclaim = False
 
@@ -110,7 +110,7 @@ class BitcaskMaintenance:
             except BaseException as error:
                 self._steps = self._task = None
                 if isinstance(error, Damaged):
-                    self._corrupt_files.add(error.file)
+                    self.note_corruption(error)
                     self._tallied_at = NEVER  # so that the next pass chooses among the other files
                 if error is not task_error:  # the caller has already seen a task's error
                     raise
@@ -131,8 +131,15 @@ class BitcaskMaintenance:
         self._tallied_at = NEVER
         self._merges_from = self._hints_from = 0
 
+    def note_corruption(self, corruption: Damaged) -> None:
+        for file in () if self._closed else self._cask.files:
+            file.corrupt = file.corrupt or file.path == corruption.file
+
     def _work(self) -> Steps:
         cask = self._cask
+        if cask.repairs_files:
+            for file in [file for file in cask.files if file.corrupt]:
+                yield from self._repair(file)
         while True:
             while cask.discard():
                 yield None
@@ -154,6 +161,22 @@ class BitcaskMaintenance:
                 yield from self._write_hint(unhinted[0])
             else:
                 return
+
+    def _repair(self, file: DataFile) -> Steps:
+        """Advances the repair of a corrupt file. Raises `Damaged` once if that is impossible."""
+        if file not in self._repairs:
+            if not file.sealed and not (yield from self._seal_through(file)):
+                return
+            self._repairs[file], started = None, FileRepair(self._cask, file)
+            yield from started.examine()
+            self._repairs[file] = started
+        repair = self._repairs[file]
+        if repair is None or (yield from repair.is_needed()) or self._passes < self._merges_from:
+            return
+        del self._repairs[file]  # if the merge finds more corruption, the file is examined again
+        yield from self._merge([file], repair.deletions)
+        if file.retired:
+            log.info("data_file_repaired", file=str(file.path))
 
     def _reclaim(self) -> Generator[Task | None, None, bool]:
         """Frees space on a nearly full disk with one merge. Returns whether there was something to merge."""
@@ -201,21 +224,33 @@ class BitcaskMaintenance:
         has_enough_dead_bytes = active.length - needed > cask.segment_bytes // _END_DIVISOR
         if not has_enough_dead_bytes or not self._is_dirty(active, needed, dead_ratio) or cask.is_appending:
             return True
-        try:
-            cask.end_file()
-        except OSError as error:
-            self._raise_unless_disk_full(error)
+        if not (yield from self._seal_through(active)):
             return False
-        while unsealed := [file for file in cask.files[:-1] if not file.sealed]:  # files are sealed in order
-            yield from self._seal(unsealed[0])
         yield from self._tally()
         return True
 
-    def _merge(self, file_range: list[DataFile]) -> Steps:
+    def _seal_through(self, last: DataFile) -> Generator[Task | None, None, bool]:
+        """Seals the files up to `last`. Returns False if that is the active file and no other can be started now."""
         cask = self._cask
-        needs_tombstones = not all(older.clean for older in cask.files[: cask.files.index(file_range[0])])
+        if last is cask.files[-1]:
+            if cask.is_appending:
+                return False
+            try:
+                cask.end_file()
+            except OSError as error:
+                self._raise_unless_disk_full(error)
+                return False
+        while unsealed := [file for file in cask.files[:-1] if not file.sealed]:  # files are sealed in order
+            yield from self._seal(unsealed[0])
+        return True
+
+    def _merge(self, file_range: list[DataFile], deletions: list[tuple[int, bytes]] | None = None) -> Steps:
+        cask = self._cask
+        older = cask.files[: cask.files.index(file_range[0])]
+        # A corrupt file may be newer than the last tally, which then says nothing about its tombstones.
+        needs_tombstones = not all(file.clean and deletions is None for file in older)
         try:
-            yield from Merge(cask, file_range, needs_tombstones).steps()
+            yield from Merge(cask, file_range, needs_tombstones, deletions).steps()
             self._choice_due = True
         except OSError as error:
             self._raise_unless_disk_full(error)
@@ -234,7 +269,7 @@ class BitcaskMaintenance:
         """Returns the files that are ready to get a hint."""
         if self._passes < self._hints_from:
             return []
-        return [file for file in self._sealed_files() if not (file.hinted or file.path in self._corrupt_files)]
+        return [file for file in self._sealed_files() if not (file.hinted or file.corrupt)]
 
     def _write_hint(self, file: DataFile) -> Steps:
         hint = Hint()
@@ -265,12 +300,17 @@ class BitcaskMaintenance:
             return
         file.hinted = True
         hint.copy_sizes_to(file)
+        if file.key_log is not None:
+            file.key_log = None
+            with suppress(OSError):  # the next opening removes the leftover
+                disk.unlink(file.key_log_path)
 
     def _seal(self, file: DataFile) -> Steps:
         """Seals the file. Its data is synced before the seal is written, so a seal proves that the data was durable."""
         cask = self._cask
         last = (file.index, file.term, file.clock_ms)
         length = file.length + FRAME_HEAD_BYTES
+        keys = None if file.key_log is None else file.key_log.prepare_write(file.length)
 
         def sync() -> None:
             try:
@@ -278,8 +318,12 @@ class BitcaskMaintenance:
             except BaseException:
                 cask.failed = True
                 raise
+            if keys is not None:
+                keys.run(file.key_log_path, cask.disk)
 
         yield Task(sync)
+        if keys is not None:
+            keys.finish()
         cask.disk.write(file.fd, encode_head(file.seed, file.length, 0, *last, cask.synced, SEAL_MAGIC), file.length)
 
         def cut_to_length() -> None:
@@ -333,7 +377,7 @@ class BitcaskMaintenance:
             large = [location for location in part if location & SIZE_MASK == SIZE_MASK]
             for headers, location in enumerate(large, 1):
                 file = self._cask.numbered[location >> NUMBER_SHIFT]
-                if file is not None and file.path not in self._corrupt_files:
+                if file is not None and not file.corrupt:
                     size = record.size_at(file.contents(ahead_bytes=0), offset_of(location))
                     live[file.number] += size - SIZE_MASK
                 if headers % SLICE_HEADERS == 0:
@@ -376,7 +420,7 @@ class BitcaskMaintenance:
         return file.live_bytes + (file.tombstone_bytes if needs_tombstones else 0)
 
     def _can_merge(self, file: DataFile, needed: int) -> bool:
-        return file.path not in self._corrupt_files and needed <= self._cask.spare_bytes
+        return not file.corrupt and needed <= self._cask.spare_bytes
 
     def _is_dirty(self, file: DataFile, needed: int, dead_ratio: float) -> bool:
         """Whether the file's dead fraction exceeds `dead_ratio`. `needed` is the bytes that a merge would copy from it.

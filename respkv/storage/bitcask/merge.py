@@ -49,15 +49,23 @@ _DENSE = 8
 class Merge:
     """The merge of the files in `sources`.
 
-    `needs_tombstones` says whether their tombstones may hide records in older files.
+    `needs_tombstones` says whether their tombstones may hide records in older files. `deletions` is given for a single
+    corrupt source, which cannot be scanned: it has the type and key of each of its tombstones and clears.
     """
 
-    def __init__(self, cask: Log, sources: list[DataFile], needs_tombstones: bool) -> None:
+    def __init__(
+        self,
+        cask: Log,
+        sources: list[DataFile],
+        needs_tombstones: bool,
+        deletions: list[tuple[int, bytes]] | None = None,
+    ) -> None:
         self._cask = cask
         self._disk = cask.disk
         self._slice_records = cask.tunables.maintenance_slice_records
         self._sources = sources
         self._needs_tombstones = needs_tombstones
+        self._deletions = deletions
         first, last = sources[0], sources[-1]
         self._name = Name(first.name.first_id, last.name.last_id, max(file.name.generation for file in sources) + 1)
         self._head = FileHead(
@@ -98,7 +106,13 @@ class Merge:
                 self._disk.unlink(path)
         self._fd = self._disk.create(self._data_tmp)
         self._write(self._head.encode())
-        yield from self._copy_live_records() if self._prefers_keydir_scan() else self._copy_by_file_scan()
+        if self._deletions is not None:
+            yield from self._write_deletions(self._deletions if self._needs_tombstones else [])
+            yield from self._copy_live_records(self._sources)
+        elif self._prefers_keydir_scan():  # `live_bytes` is never too low, so a file without any is dead
+            yield from self._copy_live_records([file for file in self._sources if file.live_bytes])
+        else:
+            yield from self._copy_by_file_scan()
         self._write(self._frame_head(0, SEAL_MAGIC))
         last = self._sources[-1]
         self._hint.finish(self._length, last.index, last.term, last.clock_ms)
@@ -110,8 +124,20 @@ class Merge:
         dead = sum(file.rows * (1 - file.live_bytes / max(1, file.put_bytes)) for file in self._sources)
         return sum(map(len, self._cask.buckets)) <= self._cask.tunables.merge_keys_per_record * dead
 
-    def _copy_live_records(self) -> Steps:
-        used = [file for file in self._sources if file.live_bytes]  # `live_bytes` is never too low: the others are dead
+    def _write_deletions(self, deletions: list[tuple[int, bytes]]) -> Steps:
+        """Writes the clears and the needed tombstones. They may precede the live records, none of which they delete."""
+        buckets, bucket_of = self._cask.buckets, self._cask.bucket_of
+        for first in range(0, len(deletions), self._slice_records):
+            rows = [
+                (record_type, 0, key, 0, record.OVERHEAD_BYTES + len(key))
+                for record_type, key in deletions[first : first + self._slice_records]
+                if record_type == record.CLEAR or key not in buckets[bucket_of(key)]
+            ]
+            if rows:
+                self._copy_rows(self._sources[0], rows, [record.encode(*row[:3], b"") for row in rows])
+            yield None
+
+    def _copy_live_records(self, used: list[DataFile]) -> Steps:
         if used:
             found = yield from find(self._cask.buckets, used)
             for file in used:
@@ -293,7 +319,7 @@ class Merge:
             self._disk.close(fd)
 
     def _unlink(self, file: DataFile) -> None:
-        for path in (file.hint_path, file.path):
+        for path in (file.hint_path, file.path, *([] if file.key_log is None else [file.key_log_path])):
             try:
                 self._disk.unlink(path)
             except FileNotFoundError:

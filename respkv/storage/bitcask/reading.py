@@ -25,13 +25,24 @@ from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK, Keydir, off
 from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
-from respkv.storage.engine import Measure
+from respkv.storage.engine import Measure, StoredRecord
 from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
-from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record, make_record
+from respkv.storage.record import (
+    HEADER_BYTES,
+    MARKER,
+    MARKER_VALUE,
+    OVERHEAD_BYTES,
+    STRING,
+    TRAILER_BYTES,
+    Record,
+    make_record,
+)
+from respkv.storage.unreadable import marker, marker_error
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _MEASURED_MAX = 1000
 _CRC_RESIDUE = record.CRC_RESIDUE
+_Cause = OSError | Damaged | BadDelta
 
 
 class BitcaskReader:
@@ -114,6 +125,8 @@ class BitcaskReader:
         value = data[HEADER_BYTES + len(key) : -TRAILER_BYTES]
         if data[0] == STRING:
             self._add_to_cache(key, (expire_ms, value) if expire_ms else value)
+        elif data[0] == MARKER and value == MARKER_VALUE:
+            raise self._marked(key)
         return make_record((data[0], expire_ms, value)) if expire_ms or data[0] != STRING else value
 
     def type_of(self, key: bytes) -> int:
@@ -139,7 +152,7 @@ class BitcaskReader:
         base, *deltas = [self._record_at(link, key) for link in reversed(links(entry))]
         if base.type != STRING:  # the caller applies the deltas of other types; see `versions`
             return base._replace(expire_ms=expiry_of(deltas[-1].expire_ms))
-        length, pieces = self._combine(entry, len(base.value), deltas)
+        length, pieces = self._combine(key, entry, len(base.value), deltas)
         value = b"".join(changed([base.value], length, pieces))
         return Record(base.type, expiry_of(deltas[-1].expire_ms), value)
 
@@ -171,9 +184,9 @@ class BitcaskReader:
             file = self.numbered[location >> NUMBER_SHIFT]
             data = self._read(file.fd, location & SIZE_MASK, location >> OFFSET_SHIFT & OFFSET_MASK)  # type: ignore[union-attr]
         except OSError as error:
-            raise self._corruption(location, error) from error
+            raise self._corruption(location, key, error) from error
         if crc32(data) != _CRC_RESIDUE or not data.startswith(key, 17):
-            raise self._corruption(location)
+            raise self._corruption(location, key)
         return data
 
     def _record_at(self, location: int, key: bytes) -> Record:
@@ -183,7 +196,9 @@ class BitcaskReader:
         else:
             found = self._read_large(location, key)
         if found is None:
-            raise self._corruption(location)
+            raise self._corruption(location, key)
+        if found.type == MARKER and found.value == MARKER_VALUE:
+            raise self._marked(key)
         return found
 
     def _read_large(self, location: int, key: bytes) -> Record | None:
@@ -192,10 +207,10 @@ class BitcaskReader:
         try:
             found = record.read(file.contents(ahead_bytes=0), offset_of(location), file.size)
         except Damaged as error:
-            raise self._corruption(location, error) from error
+            raise self._corruption(location, key, error) from error
         return found[1] if found is not None and found[0] == key else None
 
-    def _combine(self, entry: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[Piece]]:
+    def _combine(self, key: bytes, entry: int, base_bytes: int, deltas: list[Record]) -> tuple[int, list[Piece]]:
         """Combines `deltas`, those of the chain `entry`, for a string whose base value has `base_bytes` bytes.
 
         Returns the final length, and the changed ranges as (offset, bytes). Raises `Damaged` for an inconsistent delta.
@@ -203,7 +218,7 @@ class BitcaskReader:
         try:
             return combine(base_bytes, [delta.value for delta in deltas])
         except BadDelta as bad:
-            raise self._corruption(links(entry)[-2 - bad.position], bad) from bad
+            raise self._corruption(links(entry)[-2 - bad.position], key, bad) from bad
 
     def deltas_of(self, key: bytes) -> list[bytes]:
         """Returns the values of the deltas of `key`, oldest first."""
@@ -273,7 +288,7 @@ class BitcaskReader:
         try:
             return record.fingerprint_at(self._file_of(entry).contents(ahead_bytes=0), offset_of(entry))
         except Damaged as error:
-            raise self._corruption(entry, error) from error
+            raise self._corruption(entry, key, error) from error
 
     def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
         """Starts a streaming read of `key`.
@@ -286,19 +301,19 @@ class BitcaskReader:
             return None
         *delta_locations, base = links(entry)
         file, offset = self._file_of(base), offset_of(base)
-        make_error = partial(self._corruption_at, file, offset)
+        make_error = partial(self._corruption_at, file, offset, key)
         try:
             record_type, expire_ms, _, value_bytes = record.header_at(file.contents(ahead_bytes=0), offset)
         except Damaged as error:
             raise make_error(error) from error
-        if delta_locations and record_type != STRING:
+        if record_type == MARKER or (delta_locations and record_type != STRING):
             return None
         if (self._length_after(delta_locations, key) or value_bytes) < value_bytes_min:
             return None
         deltas = [self._record_at(link, key) for link in reversed(delta_locations)]
         if deltas:
             expire_ms = expiry_of(deltas[-1].expire_ms)
-        changes = self._combine(entry, value_bytes, deltas)
+        changes = self._combine(key, entry, value_bytes, deltas)
         chunk_bytes = self.tunables.value_chunk_bytes
         return LargeValueReader(
             file.path, offset, key, record_type, expire_ms, value_bytes, changes, make_error, self._read, chunk_bytes
@@ -309,17 +324,36 @@ class BitcaskReader:
         assert file is not None
         return file
 
-    def _corruption(self, location: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
+    def _corruption(self, location: int, key: bytes, error: _Cause | None = None) -> Damaged:
         self._check_open()
-        return self._corruption_at(self._file_of(location), offset_of(location), error)
+        return self._corruption_at(self._file_of(location), offset_of(location), key, error)
 
-    def _corruption_at(self, file: DataFile, offset: int, error: OSError | Damaged | BadDelta | None = None) -> Damaged:
+    def _corruption_at(
+        self, file: DataFile, offset: int, key: bytes | None = None, error: _Cause | None = None
+    ) -> Damaged:
         """Builds the error for a corrupt record, and calls `on_damage` unless the file is already closed or merged."""
         reason = "a live record " + ("is corrupt" if error is None else f"cannot be read: {error}")
-        corruption = Damaged(file.path, offset, reason)
+        corruption = Damaged(file.path, offset, reason, key)
         if not (self.closed or file.retired):
             self.on_damage(corruption)
         return corruption
+
+    def _marked(self, key: bytes) -> Damaged:
+        """Reports and returns the error for reading the marker of `key`."""
+        corruption = marker_error(self.path, key)
+        self.on_damage(corruption)
+        return corruption
+
+    def salvage(self) -> Iterator[list[StoredRecord]]:
+        """Yields the records of each key, or a marker if it is unreadable."""
+        for bucket, table in enumerate(self.buckets):
+            for key, entry in table.items():
+                try:
+                    found = [self._record_at(link, key) for link in reversed(links(entry))]
+                except Damaged:
+                    yield [marker(key, self._expiries[bucket].get(key, 0))]
+                else:
+                    yield [StoredRecord(key, kind, field, len(value), (value,)) for kind, field, value in found]
 
     def _check_open(self) -> None:
         if self.closed:

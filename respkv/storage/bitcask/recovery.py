@@ -10,6 +10,9 @@ replayed, the data after it is one of two things:
 - *A torn tail* otherwise: these frames were never reported as synced, and the machine crashed while they were being
   written. They are truncated together with everything after them, and the truncation is logged.
 
+With `repairs_files`, replay continues past a corrupt frame that the file's key log lists. Its records enter the keydir
+unverified, like those of a hint, and the file is marked as corrupt.
+
 An unsealed file is zero-filled after its content, so trailing zeros are its normal end. They are a hole, which is not
 read. Zeros that the file system stores, as in a copy of the file, must be read, because frames may follow them.
 
@@ -22,6 +25,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import chain, pairwise
 from pathlib import Path
 
 import structlog
@@ -41,8 +45,9 @@ from respkv.storage.bitcask.frame import (
     find_headers,
     frames,
 )
+from respkv.storage.bitcask.key_log import KeyLog
 from respkv.storage.bitcask.keydir import Keydir
-from respkv.storage.columns import read_all
+from respkv.storage.columns import Records, read_all
 from respkv.storage.errors import Damaged
 from respkv.system import platform
 
@@ -58,7 +63,14 @@ class Recovery:
     """
 
     def __init__(
-        self, path: Path, keydir: Keydir, segment_bytes: int, disk: Disk, pause: Callable[[], None] = lambda: None
+        self,
+        path: Path,
+        keydir: Keydir,
+        segment_bytes: int,
+        disk: Disk,
+        pause: Callable[[], None] = lambda: None,
+        *,
+        repairs_files: bool = False,
     ) -> None:
         self.files: list[DataFile] = []
         self.salt: int | None = None
@@ -67,6 +79,7 @@ class Recovery:
         self._segment_bytes = segment_bytes
         self._disk = disk
         self._pause = pause
+        self._repairs_files = repairs_files
         self._index = 0
         self._term = 0
         self._clock_ms = 0
@@ -182,32 +195,60 @@ class Recovery:
 
     def _scan(self, file: DataFile) -> None:
         """Fills the keydir from the file's frames, up to the seal or the first incomplete frame."""
-        offset = FILE_HEAD_BYTES
         file.term, file.clock_ms = self._term, self._clock_ms
-        contents, found = file.contents(), hint.Hint()
-        for frame in frames(contents, file.seed, offset, file.size):
-            if frame.index < file.index or frame.is_seal:
-                if frame.is_seal and frame.body_end == file.size:
-                    file.sealed = True
-                    file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
-                    offset = file.size
-                break
-            try:
-                parts = read_all(contents, frame.body_start, frame.body_end)
-            except record.BadRecord:
-                break
-            for records in parts:
-                found.extend(records)
-                file.rows += len(records.keys)
-            file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
-            self.synced_index = max(self.synced_index, frame.synced_index)
-            offset = frame.body_end
-            self._pause()
-        file.length = offset
+        if self._repairs_files:
+            file.key_log = KeyLog(file.seed)
+            file.key_log.load(file.key_log_path)
+        found = hint.Hint()
+        self._scan_intact(file, found)
+        if file.key_log is not None and file.length < file.key_log.end:
+            self._scan_past_corruption(file, file.key_log, found)
         file.put_bytes, file.tombstone_bytes = found.put_bytes, found.tombstone_bytes
         found.apply(self._keydir, file.number, self._pause)
         if file.name.generation and not file.sealed:
             raise Damaged(file.path, self._bad_offset(file), "a merged file is incomplete")
+
+    def _scan_intact(self, file: DataFile, found: hint.Hint) -> None:
+        """Adds the complete frames from `file.length` on to `found`, and advances `file.length` past them."""
+        contents, key_log = file.contents(), file.key_log
+        for frame in frames(contents, file.seed, file.length, file.size):
+            if frame.index < file.index or frame.is_seal:
+                if frame.is_seal and frame.body_end == file.size:
+                    file.sealed = True
+                    file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
+                    file.length = file.size
+                return
+            try:
+                parts = read_all(contents, frame.body_start, frame.body_end)
+            except record.BadRecord:
+                return
+            for records in parts:
+                found.extend(records)
+                file.rows += len(records.keys)
+            if key_log is not None and frame.offset >= key_log.end:
+                key_log.add(frame.offset, frame.index, frame.term, frame.clock_ms, *_columns_of(parts))
+            file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
+            self.synced_index = max(self.synced_index, frame.synced_index)
+            file.length = frame.body_end
+            self._pause()
+
+    def _scan_past_corruption(self, file: DataFile, key_log: KeyLog, found: hint.Hint) -> None:
+        """Continues a scan that has stopped at a synced frame, and takes each corrupt frame from the key log."""
+        for listed in chain.from_iterable(key_log.frames(file.key_log_path)):
+            if listed.offset < file.length:
+                continue
+            head = decode_head(file.contents(ahead_bytes=0), file.seed, file.length, file.size)
+            is_same = head is None or (head.index, head.body_end) == (listed.index, listed.end)
+            if listed.offset > file.length or listed.end > file.size or listed.index < file.index or not is_same:
+                return
+            if is_zero(file.fd, file.contents(ahead_bytes=0), file.length):  # an older copy of the file was restored
+                return
+            for row in listed.rows():
+                found.add(*row)
+            file.rows += len(listed.keys)
+            file.index, file.term, file.clock_ms = listed.index, listed.term, listed.clock_ms
+            file.length, file.corrupt = listed.end, True
+            self._scan_intact(file, found)
 
     def _handle_break(self, position: int) -> None:
         """Truncates a log whose valid data ends in `files[position]`.
@@ -241,6 +282,8 @@ class Recovery:
                 return f"a later file, {name}{DATA_SUFFIX}, is sealed"
         if not file.sealed and _ends_in_seal(file.contents(), file.seed):
             return "the file is sealed"
+        if file.key_log is not None and file.key_log.end > file.length:
+            return f"it had been synced up to byte {file.key_log.end}"
         for frame in self._headers_after(position):
             if frame.synced_index > self._index:
                 return f"good up to index {self._index}, but index {frame.synced_index} had been synced"
@@ -300,6 +343,9 @@ class Recovery:
                 self._disk.unlink(self._path / f"{name}{DATA_SUFFIX}")
         for file in self.files:
             file.named = True
+            if file.key_log is not None and file.key_log.end > file.length:  # it describes another version of the file
+                file.key_log = None
+                self._disk.unlink(file.key_log_path)
             if file.sealed:
                 if not file.hinted:
                     self._rewrite_seal(file)
@@ -335,6 +381,15 @@ class Recovery:
             self._pause()
         for at in range(start, file.length, _COPY_BYTES):
             self._disk.write(file.fd, contents[at : min(at + _COPY_BYTES, file.length)], at)
+
+
+def _columns_of(parts: list[Records]) -> tuple[list[bytes], list[int], list[int]]:
+    """Returns the `keys`, `sizes` and `fields` of the `Columns` that have these records."""
+    keys = [key for records in parts for key in records.keys]
+    sizes = [end - start for records in parts for start, end in pairwise(records.starts)]
+    if not any(records.specials for records in parts):
+        return keys, sizes, []
+    return keys, sizes, [record.DELETING_FIELDS.get(*row[:2]) for records in parts for row in records.rows()]
 
 
 def is_zero(fd: int, contents: Contents, start: int) -> bool:

@@ -14,7 +14,7 @@ from pathlib import Path
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import list_entries
 from respkv.storage import directory
-from respkv.storage.bitcask.datafile import Name, list_directory
+from respkv.storage.bitcask.datafile import KEY_LOG_SUFFIX, Name, list_directory
 from respkv.storage.bitcask.log import Log
 from respkv.storage.engine import Snapshot, SnapshotFile
 
@@ -45,7 +45,7 @@ def install(path: Path, incoming: Path, disk: Disk) -> None:
     or an `OSError`, the next opening finds either the old data or the new.
     """
     names = [entry.name for entry in list_entries(incoming)]
-    unexpected = [name for name in names if Name.parse(name) is None]
+    unexpected = [name for name in names if Name.parse(name) is None and not name.endswith(KEY_LOG_SUFFIX)]
     if unexpected or not list_directory(incoming).names:
         raise ValueError(f"{incoming} does not hold a snapshot but {unexpected or 'nothing'}")
     directory.install(path, incoming, disk)

@@ -9,12 +9,14 @@ from respkv.storage.bitcask.log import Log
 class SyncPoint:
     """A pending sync that makes all writes up to Raft log index `index` durable. Created by `Bitcask.sync_point`."""
 
-    __slots__ = ("_cask", "_files", "_finished", "_name_new", "index")
+    __slots__ = ("_cask", "_files", "_finished", "_key_logs", "_name_new", "index")
 
     def __init__(self, cask: Log, files: list[DataFile]) -> None:
         self.index = cask.applied
         self._cask = cask
         self._files = [(file, file.length) for file in files]
+        writes = [(file, file.key_log.prepare_write(file.length)) for file in cask.files if file.key_log is not None]
+        self._key_logs = [(file.key_log_path, write) for file, write in writes if write is not None]
         self._name_new = any(not file.named for file in cask.files)
         self._finished = False
         for file in files:
@@ -33,12 +35,16 @@ class SyncPoint:
         except BaseException:
             self._cask.failed = True
             raise
+        for path, write in self._key_logs:
+            write.run(path, self._cask.disk)
 
     def finish(self) -> None:
         """Records that `run` has returned. Call it in the thread that uses the `Bitcask`."""
         if self._finished:
             return
         self._finished = True
+        for _path, write in self._key_logs:
+            write.finish()
         for file, length in self._files:
             file.synced_length = max(file.synced_length, length)
             file.named = True

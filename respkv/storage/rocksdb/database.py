@@ -111,6 +111,7 @@ class Database:
         cache_bytes: int = 8 << 20,
         file_bytes: int = 64 << 20,
         create: bool = False,
+        compacts: bool = True,
         read_only: bool = False,
         reported_path: Path | None = None,
         on_damage: OnDamage = ignore_damage,
@@ -120,6 +121,7 @@ class Database:
         self._cache_bytes = cache_bytes
         self._cache = rocksdict.Cache(cache_bytes)
         self._options = _options(self._cache, file_bytes, create)
+        self._options.set_disable_auto_compactions(not compacts)
         self._access = rocksdict.AccessType.read_only(False) if read_only else rocksdict.AccessType.read_write()
         self._reported_path = reported_path
         self.closed = True
@@ -137,6 +139,14 @@ class Database:
         options.disable_wal = True
         self._db.set_write_options(options)
         self.closed = False
+
+    def enable_compactions(self) -> None:
+        """Starts the automatic compactions of a database that was opened without `compacts`."""
+        self._options.set_disable_auto_compactions(False)
+        try:
+            self._db.set_options({"disable_auto_compactions": "false"})
+        except Exception as error:  # noqa: BLE001
+            raise self._translate(error) from None
 
     def stop_background_work(self) -> None:
         """Aborts compactions and waits for them. Only reads and `close` are allowed afterwards."""

@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Final
 
 from respkv.storage.errors import Damaged
+from respkv.storage.record import MARKER
 from respkv.storage.rocksdb import rows
 from respkv.storage.rocksdb.database import Database, TableFile
 
@@ -16,6 +17,7 @@ _WAIT_S: Final = 0.02
 _VERIFY_SLICE_BYTES: Final = 512 << 10
 _FILES_PER_SLICE: Final = 8
 _ROW_COST_BYTES: Final = 200  # the bytes that take as long to read as stepping to the next row
+_MARKER_HEAD: Final = rows.encode(rows.Head(MARKER, 0, 0, 0, b""))[:3]  # the array header and the type
 
 _Range = tuple[bytes | None, bytes | None]
 
@@ -60,9 +62,9 @@ def _overlaps(file: TableFile, first: bytes | None, last: bytes | None) -> bool:
     return (first is None or file.last >= first) and (last is None or file.first <= last)
 
 
-def verify(database: Database) -> Iterator[None]:
+def verify(database: Database, on_marker: Callable[[bytes], object] = lambda _key: None) -> Iterator[None]:
     """Reads all rows from disk, in slices of about 2 ms, plus the time to step over any tombstones. Reports and raises
-    `Damaged` if a file is missing, truncated or corrupt."""
+    `Damaged` if a file is missing, truncated or corrupt. Calls `on_marker` with the key of each marker."""
     try:
         _verify_sizes(database)
         database.verify_manifest()
@@ -74,7 +76,7 @@ def verify(database: Database) -> Iterator[None]:
     start: bytes | None = b""
     while start is not None:
         yield
-        start = _verify_slice(database, start)
+        start = _verify_slice(database, start, on_marker)
 
 
 def _verify_sizes(database: Database) -> None:
@@ -107,11 +109,13 @@ def _verify_listed(database: Database) -> Iterator[None]:
             yield
 
 
-def _verify_slice(database: Database, start: bytes) -> bytes | None:
+def _verify_slice(database: Database, start: bytes, on_marker: Callable[[bytes], object]) -> bytes | None:
     """Reads some rows from `start` on, and returns where to continue; None at the end."""
     cost = 0
     with database.cursor(rows.END) as cursor:
         for row_key, value in cursor.rows(start):
+            if value.startswith(_MARKER_HEAD) and row_key.startswith(rows.HEADS):
+                on_marker(row_key[rows.KEY_AT :])
             cost += _ROW_COST_BYTES + len(value)
             if cost >= _VERIFY_SLICE_BYTES:
                 return row_key + b"\0"

@@ -5,19 +5,22 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Final, Literal
 
 from respkv.storage import record
 from respkv.storage.cache import ReadCache
 from respkv.storage.engine import Measure, StoredRecord
-from respkv.storage.errors import Damaged
-from respkv.storage.record import STRING, Record, make_record
+from respkv.storage.errors import Damaged, OnDamage
+from respkv.storage.record import MARKER, STRING, Record, make_record
 from respkv.storage.rocksdb import rows
 from respkv.storage.rocksdb.database import Database
 from respkv.storage.rocksdb.listing import Deadlines, KeyTable
 from respkv.storage.rocksdb.metadata import Metadata
 from respkv.storage.rocksdb.rows import Head, Layout
+from respkv.storage.rocksdb.salvage import salvage
 from respkv.storage.rocksdb.values import FrozenView, LargeValueReader, Values
+from respkv.storage.unreadable import marker_error
 from respkv.tunables import Tunables
 
 _HEADS_MAX: Final = 256
@@ -27,7 +30,9 @@ class RocksDBReader:
     """The read path. The most recently read heads are cached until the next write, because one command looks up the
     same key several times."""
 
+    path: Path
     tunables: Tunables
+    on_damage: OnDamage
 
     def __init__(self, database: Database, layout: Layout, cache_bytes: int) -> None:
         self._database = database
@@ -58,6 +63,18 @@ class RocksDBReader:
         head = heads[key] = None if stored is None else rows.decode_head(stored)
         return head
 
+    def _value_head(self, key: bytes, bucket: int | None = None) -> Head | None:
+        """Works like `_head` for a caller that needs the type or the value. Raises `Damaged` for a marker."""
+        head = self._head(key, bucket)
+        if head is not None and head.type == MARKER:
+            raise self._marked(key)
+        return head
+
+    def _marked(self, key: bytes) -> Damaged:
+        corruption = marker_error(self.path, key)
+        self.on_damage(corruption)
+        return corruption
+
     # --- one key
 
     def __contains__(self, key: bytes) -> bool:
@@ -81,11 +98,11 @@ class RocksDBReader:
         return (self.stored_expiry(key) or None) if self._metadata.expiring.total else None
 
     def type_of(self, key: bytes) -> int:
-        head = self._head(key)
+        head = self._value_head(key)
         return 0 if head is None else head.type
 
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
-        head = self._head(key, bucket)
+        head = self._value_head(key, bucket)
         if head is None:
             return None
         if head.chain is None:
@@ -116,6 +133,8 @@ class RocksDBReader:
         head = self._head(key)
         if head is None:
             return None
+        if head.type == MARKER:
+            raise self._marked(key)
         if head.chain is not None and head.chain.base_id:
             return self.measure(key, self.bucket_of(key)) or self.get(key)
         if head.type == STRING:
@@ -125,7 +144,7 @@ class RocksDBReader:
         return make_record((head.type, head.expire_ms, head.value))
 
     def measure(self, key: bytes, bucket: int) -> Measure | None:
-        head = self._head(key, bucket)
+        head = self._value_head(key, bucket)
         if head is None:
             return None
         length = len(head.value) if head.chain is None else head.chain.length
@@ -139,7 +158,7 @@ class RocksDBReader:
         return head is not None and head.chain is None
 
     def read_long(self, key: bytes, bucket: int, value_bytes_min: int) -> LargeValueReader | None:
-        head = self._head(key, bucket)
+        head = self._value_head(key, bucket)
         if head is None or head.chain is None or head.chain.length < value_bytes_min:
             return None
         if head.type != STRING and head.chain.has_deltas:
@@ -147,11 +166,11 @@ class RocksDBReader:
         return LargeValueReader(self._database, key, head, head.chain.length)
 
     def base(self, key: bytes, bucket: int) -> Record | None:
-        head = self._head(key, bucket)
+        head = self._value_head(key, bucket)
         return None if head is None else _to_record(next(self._values.records(key, head)))
 
     def versions(self, key: bytes, bucket: int) -> list[Record]:
-        head = self._head(key, bucket)
+        head = self._value_head(key, bucket)
         return [] if head is None or head.type == STRING else list(map(_to_record, self._values.records(key, head)))
 
     def deltas_of(self, key: bytes) -> list[bytes]:
@@ -235,6 +254,9 @@ class RocksDBReader:
         with closing(self.freeze(range(self.bucket_count))) as view:
             for key, head in view.heads():
                 yield from view.values.records(key, head)
+
+    def salvage(self) -> Iterator[list[StoredRecord]]:
+        return salvage(self._database, self.bucket_count)
 
     def in_disk_order(self, buckets: range) -> Iterator[bytes]:
         return self._keys.keys(buckets)

@@ -48,7 +48,8 @@ _NOTHING: Final[Mapping[bytes, object]] = {}
 
 class RocksDB(RocksDBReader):
     """An open RocksDB data directory. Implements `respkv.storage.engine.Engine`, which documents the members;
-    `EngineOptions` there documents the arguments.
+    `EngineOptions` there documents the arguments. `repairs_files` has no effect, because a corrupt block stays in its
+    file and fails every compaction.
 
     Opening a database writes new files. On a full disk it is opened only for reading, and writes raise that `OSError`.
 
@@ -72,6 +73,7 @@ class RocksDB(RocksDBReader):
         cache_bytes: int = 0,
         pause: Callable[[], None] = lambda: None,
         on_damage: OnDamage = ignore_damage,
+        repairs_files: bool = False,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         layout = Layout(buckets, bucket_of, hidden, groups)
@@ -124,6 +126,7 @@ class RocksDB(RocksDBReader):
             store,
             cache_bytes=BLOCK_CACHE_BYTES_MIN + cache_bytes,
             file_bytes=min(max(self.segment_bytes, _FILE_BYTES_MIN), _FILE_BYTES_MAX),
+            compacts=not (store / snapshot.ENTRIES_NAME).exists(),  # a corrupt block would fail those entries
             on_damage=self._report,
         )
         try:
@@ -159,6 +162,7 @@ class RocksDB(RocksDBReader):
         self._sync()
         self._disk.unlink(file)
         self._disk.sync_dir(file.parent)
+        self._database.enable_compactions()
 
     def _report(self, corruption: Damaged) -> None:
         self.on_damage(corruption)
@@ -404,7 +408,11 @@ class RocksDB(RocksDBReader):
         return self._reclaim_requested or self._is_reclaiming
 
     def verify(self) -> Iterator[Callable[[], None] | None]:
-        return maintenance.verify(self._database)
+        return maintenance.verify(self._database, self._marked)
+
+    @property
+    def corrupt_files(self) -> list[Path]:
+        return []
 
     # --- statistics
 

@@ -1,0 +1,77 @@
+"""Builds intact data from corrupt copies of a shard, as far as each key is intact in one of them.
+
+Two copies may be at different log indexes. The intact keys of the older one are copied first, and the entries between
+the two are applied to them. A delta without a base is dead, so every key that is present then has its current value.
+The newer copy supplies the keys that are missing, and its key count shows whether all have been found.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Unpack
+
+from respkv.fileio.disk import Disk
+from respkv.storage import directory
+from respkv.storage.conversion import Loader, building
+from respkv.storage.engine import Engine, EngineOptions, StoredRecord
+from respkv.storage.errors import Damaged
+from respkv.storage.opening import open_engine
+from respkv.storage.record import MARKER, Columns
+
+Entries = Callable[[int, int], Iterable[Columns]]
+"""Returns the records of each log entry after the first index, up to the second. Raises `Damaged` if any is missing."""
+
+
+def rebuild(
+    path: Path,
+    engine: str,
+    own: Engine,
+    entries: Entries,
+    *,
+    may_mark: bool,
+    reserve_bytes: int,
+    **options: Unpack[EngineOptions],
+) -> None:
+    """Replaces the snapshot in the directory `path`, if there is one, with the intact keys of it and of `own`.
+
+    The result belongs to `engine`, and has the higher index of the two. With `may_mark`, a key that is listed but
+    intact in neither gets a marker. It may run in a background thread, while `own` is not changed.
+
+    Raises `Damaged` if a key is missing from the result, and otherwise like `respkv.storage.conversion.convert`.
+    """
+    with ExitStack() as stack:
+        copies = [own]
+        if directory.engine_of(path) is not None:
+            copies.append(stack.enter_context(open_engine(path, **options)))
+        *older, newer = sorted(copies, key=lambda copy: copy.applied)
+        with building(path, engine, newer, reserve_bytes, **options) as loader:
+            for copy in older:
+                _add_intact(loader, copy, entries(copy.applied, newer.applied))
+            _add_missing(loader, newer, options.get("pause", lambda: None), may_mark=may_mark)
+    directory.install(path, path / directory.CONVERTING, options.get("disk") or Disk())
+
+
+def _add_intact(loader: Loader, copy: Engine, entries: Iterable[Columns]) -> None:
+    for records in copy.salvage():
+        if not _is_marker(records):
+            loader.add_all(records)
+    for columns in entries:
+        loader.apply(columns)
+    loader.flush()
+
+
+def _add_missing(loader: Loader, copy: Engine, pause: Callable[[], None], *, may_mark: bool) -> None:
+    for records in copy.salvage():
+        pause()
+        if records[0].key not in loader.target and (may_mark or not _is_marker(records)):
+            loader.add_all(records)
+    loader.flush()
+    everything = range(copy.bucket_count)
+    if missing := copy.key_count(everything) - loader.target.key_count(everything):
+        raise Damaged(copy.path, 0, f"{missing} keys are not intact in any of the copies")
+
+
+def _is_marker(records: list[StoredRecord]) -> bool:
+    return records[0].type == MARKER

@@ -1,0 +1,46 @@
+"""Markers: records that stand for the value of an unreadable key, so that the key can be copied with intact files.
+
+Reading a marker raises `Damaged`, as reading the corrupt record did. The key keeps its expiry, and stays unreadable
+until a base record or a deletion replaces it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from respkv.storage.batch import Batch
+from respkv.storage.engine import Engine, Reader, StoredRecord
+from respkv.storage.errors import Damaged
+from respkv.storage.record import MARKER, MARKER_VALUE
+
+
+def marker(key: bytes, expire_ms: int) -> StoredRecord:
+    return StoredRecord(key, MARKER, expire_ms, len(MARKER_VALUE), (MARKER_VALUE,))
+
+
+def marker_error(directory: Path, key: bytes) -> Damaged:
+    """The error for reading the marker of `key` in the data directory `directory`."""
+    return Damaged(directory, 0, "a record was corrupt when these files were written", key)
+
+
+def mark(engine: Engine, keys: Iterable[bytes]) -> None:
+    """Replaces the records of `keys`, which must be stored, with markers. The applied index stays as it is."""
+    batch = Batch(engine)
+    for key in keys:
+        batch.put(key, MARKER_VALUE, MARKER, engine.stored_expiry(key) or 0)
+    engine.is_loading = True
+    try:
+        engine.append(engine.applied, engine.applied_term, engine.clock_ms, batch.columns())
+    finally:
+        engine.is_loading = False
+
+
+def is_readable(engine: Reader, key: bytes) -> bool:
+    """Reads all records of `key` from disk, and returns whether they are intact. True if it is absent."""
+    try:
+        if not engine.versions(key, engine.bucket_of(key)):
+            engine.get(key)
+    except Damaged:
+        return False
+    return True
