@@ -484,8 +484,8 @@ def script_lost() -> RespError:
 def corrupt_value(where: str) -> RespError:
     """The error for reading a corrupt value that no other replica can supply."""
     return RespError(
-        f"ERR the value is corrupt on disk and there is no other replica: {where}; "
-        "check the disk, and delete the key or restore a backup"
+        f"ERR the value is corrupt on disk and there is no other replica that can supply it: {where}; "
+        "start any replica that is down, or else restore, overwrite or delete the key"
     )
 
 

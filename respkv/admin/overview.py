@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,7 +18,7 @@ from respkv.cluster.topology import redis_id
 from respkv.config.advice import cluster_warnings, overridden_warning
 from respkv.control.status import ClusterStatus
 from respkv.control.status_info import from_info
-from respkv.printable import printable
+from respkv.printable import counted, printable
 
 _PROBE_TIMEOUT_S: Final = 2.0
 CLIENT_NAME: Final = "respkv-overview"
@@ -37,6 +38,7 @@ class NodeStatus:
     shards: dict[int, dict[str, str]] = field(default_factory=dict)
     slow: list[Any] = field(default_factory=list)  # SLOWLOG GET entries
     cluster_nodes: list[str] = field(default_factory=list)  # the lines of CLUSTER NODES, if requested
+    lost_keys: dict[int, list[str]] = field(default_factory=dict)  # the names of some, if INFO counts any
     commands_sent: list[str] = field(default_factory=list)  # the commands of this query
     endpoint: Address | None = None  # where it was queried
 
@@ -224,6 +226,11 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
                 status.commands_sent.append("cluster nodes")
                 with _ignoring_refusal():
                     status.cluster_nodes = client.text("CLUSTER", "NODES").splitlines()
+            if any(values.get("lost_keys", "0") != "0" for values in shards.values()):
+                status.commands_sent.append("cluster verify")
+                with _ignoring_refusal():
+                    verified = json.loads(client.text("CLUSTER", "VERIFY", "STATUS"))
+                    status.lost_keys = {each["shard"]: each["lost_keys"] for each in verified}
             if slow:
                 status.commands_sent.append("slowlog get")
                 with _ignoring_refusal():
@@ -267,6 +274,32 @@ def find_mismatches(nodes: Iterable[NodeStatus]) -> list[str]:
     }
     details = {shard: f"not in the majority: {names}" if names else "no majority" for shard, names in suspects.items()}
     return [f"the replicas of shard {shard} differ ({text}); run `respkv verify`" for shard, text in details.items()]
+
+
+def find_lost_keys(nodes: Iterable[NodeStatus]) -> list[str]:
+    """Returns a warning for each shard that has keys which no replica can read."""
+    found = {
+        shard: (int(values["lost_keys"]), node.lost_keys.get(shard, []))
+        for node in nodes
+        for shard, values in node.shards.items()
+        if values.get("lost_keys", "0") != "0"
+    }
+    return [
+        f"shard {shard} has {counted(count, 'record')} that no replica can read"
+        f" ({printable(', '.join(names)) or 'a user who may run CLUSTER VERIFY sees the keys'});"
+        " restore each key from a backup, or overwrite or delete it"
+        for shard, (count, names) in sorted(found.items())
+    ]
+
+
+def find_corrupt_replicas(nodes: Iterable[NodeStatus]) -> list[str]:
+    """Returns a warning for each replica that waits for a repair."""
+    return [
+        f"the replica of shard {shard} on {node.node} is corrupt and waits for a repair; keep the other replicas up"
+        for node in nodes
+        for shard, values in node.shards.items()
+        if values.get("corrupt") == "1" or values.get("unreadable_keys") != values.get("lost_keys")
+    ]
 
 
 def find_warnings(nodes: Iterable[NodeStatus], omit: Collection[str] = ()) -> list[str]:

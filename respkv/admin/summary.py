@@ -12,7 +12,14 @@ from typing import Final, Literal
 import msgspec
 
 from respkv.admin.changes import describe_progress
-from respkv.admin.overview import NodeStatus, find_leaders, find_mismatches, find_warnings
+from respkv.admin.overview import (
+    NodeStatus,
+    find_corrupt_replicas,
+    find_leaders,
+    find_lost_keys,
+    find_mismatches,
+    find_warnings,
+)
 from respkv.cluster.map import FIRST_VERSION
 from respkv.control.status import ChangeStatus, ClusterStatus, ShardStatus
 from respkv.printable import printable
@@ -176,7 +183,7 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     shards = tuple(_shard(nodes, number, leaders.get(number), newest, down_since) for number in numbers)
     described = tuple(_node(node, newest) for node in nodes)
     change = None if newest is None else newest.change
-    mismatches = find_mismatches(nodes)
+    wrong_data = find_mismatches(nodes) + find_lost_keys(nodes)
     idle, zones = [], []
     if newest is not None and change is None:  # a change may be about to correct the placement
         idle, zones = _idle_node_warnings(newest), _zone_warnings(newest)
@@ -184,12 +191,13 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     isolated = _isolation_warnings(nodes, views)
     links = isolated + _address_warnings(nodes, views)
     outages = _refounding_warnings(nodes) + _majority_warnings(shards, down_since) + _prepared_warnings(shards)
+    outages += find_corrupt_replicas(nodes)
     shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
     backup = _backup(nodes)
-    warnings = mismatches + outages + shortages + links + _backup_warnings(backup) + settings + idle + zones
+    warnings = wrong_data + outages + shortages + links + _backup_warnings(backup) + settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
-        healthy=serves and not mismatches and not isolated,
+        healthy=serves and not wrong_data and not isolated,
         cluster=_cluster(nodes, newest),
         change=None if change is None else _change(change),
         backup=backup,

@@ -73,11 +73,13 @@ def _describe(shard: ComparisonStatus) -> Iterator[str]:
     mismatch, last = shard.report.mismatch, shard.report.last
     if mismatch is not None:
         yield f"MISMATCH: {mismatch.describe()}"
+    for name in shard.lost_keys:
+        yield f"LOST: no replica can read {name}"
     if shard.problem or last is None:
         yield f"not compared, because {shard.problem}"
         return
     if len(last.replicas) == 1:
-        yield f"{last.replicas[0]} holds the only replica; there is nothing to compare"
+        yield f"{last.replicas[0]} holds the only replica; it is intact ({last.keys:,} records)"
     elif last.replicas and last.mismatch is None:
         yield f"{', '.join(last.replicas)} match ({last.keys:,} records)"
     for name, reason in last.skipped.items():

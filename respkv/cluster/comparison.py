@@ -81,9 +81,11 @@ class ComparisonStatus(Struct, frozen=True):
     Attributes:
         is_pending: the requested comparison has not finished yet.
         problem: why it could not be carried out; empty otherwise.
+        lost_keys: describes the first few keys that no voter can read, if this node has a replica.
     """
 
     shard: int
     is_pending: bool
     problem: str
     report: ComparisonReport
+    lost_keys: list[str] = []

@@ -130,6 +130,16 @@ class Disk:
     def rename(self, old: Path, new: Path) -> None:
         os.replace(old, new)
 
+    def link(self, file: Path, new: Path) -> None:
+        """Gives `file` the second name `new`. On a file system without hard links, makes a durable copy instead."""
+        try:
+            os.link(file, new)
+        except OSError as error:
+            if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV):
+                raise
+            with Path(shutil.copy(file, new)).open("rb") as copy:
+                platform.sync_data(copy.fileno())
+
     def unlink(self, path: Path) -> None:
         os.unlink(path)
 

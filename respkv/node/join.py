@@ -19,7 +19,7 @@ from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
 from respkv.net.listener import listen
-from respkv.shard.replica.repair import StartError
+from respkv.shard.replica.errors import StartError
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()

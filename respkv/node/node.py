@@ -49,7 +49,7 @@ from respkv.server.limits.fd_budget import FdReserveDisk
 from respkv.server.limits.maxclients import ConnectionLimit
 from respkv.server.metrics.histogram import Histogram
 from respkv.shard.protocol.entry import FORMAT
-from respkv.shard.replica.repair import CANNOT_REPAIR, StartError
+from respkv.shard.replica.errors import CANNOT_REPAIR, StartError
 from respkv.storage.errors import Damaged, Locked, StorageError
 from respkv.system import platform, signals
 from respkv.system.clock import SYSTEM_CLOCK, Clock

@@ -47,13 +47,11 @@ from respkv.raft.validation import check
 from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.replica.repair import delete_directory, quarantine_directory
+from respkv.shard.replica.quarantine import DELETE_PAUSE_S, delete_directory, quarantine_directory
 from respkv.shard.replica.replica import Replica
 from respkv.system.threads import Worker
 
 log = structlog.get_logger()
-
-DELETE_PAUSE_S = 0.01  # between the steps in which a dropped replica's files are freed
 
 
 class MakeReplica(Protocol):
@@ -233,7 +231,7 @@ class ReplicaSet:
         if number in self._after_sync or number in self._deleting or not self._has_disk_space(number):
             return False
         if self._path(number).exists() and list_entries(self._path(number)):  # it belongs to a journal that was lost
-            quarantine_directory(self._path(number), self._config.disk_headroom_bytes, self._disk, self._clock)
+            quarantine_directory(self._path(number), self._disk, self._clock)
         return True
 
     def _has_disk_space(self, number: int) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from respkv import errors
-from respkv.cluster.map import DOCUMENTS_VERSION, MEMBERSHIP_VERSION
+from respkv.cluster.map import DOCUMENTS_VERSION, MEMBERSHIP_VERSION, REPAIR_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
@@ -55,6 +55,10 @@ class Capabilities(Service):
         """
         if not self.has_documents():
             raise errors.needs_documents(is_new=self.expects_documents())
+
+    def has_markers(self) -> bool:
+        """Returns whether replicas may store markers for unreadable keys."""
+        return self._maps.current.version >= REPAIR_VERSION
 
     def _others(self) -> list[str]:
         return [node for node in self._maps.current.node_ids if node != self._messenger.node]

@@ -26,6 +26,9 @@ class ApplyLoop:
         apply_chunked: called with (index, term, head, body) for a large command, in each `run` until it returns True.
         on_configuration: called with each committed configuration after it was applied.
         wake: requests another `run`.
+
+    Attributes:
+        is_paused: while it is set, `run` applies nothing.
     """
 
     def __init__(
@@ -38,6 +41,7 @@ class ApplyLoop:
         on_configuration: Callable[[Indexed], None],
         wake: Callable[[], None],
     ) -> None:
+        self.is_paused = False
         self._core = core
         self._apply = apply
         self._apply_configuration = apply_configuration
@@ -47,6 +51,8 @@ class ApplyLoop:
 
     def run(self) -> None:
         """Applies committed entries, up to about `APPLY_BYTES`. Propagates exceptions from the state machine."""
+        if self.is_paused:
+            return
         core = self._core
         shard_log, apply, budget = core.log, self._apply, APPLY_BYTES
         index, commit, base = core.applied, core.commit, shard_log[0][1]

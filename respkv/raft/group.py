@@ -516,6 +516,15 @@ class Group:
         if over or more:
             self._wake()
 
+    @property
+    def is_apply_paused(self) -> bool:
+        return self._apply_loop.is_paused
+
+    def pause_applying(self, is_paused: bool) -> None:
+        """Stops or resumes applying entries, for a state machine that is being replaced. They are still stored."""
+        self._apply_loop.is_paused = is_paused
+        self._wake()
+
     def apply_committed(self) -> None:
         """Applies committed entries, as many as fit in one loop iteration. Propagates exceptions from `apply`."""
         if self.core.commit == self.core.applied:

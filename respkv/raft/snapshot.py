@@ -6,8 +6,8 @@ then the old state is untouched. A transfer that stalls, loses its link or is re
 follower refuses a snapshot that does not fit on its disk next to the old state; it keeps that state and lags.
 
 The leader sends `SnapshotBegin`, the `SnapshotChunk`s and `SnapshotEnd`, and the follower responds to each with a
-`SnapshotAck` (see `respkv.raft.messages`). The link checksums each message, and the files' own CRCs are checked when
-they are opened.
+`SnapshotAck` (see `respkv.raft.messages`). The link checksums each message, and the installer verifies the files' own
+checksums.
 """
 
 from __future__ import annotations
@@ -187,7 +187,8 @@ class SnapshotReceiver:
     `install(index, term)` is called when the snapshot is complete and synced. If it returns true, the installation
     continues in the background and ends with `report_install` or `refuse_install`. Until then the installer owns the
     directory, and new transfers are refused. `available_bytes` returns how much may still be written. It is called
-    repeatedly during a transfer, because other writers use the disk too.
+    repeatedly during a transfer, because other writers use the disk too. `on_no_space` is called with the size of a
+    snapshot that is refused for lack of space.
     """
 
     def __init__(
@@ -198,6 +199,7 @@ class SnapshotReceiver:
         send: Callable[[str, Message], bool],
         install: Callable[[int, int], bool | None],
         available_bytes: Callable[[], float] = lambda: math.inf,
+        on_no_space: Callable[[int], None] = lambda _size_bytes: None,
     ) -> None:
         self._shard = shard
         self._directory = directory
@@ -205,6 +207,7 @@ class SnapshotReceiver:
         self._send = send
         self._install = install
         self._available_bytes = available_bytes
+        self._on_no_space = on_no_space
         self._incoming: _Incoming | None = None
         self._is_installing = False
         self._last_complete = ("", 0, 0)  # peer, transfer and number of chunks
@@ -308,6 +311,11 @@ class SnapshotReceiver:
         if not continues:
             self.report_install(is_done=True)
 
+    def reserve(self) -> None:
+        """Gives the empty directory to an installer that needs no snapshot. It ends as any installation does."""
+        self.drop()
+        self._is_installing, self._last_complete = True, ("", 0, 0)
+
     def report_install(self, *, is_done: bool) -> None:
         """Tells the sender that its snapshot is installed if `is_done`, and otherwise sends it a keepalive."""
         peer, transfer, chunks = self._last_complete
@@ -327,6 +335,7 @@ class SnapshotReceiver:
         available = self._available_bytes()
         if needed_bytes > available:
             self._refuse(incoming, f"{needed_bytes} more bytes are needed, but only {max(0, available)} are available")
+            self._on_no_space(sum(incoming.lengths))
         return needed_bytes <= available
 
     def _refuse_for(self, error: OSError, incoming: _Incoming) -> None:
@@ -337,6 +346,8 @@ class SnapshotReceiver:
         if not is_out_of_space(error) and error.errno not in _NO_DESCRIPTORS:
             raise error
         self._refuse(incoming, str(error))
+        if is_out_of_space(error):
+            self._on_no_space(sum(incoming.lengths))
 
     def _refuse(self, incoming: _Incoming, reason: str) -> None:
         log.warning("snapshot_refused", shard=self._shard, peer=incoming.peer, reason=reason)
@@ -344,7 +355,8 @@ class SnapshotReceiver:
         self.drop()
 
     def _answer(self, peer: str, transfer: int, chunks: int) -> None:
-        self._send(peer, SnapshotAck(SNAPSHOT_ACK, self._shard, transfer, chunks))
+        if peer:
+            self._send(peer, SnapshotAck(SNAPSHOT_ACK, self._shard, transfer, chunks))
 
     def drop(self, peer: str | None = None) -> None:
         """Aborts the transfer in progress and deletes its files. With `peer`, only a transfer from that node."""

@@ -13,6 +13,7 @@ from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.service import Migrations
 from respkv.control.migration.stats import MigrationStats
+from respkv.control.repair import Repairs
 from respkv.control.verification.missing_entries import MissingEntries
 from respkv.control.verification.verifier import Verifier
 from respkv.fileio.disk import Disk
@@ -176,6 +177,7 @@ class ServerComponents:
             self.changes,
             self.verifier,
             self.missing_entries,
+            self.repairs,
         ]
 
     def _metric_sources(self) -> MetricSources:
@@ -371,6 +373,7 @@ class ServerComponents:
             maps,
             handles,
             messenger,
+            replicas=node.replicas,
             changes=self.changes,
             gate=self.gate,
             transactions=self.cross_shard.coordinator,
@@ -383,6 +386,7 @@ class ServerComponents:
             config, handles, node.replicas, messenger, worker=node.worker, clock=clock, unix_ms=node.unix_ms
         )
         self.missing_entries = MissingEntries(node.replicas, messenger, clock)
+        self.repairs = Repairs(node.replicas, messenger, self.verifier, clock)
         self.sentinel: Sentinel = Sentinel(
             config,
             maps=maps,

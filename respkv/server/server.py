@@ -129,6 +129,7 @@ class Server(ServerComponents):
             script_server=script_server,
             cross_shard=self.cross_shard.hooks[shard],
             may_split_slots=self.capabilities.may_split_slots,
+            may_mark=self.capabilities.has_markers,
             require_documents=self.capabilities.require_documents,
         )
 

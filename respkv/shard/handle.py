@@ -30,6 +30,7 @@ from typing import Any
 
 from respkv import errors
 from respkv.cluster.topology import Shard
+from respkv.keyspace.system import timed_key
 from respkv.raft.group import Group
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
@@ -68,6 +69,7 @@ from respkv.shard.protocol.messages import (
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
+from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
@@ -114,7 +116,9 @@ class ShardHandle:
         self.group: Group | None = None
         self.leader_role: LeaderRole | None = None
         self.wake = wake
+        self.peer_version = peer_version
         self._backlog = backlog
+        self._has_intact_copy: Callable[[Damaged], bool] | None = None
         self.admission = Admission()
         self.restriction: Restriction | None = None  # the strictest of `restrictions`
         # Like `restriction`, but without BUSY, because scripts executed with the busy one may still write.
@@ -130,7 +134,9 @@ class ShardHandle:
         self.leadership = leadership = LeaderHint(shard, node, clock)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
-        self.reads = reads = Reads(batcher, inflight, leadership, state, backlog, send=send, wake=wake)
+        self.reads = reads = Reads(
+            batcher, inflight, leadership, state, backlog, send=send, wake=wake, has_intact_copy=self.has_intact_copy
+        )
         self._outcome_server = OutcomeServer(node, leadership, self._unanswered_batches)
         self._outcome_client = OutcomeClient(
             node,
@@ -162,7 +168,7 @@ class ShardHandle:
         self.expired = 0
         self.expiry_limit_hits = 0  # how often more keys had expired than one operation removes
         self._expired_max = EXPIRED_MIN
-        self.expiring = False
+        self.expiring = self._has_expiry_failed = False
         self.expires_actively = True
 
     # -- the local replica
@@ -175,6 +181,7 @@ class ShardHandle:
         *,
         offload: Offload,
         fatal: Callable[[BaseException], None],
+        has_intact_copy: Callable[[Damaged], bool] | None = None,
         pace: BatchPacer | None = None,
     ) -> LeaderRole:
         """Connects a local replica, given as its Raft group and state machine, and returns its `LeaderRole`.
@@ -182,9 +189,11 @@ class ShardHandle:
         Requests that were already forwarded still get their outcome from the leader's response.
 
         `offload` runs a job on another thread, and `fatal` stops the node if such a job fails. `pace` decides whether a
-        batch waits for more writes before it is proposed.
+        batch waits for more writes before it is proposed. `has_intact_copy` answers the method of that name on the
+        leader.
         """
         assert self.group is None
+        self._has_intact_copy = has_intact_copy
         self._use(group, machine)
         state, inflight, wake = self.state, self.inflight, self.wake
         self.applier = Applier(
@@ -210,8 +219,15 @@ class ShardHandle:
             wake=wake,
             set_busy=partial(self.refuse, "shard"),
             stepped_down=lambda: self._announce_step_down(hooks.step_down_recipients()),
+            has_intact_copy=self.has_intact_copy,
         )
         return self.leader_role
+
+    def has_intact_copy(self, corruption: Damaged) -> bool:
+        """Whether another replica may serve a command that has hit `corruption`, so that the command should wait."""
+        if self.leads and self._has_intact_copy is not None:
+            return self._has_intact_copy(corruption)
+        return self.leadership.is_replicated
 
     @property
     def needs_replica(self) -> bool:
@@ -222,7 +238,7 @@ class ShardHandle:
         """Disconnects the local replica, which must be closed. Waiting commands are forwarded to the leader."""
         self.blocked.keep_log_evidence()
         del self.applier
-        self.leader_role = None
+        self.leader_role = self._has_intact_copy = None
         self._use(None, None)
         self.track_usage(None)
         for resource in ("disk", "files", "shard"):
@@ -413,6 +429,8 @@ class ShardHandle:
         is_cut = len(keys) == self._expired_max
         self.expiry_limit_hits += is_cut
         self._expired_max = min(2 * self._expired_max, EXPIRED_MAX) if is_cut else EXPIRED_MIN
+        if self._has_expiry_failed:  # the hash of a timer may be unreadable, which must not keep keys from expiring
+            self._has_expiry_failed, keys = False, [key for key in keys if timed_key(key) is None]
         if keys:
             self.expiring = True
             self.submit([EXPIRE_OP, *keys], self._on_expiry_end)
@@ -420,7 +438,7 @@ class ShardHandle:
     def _on_expiry_end(self, removed: Reply) -> None:
         if isinstance(removed, int):  # after an error the keys are still expired, and a later cycle proposes them again
             self.expired += removed
-        self.expiring = False
+        self.expiring, self._has_expiry_failed = False, not isinstance(removed, int)
 
     # -- peer messages and node events
 

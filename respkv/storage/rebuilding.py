@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Unpack
+from typing import NamedTuple, Unpack
 
 from respkv.fileio.disk import Disk
 from respkv.storage import directory
@@ -20,36 +20,38 @@ from respkv.storage.errors import Damaged
 from respkv.storage.opening import open_engine
 from respkv.storage.record import MARKER, Columns
 
-Entries = Callable[[int, int], Iterable[Columns]]
-"""Returns the records of each log entry after the first index, up to the second. Raises `Damaged` if any is missing."""
+
+class Remains(NamedTuple):
+    """What a replica with corrupt data can contribute.
+
+    Attributes:
+        entries: returns the records of each log entry after the first index, up to the second. It raises `Damaged` if
+            one is missing.
+        may_mark: whether a key that is listed, but intact in no copy, gets a marker.
+    """
+
+    engine: Engine
+    entries: Callable[[int, int], Iterable[Columns]]
+    may_mark: bool
 
 
-def rebuild(
-    path: Path,
-    engine: str,
-    own: Engine,
-    entries: Entries,
-    *,
-    may_mark: bool,
-    reserve_bytes: int,
-    **options: Unpack[EngineOptions],
-) -> None:
+def rebuild(path: Path, engine: str, own: Remains, reserve_bytes: int, **options: Unpack[EngineOptions]) -> None:
     """Replaces the snapshot in the directory `path`, if there is one, with the intact keys of it and of `own`.
 
-    The result belongs to `engine`, and has the higher index of the two. With `may_mark`, a key that is listed but
-    intact in neither gets a marker. It may run in a background thread, while `own` is not changed.
+    The result belongs to `engine`, and has the higher index of the two. It may run in a background thread, while `own`
+    is not changed.
 
     Raises `Damaged` if a key is missing from the result, and otherwise like `respkv.storage.conversion.convert`.
     """
     with ExitStack() as stack:
-        copies = [own]
+        copies = [own.engine]
         if directory.engine_of(path) is not None:
             copies.append(stack.enter_context(open_engine(path, **options)))
         *older, newer = sorted(copies, key=lambda copy: copy.applied)
         with building(path, engine, newer, reserve_bytes, **options) as loader:
             for copy in older:
-                _add_intact(loader, copy, entries(copy.applied, newer.applied))
-            _add_missing(loader, newer, options.get("pause", lambda: None), may_mark=may_mark)
+                _add_intact(loader, copy, own.entries(copy.applied, newer.applied))
+            _add_missing(loader, newer, options.get("pause", lambda: None), may_mark=own.may_mark)
     directory.install(path, path / directory.CONVERTING, options.get("disk") or Disk())
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET
-from respkv.shard.replica.repair import QUARANTINE_SUFFIX
+from respkv.shard.replica.quarantine import QUARANTINE_SUFFIX
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode

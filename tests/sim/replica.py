@@ -78,7 +78,7 @@ class SimReplica(Replica):
 
     @property
     def is_healthy(self) -> bool:
-        return self.corruption is None and self.group.votes
+        return not (self.repair.is_needed or self.engine.corrupt_files) and self.group.votes
 
     def scan_for_corruption(self) -> None:
         """Reads all data, so that any undetected corruption is found."""

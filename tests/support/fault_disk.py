@@ -272,7 +272,7 @@ class PowerLossDisk(FaultDisk):
             (byte,) = file.read(1)
             file.seek(at)
             file.write(bytes((byte ^ 4,)))
-        durable = self._names[str(path)].durable
+        durable = self._names.get(str(path), _File()).durable  # RocksDB's own files are not tracked
         if at < len(durable):
             durable[at] ^= 4
 
@@ -352,6 +352,10 @@ class PowerLossDisk(FaultDisk):
         for name in removed:
             self._note_name(name, None)
         self._note_name(old, str(new))
+
+    def link(self, file, new):
+        super().link(file, new)
+        self._note_name(new, self._names.get(str(file)) or _File(file.read_bytes()))
 
     def unlink(self, path):
         super().unlink(path)

@@ -6,7 +6,7 @@ timeouts. Each event that completes a step schedules the next one for the next e
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -27,6 +27,8 @@ from respkv.peers.service import Service
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.handle import ShardHandle, announce_stall
 from respkv.shard.migration.mover import Mover, Phase
+from respkv.shard.replica.repair import Repair
+from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
@@ -75,6 +77,7 @@ class Migrations(Service):
         handles: Sequence[ShardHandle],
         messenger: Messenger,
         *,
+        replicas: Mapping[int, Replica],
         changes: MembershipChanges,
         gate: LocalGate,
         transactions: TransactionCoordinator,
@@ -86,6 +89,7 @@ class Migrations(Service):
         self.is_active = False
         self._maps = maps
         self._handles = handles
+        self._replicas = replicas
         self._send = messenger.send
         self._changes = changes
         self._gate = gate
@@ -123,7 +127,13 @@ class Migrations(Service):
             self._keys = None
         self._change, self._migration = change, migration
         self._movers += [
-            Mover(handle, self._target_handle, self._wake, partial(announce_stall, self._handles))
+            Mover(
+                handle,
+                self._target_handle,
+                self._wake,
+                partial(announce_stall, self._handles),
+                partial(self._repair_of, handle.shard),
+            )
             for handle in self._handles[len(self._movers) :]
         ]
         move, ended_id = None, cluster_map.revision
@@ -148,6 +158,9 @@ class Migrations(Service):
             machine = self._handles[shard].state.writer
             if machine is not None and not machine.engine.closed:
                 machine.engine.reclaim(wholly=True)
+
+    def _repair_of(self, shard: int) -> Repair:
+        return self._replicas[shard].repair
 
     def _target_handle(self, shard: int) -> ShardHandle | None:
         """Returns the handle for copying to `shard`, or None while one of its replicas is out of memory or disk."""

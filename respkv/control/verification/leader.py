@@ -25,6 +25,7 @@ log = structlog.get_logger()
 RANGE_KEYS: Final = 20_000
 RANGE_BYTES: Final = 256 << 20  # files replaced by a merge stay on disk while a range is read, so keep it small
 ATTEMPTS_MAX: Final = 3
+RETRY_S: Final = 2.0  # between the attempts; a replica needs about a second to repair a key
 RECHECK_S: Final = 10.0
 INCOMPLETE_RETRY_S: Final = 3600
 
@@ -100,6 +101,7 @@ class ComparisonLeader:
         self._shard = replica.shard.id
         self._services = services
         self._step: _Step | None = None
+        self._retry: tuple[float, _Step] | None = None  # a failed step, and when to repeat it
         self._requests = 0
         self._recheck_at = services.now() + RECHECK_S
         self._published_at = 0.0
@@ -107,6 +109,11 @@ class ComparisonLeader:
     @property
     def _voters(self) -> Collection[str]:
         return self.replica.group.configuration.voters
+
+    @property
+    def _replicas_min(self) -> int:
+        """A shard's only voter has nothing to compare, but reading its data still finds corruption."""
+        return min(2, len(self._voters))
 
     def on_start(self, request: int) -> None:
         """Starts the on-demand comparison with the id `request`, replacing any background comparison.
@@ -130,12 +137,14 @@ class ComparisonLeader:
         """
         report, now = self.report, self._services.now()
         if report.running is not None and not (interval_s or report.running.request or report.mismatch):
-            self._step = None
+            self._step = self._retry = None
             self._publish(replace(report, running=None))
         elif report.running is None and may_start and self._is_due(interval_s):
             self._begin(0)
         elif self._step is not None:
             self._poll(self._step)
+        elif self._retry is not None:
+            self._retry_if_due(*self._retry)
         elif report.running is not None:
             self._continue(report.running)
         elif report.mismatch is not None and now >= self._recheck_at:
@@ -160,13 +169,13 @@ class ComparisonLeader:
     def _begin(self, request: int) -> None:
         engine = self.replica.engine
         running = Comparison(request, tuple(sorted(self._voters)), engine.key_count(range(engine.bucket_count)))
-        self._step = None
+        self._step = self._retry = None
         self._publish(replace(self.report, running=running))
 
     def _continue(self, running: Comparison) -> None:
         running = self._without(running, {name: self._services.unreachable(name) for name in running.replicas})
         engine = self.replica.engine
-        if len(running.replicas) < 2 or running.next_bucket >= engine.bucket_count:
+        if len(running.replicas) < self._replicas_min or running.next_bucket >= engine.bucket_count:
             self._finish(running)
         else:
             self.report = replace(self.report, running=running)
@@ -181,7 +190,7 @@ class ComparisonLeader:
     def _finish(self, running: Comparison) -> None:
         absent = sorted(name for name in self._voters if name not in running.replicas)
         skipped = {name: running.skipped.get(name, "it became a voter during the comparison") for name in absent}
-        if running.next_bucket < self.replica.engine.bucket_count and len(self._voters) > 1:
+        if running.next_bucket < self.replica.engine.bucket_count:
             skipped |= dict.fromkeys(running.replicas, "no other replica was available")
             running = replace(running, replicas=())
         last = replace(running, skipped=skipped, finished_ms=self._services.unix_ms())
@@ -201,7 +210,7 @@ class ComparisonLeader:
 
         They must include every suspect that is still a voter, and be at least two unless the shard has only one voter.
         """
-        has_reference = len(compared) >= min(2, len(self._voters))
+        has_reference = len(compared) >= self._replicas_min
         return has_reference and all(name in compared or name not in self._voters for name in mismatch.suspects)
 
     # -- steps
@@ -215,6 +224,11 @@ class ComparisonLeader:
         )
         self._step = _Step(request, replicas, attempt)
         self._poll(self._step)  # sends the request now, ahead of any later entry
+
+    def _retry_if_due(self, due_at: float, failed: _Step) -> None:
+        if self._services.now() >= due_at:
+            self._retry, request = None, failed.request
+            self._ask(range(request.first_bucket, request.end_bucket), failed.replicas, failed.attempt + 1)
 
     def _poll(self, step: _Step) -> None:
         services = self._services
@@ -240,10 +254,10 @@ class ComparisonLeader:
             if found is None and known is not None and self._includes_suspects(checksums, known):
                 self._begin(0)
         elif failed and step.attempt < ATTEMPTS_MAX:
-            self._ask(range(*buckets), step.replicas, step.attempt + 1)
+            self._retry = self._services.now() + RETRY_S, step
         else:
             running = self._without(running, unreachable | failed)
-            if len(checksums) > 1:
+            if len(checksums) >= self._replicas_min:
                 keys = max(response.keys for response in responses.values())
                 running = replace(running, next_bucket=request.end_bucket, keys=running.keys + keys)
             if found is not None:

@@ -6,14 +6,14 @@ This module routes a node's messages about comparisons, and keeps the newest com
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 import structlog
 
-from respkv.cluster.comparison import ComparisonReport, ComparisonStatus, Mismatch
+from respkv.cluster.comparison import Comparison, ComparisonReport, ComparisonStatus, Mismatch
 from respkv.cluster.map import ClusterMap
 from respkv.config.live import Live
 from respkv.control.verification.leader import ComparisonLeader, Services
@@ -95,15 +95,30 @@ class Verifier(Service):
         self.reports = {shard: self.reports.get(shard, ComparisonReport()) for shard in shards}
         self._pending = {shard: pending for shard, pending in self._pending.items() if shard in self.reports}
 
-    def start(self) -> None:
-        """Requests a new comparison of each shard's replicas, begun after this call. `status` shows the outcome."""
+    def start(self, shards: Iterable[int] | None = None) -> int:
+        """Requests a new comparison of the replicas of `shards`, or of all, that begins after this call.
+
+        Returns the id of the request. `status` and `result` show the outcome.
+        """
         request, deadline = 1 + secrets.randbits(52), self._now() + LEADER_TIMEOUT_S  # exact in any JSON parser
-        self._pending = {shard: _Pending(request, deadline) for shard in self.reports}
-        self._problems = {}
+        for shard in self.reports.keys() & (self.reports if shards is None else shards):
+            self._pending[shard] = _Pending(request, deadline)
+            self._problems.pop(shard, None)
+        return request
+
+    def is_pending(self, shard: int) -> bool:
+        """Whether this node has requested a comparison of the shard that has not ended."""
+        return shard in self._pending
+
+    def result(self, shard: int, request: int) -> Comparison | None:
+        """Returns the shard's last comparison if that is the one with the id `request`."""
+        last = self.reports[shard].last if shard in self.reports else None
+        return last if last is not None and last.request == request else None
 
     def status(self) -> list[ComparisonStatus]:
+        lost = {shard: replica.repair.keys.lost_names() for shard, replica in self._replicas.items()}
         return [
-            ComparisonStatus(shard, shard in self._pending, self._problems.get(shard, ""), report)
+            ComparisonStatus(shard, shard in self._pending, self._problems.get(shard, ""), report, lost.get(shard, []))
             for shard, report in self.reports.items()
         ]
 

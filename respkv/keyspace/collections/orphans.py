@@ -21,6 +21,7 @@ from respkv.keyspace.slots import load_slot_record, slot_of_stored
 from respkv.keyspace.system import PAGES_BUCKET, is_name, parse_page_key
 from respkv.keyspace.values import TREE_FLAG
 from respkv.storage.engine import Reader
+from respkv.storage.errors import Damaged
 
 PAGES_MAX: Final = 256
 """The maximum number of orphans that `Orphans.find` yields at once."""
@@ -56,7 +57,7 @@ class Orphans:
 
     def find(self) -> Iterator[list[bytes]]:
         """Yields lists, possibly empty, of the internal keys of orphaned pages. Finding each list takes at most about a
-        millisecond. Raises `Damaged` if a record is corrupt."""
+        millisecond. Raises `Damaged` if the pages cannot be listed."""
         applied = self._engine.applied
         if applied == self._clean_at:
             return
@@ -122,7 +123,13 @@ class Orphans:
     def _owner(self, name: bytes, version: int, seen: _Seen) -> _Seen | None:
         """Checks the collection whose name page is `name`. Returns None if it no longer exists, and otherwise its key
         with the record versions of its name page and root. Pass the result to the next check as `seen`, so that
-        unchanged pages are not read again."""
+        unchanged pages are not read again. A collection is assumed to exist while either of them is unreadable."""
+        try:
+            return self._read_owner(name, version, seen)
+        except Damaged:  # the engine has reported it to the replica
+            return seen
+
+    def _read_owner(self, name: bytes, version: int, seen: _Seen) -> _Seen | None:
         engine = self._engine
         if seen[0] != version:
             record = engine.get(name, PAGES_BUCKET)

@@ -29,7 +29,7 @@ from respkv.node.identity import stamps
 from respkv.raft import identity, journal_reader, segment
 from respkv.raft.log import ShardLog, VoterStatus
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.repair import StartError
+from respkv.shard.replica.errors import StartError
 from respkv.storage import formats, opening
 from respkv.storage.errors import NewerFormat
 

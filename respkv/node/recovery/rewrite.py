@@ -33,11 +33,10 @@ from respkv.raft.journal_files import JournalInUse
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.journal_opening import quarantine_segments
-from respkv.shard.replica.repair import quarantine_directory
+from respkv.shard.replica.quarantine import quarantine_directory
 from respkv.system.clock import SYSTEM_CLOCK
 
 _SEGMENT_BYTES: Final = 1 << 20  # the node replaces this segment when it starts
-_HEADROOM_BYTES: Final = 256 << 20  # the default of `disk-headroom-bytes`
 
 
 class Pending(msgspec.Struct, frozen=True):
@@ -154,7 +153,7 @@ def _discard(path: Path, shard: int, journal: Journal, identity: Identity, disk:
     lie beyond the end of the recovered log, so they are reset.
     """
     if path.exists():
-        quarantine_directory(path, _HEADROOM_BYTES, disk, SYSTEM_CLOCK)
+        quarantine_directory(path, disk, SYSTEM_CLOCK)
     if shard in journal.tombstones:
         journal.add(shard)
     if shard in journal.logs:

@@ -69,8 +69,13 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
     ),
     (
         "shard_repairs",
-        "Times this replica was rebuilt because of corruption since the node started.",
+        "Repairs of corruption that this replica has begun since the node started.",
         lambda replica: replica.repairs,
+    ),
+    (
+        "shard_is_corrupt",
+        "1 if this replica has unreadable keys, or files that must be replaced.",
+        lambda replica: int(replica.repair.is_needed),
     ),
     (
         "shard_rejects_writes",

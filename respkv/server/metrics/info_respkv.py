@@ -15,7 +15,10 @@
 | `pending_bytes`               | client writes in flight                                                            |
 | `commands`                    | received from clients and other nodes; on a leader, its rate is the shard's load   |
 | `standing`                    | voter status: voter, learner, stranger or new; see `respkv.raft.rejoin`            |
-| `repairs`                     | times this replica was rebuilt because of corruption since the node started        |
+| `repairs`                     | repairs of corruption that this replica has begun since the node started           |
+| `corrupt`                     | 1 if its files must be replaced                                                    |
+| `unreadable_keys`             | its stored keys that have a corrupt record                                         |
+| `lost_keys`                   | those of them that are unreadable on every voter                                   |
 | `prepared`, `prepared_ms`     | 1 if it awaits the outcome of a cross-shard transaction, and for how long it has   |
 | `rejects`                     | the resources for lack of which this node rejects writes to the shard              |
 | `lag`, `lag_<node>`           | on a leader, the entries not yet acknowledged by the slowest and by each follower  |
@@ -66,6 +69,9 @@ def _replica_fields(replica: Replica) -> Fields:
         "standing": group.log.voter_status.name.lower(),
         "halted": int(group.is_halted),
         "repairs": replica.repairs,
+        "corrupt": int(replica.repair.replacement.corruption is not None),
+        "unreadable_keys": len(replica.repair.keys.unreadable),
+        "lost_keys": len(replica.repair.keys.lost),
         "prepared": int(locks.are_held),
         "prepared_ms": int(locks.held_s * 1000),
         "commands": replica.handle.commands_received,

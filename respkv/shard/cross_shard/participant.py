@@ -185,6 +185,8 @@ class Participant:
             self._offer()
         if not self.is_active:
             return self._offer_ticks > 0
+        if self._machine.locks.is_intent_unreadable:  # leadership moves to a replica that can settle it
+            return True
         if self._part is None and self._machine.locks.are_held:
             self._part = _Part(self._machine.locks.intent.round, "", Phase.PREPARED, self._now())
             self._ask(self._part)
@@ -345,11 +347,11 @@ class Participant:
     def _fail_on_corruption(self, part: _Part, corruption: Damaged) -> None:
         """Leaves a round in which a command has read corrupt data from disk.
 
-        If the shard has other replicas, leadership is about to move to an intact one, so the shard only reports that it
-        is unavailable. Otherwise the command fails.
+        If another replica has it intact, leadership is about to move there, so the shard only reports that it is
+        unavailable. Otherwise the command fails.
         """
-        is_replicated = self._handle.leadership.is_replicated
-        self._fail(part, shard_unavailable() if is_replicated else errors.corrupt_value(str(corruption)))
+        has_copy = self._handle.has_intact_copy(corruption)
+        self._fail(part, shard_unavailable() if has_copy else errors.corrupt_value(str(corruption)))
 
     def _fail(self, part: _Part, error: RespError) -> None:
         """Leaves a round whose execution has been discarded."""

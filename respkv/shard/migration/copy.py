@@ -42,7 +42,12 @@ class SlotCopy:
     """
 
     def __init__(
-        self, engine: Reader, attempt: CopyAttempt, slots: frozenset[int], announce_stall: Callable[[], None]
+        self,
+        engine: Reader,
+        attempt: CopyAttempt,
+        slots: frozenset[int],
+        announce_stall: Callable[[], None],
+        is_lost: Callable[[bytes], bool],
     ) -> None:
         self.attempt = attempt
         self.slots = slots
@@ -54,7 +59,7 @@ class SlotCopy:
         self._announce_stall = announce_stall
         self._slot_set = slot_set(slots)
         self._buckets = self._slot_set.whole_buckets | self._slot_set.shared_buckets | {PAGES_BUCKET}
-        self._reader = RowReader(engine, attempt)
+        self._reader = RowReader(engine, attempt, is_lost)
         self._scan: Iterator[list[bytes]] | None = self._slot_set.scan(engine)
         self._unscanned: set[bytes] = set()  # ids of collections whose pages need a scan
         self._queue: dict[bytes, None] = {}  # the keys of the current scan step or pass

@@ -14,6 +14,7 @@ from respkv.shard.migration.dropper import Dropper
 from respkv.shard.migration.sender import Sender
 from respkv.shard.migration.throttle import Throttle
 from respkv.shard.protocol.migration import AdoptEpoch, Cancel, request_args
+from respkv.shard.replica.repair import Repair
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.migration import is_recreated
 
@@ -58,7 +59,7 @@ class Mover:
     """Copies and drops the slots of one shard. It is idle unless this node leads the shard.
 
     `handle_of` returns the handle of another shard, or None. `wake` schedules a call of `resume`. `announce_stall` is
-    called before a read that may block the event loop.
+    called before a read that may block the event loop. `repair` returns that of the local replica.
     """
 
     def __init__(
@@ -67,7 +68,9 @@ class Mover:
         handle_of: Callable[[int], ShardHandle | None],
         wake: Callable[[], None],
         announce_stall: Callable[[], None],
+        repair: Callable[[], Repair],
     ) -> None:
+        self._repair = repair
         self._handle = handle
         self._handle_of = handle_of
         self._wake = wake
@@ -159,7 +162,9 @@ class Mover:
     def _send(self, move: Move, machine: Machine) -> None:
         if self._sender is None:
             target, new_attempt = partial(self._handle_of, move.target), partial(self._new_attempt, move.id)
-            self._sender = Sender(machine, move.slots, target, new_attempt, self._announce_stall, self._throttle)
+            self._sender = Sender(
+                machine, move.slots, target, new_attempt, self._announce_stall, self._throttle, self._repair()
+            )
             self._sender_for = move, machine
         self._sender.tick()
 

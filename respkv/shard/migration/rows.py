@@ -7,6 +7,7 @@ the target has a large string or document, it gets only the deltas, until the so
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from copy import copy
 from hashlib import blake2b
 
@@ -17,7 +18,9 @@ from respkv.keyspace.values import JSON, STRING, TREE_FLAG
 from respkv.shard.protocol.migration import Chunk, Row
 from respkv.storage import delta
 from respkv.storage.engine import LargeValueReader, Reader
-from respkv.storage.record import TOMBSTONE, Record
+from respkv.storage.errors import Damaged
+from respkv.storage.record import MARKER, MARKER_VALUE, TOMBSTONE, Record
+from respkv.storage.unreadable import is_marker_error
 
 
 class StringStream:
@@ -44,15 +47,18 @@ class StringStream:
 class RowReader:
     """Reads the applied state of `engine` for `attempt`. Its methods raise `Damaged` if a record is corrupt.
 
+    A marker is copied like any other record if `is_lost` says that no replica has the value of its key.
+
     Attributes:
         staged_ids: the target's id for each large collection whose root has been read, by the source's id.
         new_collections: the id and highest page number of those whose pages the caller has yet to look up.
     """
 
-    def __init__(self, engine: Reader, attempt: CopyAttempt) -> None:
+    def __init__(self, engine: Reader, attempt: CopyAttempt, is_lost: Callable[[bytes], bool]) -> None:
         self.staged_ids: dict[bytes, bytes] = {}
         self.new_collections: list[tuple[bytes, int]] = []
         self._engine = engine
+        self._is_lost = is_lost
         self._salt = b"%d %d %d" % (attempt.migration, attempt.term, attempt.counter)
         self._streamed: dict[bytes, int | None] = {}  # the base version of each large value that the target has
 
@@ -76,17 +82,25 @@ class RowReader:
             self._streamed.pop(key, None)
         engine = self._engine
         bucket = engine.bucket_of(key)
-        records = [] if engine.is_short(key) else engine.versions(key, bucket)
-        if not records:
-            records = [engine.get(key, bucket) or Record(TOMBSTONE, 0, b"")]
+        records = self._records(key, bucket)
         if bucket == PAGES_BUCKET:
             collection_id, number = parse_page_key(key)
             key = page_key(self.staged_ids[collection_id], number)
-        elif records[0].type & TREE_FLAG and records[0].type != TYPE:
+        elif records[0].type & TREE_FLAG and records[0].type not in (TYPE, MARKER):
             return self._root_rows(key, records)
         elif records[0].type == JSON and self._may_follow_by_deltas(records[0]):
             self._streamed[key] = engine.base_version(key)
         return [(key, *record) for record in records]
+
+    def _records(self, key: bytes, bucket: int) -> list[Record]:
+        engine = self._engine
+        try:
+            records = [] if engine.is_short(key) else engine.versions(key, bucket)
+            return records or [engine.get(key, bucket) or Record(TOMBSTONE, 0, b"")]
+        except Damaged as corruption:
+            if not (is_marker_error(engine, corruption) and self._is_lost(key)):
+                raise
+        return [Record(MARKER, engine.stored_expiry(key) or 0, MARKER_VALUE)]
 
     # -- large collections
 

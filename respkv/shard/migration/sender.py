@@ -20,6 +20,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.copy import SlotCopy
 from respkv.shard.migration.throttle import Throttle
 from respkv.shard.protocol.migration import ACCEPTED, NOT_YET, STAGE_OP, Import, request_args
+from respkv.shard.replica.repair import Repair
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
 
@@ -35,7 +36,7 @@ class Sender:
     """Copies `slots` from `machine`, the state machine of the source's leader, until it is closed.
 
     `target` returns the target's handle, or None to pause the copy. `new_attempt` returns a copy attempt above all
-    earlier ones.
+    earlier ones. `repair` is that of the source's replica.
 
     Attributes:
         copy: the current attempt, if any.
@@ -49,6 +50,7 @@ class Sender:
         new_attempt: Callable[[], CopyAttempt],
         announce_stall: Callable[[], None],
         throttle: Throttle,
+        repair: Repair,
     ) -> None:
         self.copy: SlotCopy | None = None
         self._problem = ""  # why the last request failed, or none can be sent
@@ -60,6 +62,7 @@ class Sender:
         self._new_attempt = new_attempt
         self._announce_stall = announce_stall
         self._throttle = throttle
+        self._repair = repair
         self._request: list[bytes] | None = None  # not acknowledged yet
         self._is_in_flight = False
         self._idle_ticks = self._backoff_ticks = 0
@@ -96,7 +99,9 @@ class Sender:
         copy = self.copy
         if copy is None or not self._is_current(copy):
             self.close()
-            copy = SlotCopy(self._machine.engine, self._new_attempt(), self._slots, self._announce_stall)
+            copy = SlotCopy(
+                self._machine.engine, self._new_attempt(), self._slots, self._announce_stall, self._repair.keys.is_lost
+            )
             self.copy = self._machine.migration.copy = copy
             self._request, self._is_in_flight = request_args(Import(copy.attempt, self._slots)), False
         self._idle_ticks += 1
@@ -124,6 +129,7 @@ class Sender:
                 self._request = request_args(copy.next_part())
             except (Damaged, OSError) as error:
                 self.close()
+                self._repair.prepare_copy()
                 self._problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS
                 return
         self._is_in_flight, self._idle_ticks = True, 0

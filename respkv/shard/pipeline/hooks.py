@@ -56,6 +56,8 @@ class ServerHooks:
     """Called before the event loop may block. Extends the election timeout of every shard that this node leads."""
     needed_by_archivers: Callable[[int], int | None]
     """Given the index of the log base, returns the index after which entries are kept for a backup, or None."""
+    may_mark: Callable[[], bool]
+    """Returns whether the cluster version allows markers for unreadable keys (`respkv.storage.unreadable`)."""
 
     # Passed on to the state machine; see `MachineSettings`.
     script_server: ScriptServer

@@ -442,7 +442,7 @@ class InFlightBatches:
     def halted(self) -> None:
         """Handles a replica that has halted, so that the outcomes of the batches in flight will not reach its log."""
         self._advance(self.forwards.values(), _ON_HALT)
-        self.lose_log("this node's disk is full")
+        self.lose_log("this node's replica applies no entries")
 
     def lose_log(self, reason: str) -> None:
         """Stops relying on the local Raft log for the outcomes of batches in flight, as it was replaced or removed.

@@ -88,7 +88,7 @@ class LeaderRole:
 
     `set_busy` is called with a rule that rejects commands with BUSY while a long script runs, and with None afterwards.
     `stepped_down` is called when this node has stopped leading, before its queues of blocked clients (BLPOP and
-    similar) are cleared.
+    similar) are cleared. `has_intact_copy` is that of `ShardHandle`.
     """
 
     def __init__(
@@ -106,6 +106,7 @@ class LeaderRole:
         wake: Callable[[], None],
         set_busy: Callable[[Restriction | None], None],
         stepped_down: Callable[[], None],
+        has_intact_copy: Callable[[Damaged], bool],
     ) -> None:
         self.proposed = 0
         self._group = group
@@ -122,6 +123,8 @@ class LeaderRole:
         self._wake = wake
         self._set_busy = set_busy
         self._stepped_down = stepped_down
+        self._has_intact_copy = has_intact_copy
+        self._rewrite: Callable[[], Columns | None] | None = None
         self._led_in = -1  # the term in which this node leads, or -1
         self._acknowledged = 0  # the last entry that was acknowledged but is not yet applied
         self._needs_corrupt_record = False  # the next commands need a record that is corrupt here; leadership must move
@@ -153,15 +156,18 @@ class LeaderRole:
         if reads.waiting:
             reads.serve(group)
         is_reserved = self._hooks.participant.advance()
-        if self.has_waiting_writes and not is_reserved and group.transferring is None and self._may_propose():
-            inflight.close(batcher)
-            self._propose()
+        if self.has_waiting_writes and not is_reserved and group.transferring is None:
+            if self._rewrite is not None:
+                self._propose_rewrite(self._rewrite)
+            elif self._may_propose():
+                inflight.close(batcher)
+                self._propose()
         group.feed()
         return True
 
     @property
     def has_waiting_writes(self) -> bool:
-        return bool(self._batcher.callers or self._inflight.queue)
+        return bool(self._batcher.callers or self._inflight.queue or self._rewrite)
 
     @property
     def running_batches(self) -> list[ClientBatch]:
@@ -187,6 +193,7 @@ class LeaderRole:
     def _change_role(self, leads_in: int) -> None:
         """Discards the earlier leader state. `leads_in` is the term in which this node leads, or -1."""
         has_led, self._led_in, self._needs_corrupt_record = self._led_in >= 0, leads_in, False
+        self._rewrite = None
         self.abandon_execution()
         if has_led:
             self._stepped_down()
@@ -260,7 +267,9 @@ class LeaderRole:
         group = self._group
         if not group.leader:
             group.apply_committed()
-        while group.applied < acknowledged <= group.commit:  # a failure of the storage lowers the commit index
+        while (
+            not group.is_apply_paused and group.applied < acknowledged <= group.commit
+        ):  # a failure of the storage lowers the commit index
             group.apply_committed()
         if acknowledged and (self.has_waiting_writes or self._is_in_round):
             self._wake()
@@ -364,6 +373,22 @@ class LeaderRole:
         if result is not None:
             self._proposed(index, now_ms, [], None if is_large else columns, result)
 
+    def rewrite(self, read_records: Callable[[], Columns | None]) -> None:
+        """Proposes stored records again, to repair other replicas. That entry goes ahead of the waiting batches.
+
+        `read_records` is called once the whole log is applied, so that the records are current.
+        """
+        self._rewrite = read_records
+        self._wake()
+
+    def _propose_rewrite(self, read_records: Callable[[], Columns | None]) -> None:
+        group = self._group
+        if group.readable and group.applied == group.log.last_index and not group.appending:
+            self._rewrite = None
+            if (columns := read_records()) is not None:
+                self.propose_records(self._machine.next_timestamp_ms(), [], columns, None)
+            self._wake()
+
     def _needs_execution(self, batch: ClientBatch) -> bool:
         """Whether `batch` has commands other than plain SETs, or overwrites a key on which clients are blocked.
 
@@ -417,6 +442,7 @@ class LeaderRole:
         Once a script has run past the busy threshold, the queued batches fail with BUSY instead.
         """
         batcher, now = self._batcher, self._batcher.now()
+        self._needs_corrupt_record = False  # it may have been repaired, or be corrupt on the other replicas too
         if not self.is_suspended:
             return
         script, busy_s = self._machine.scripts.running, self._machine.settings.busy_s
@@ -530,10 +556,10 @@ class LeaderRole:
     def _on_corruption(self, batches: list[ClientBatch], hit: CommandHitCorruption) -> None:
         """Handles a command that has read a corrupt record from the disk.
 
-        A shard with other replicas requeues the batches until leadership has moved to an intact replica. Otherwise the
-        command fails, and the other commands run again.
+        The batches are requeued until leadership has moved to a replica that has the record intact. If there is none,
+        the command fails, and the other commands run again.
         """
-        if self._leadership.is_replicated:
+        if self._has_intact_copy(hit.corruption):
             self._needs_corrupt_record = True
             self._inflight.put_back(batches)
         else:

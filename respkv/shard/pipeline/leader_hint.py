@@ -86,7 +86,7 @@ class LeaderHint:
 
     def _is_current(self, group: Group) -> bool:
         """Whether a replica that does not lead can expect to receive the leader's entries without delay."""
-        if group.follower.is_behind:
+        if group.follower.is_behind or group.is_apply_paused:
             return False
         if not self._has_changed:
             return True

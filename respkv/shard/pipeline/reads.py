@@ -171,6 +171,7 @@ class Reads:
         *,
         send: Send,
         wake: Callable[[], None],
+        has_intact_copy: Callable[[Damaged], bool],
     ) -> None:
         self.waiting: list[Read] = []
         self.asked: _InFlight | None = None
@@ -182,6 +183,7 @@ class Reads:
         self._backlog = backlog
         self._send = send
         self._wake = wake
+        self._has_intact_copy = has_intact_copy
         self._large_reads = LargeReads(self._on_corruption)
         self._asked_at = float("-inf")
 
@@ -251,8 +253,8 @@ class Reads:
         self._wake()
 
     def _on_corruption(self, read: Read, corruption: Damaged) -> None:
-        """Requeues a read of corrupt data until an intact replica leads, or fails it if there is no other replica."""
-        if self._leadership.is_replicated:
+        """Requeues a read of corrupt data until an intact replica leads, or fails it if there is none."""
+        if self._has_intact_copy(corruption):
             self.waiting.append(read)
         else:
             read.answer(errors.corrupt_value(str(corruption)))

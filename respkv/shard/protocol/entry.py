@@ -29,7 +29,7 @@ from respkv.raft import chunking
 from respkv.reply_limit import ELEMENT_BYTES, size_of
 from respkv.shard.protocol.runs import Puts
 from respkv.storage.batch import Columns
-from respkv.storage.record import HEADER_BYTES, OVERHEAD_BYTES, TRAILER_BYTES
+from respkv.storage.record import DELETING_TYPES, HEADER_BYTES, MARKER, OVERHEAD_BYTES, TRAILER_BYTES, Record
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 FORMAT: Final = 2
@@ -140,6 +140,28 @@ def rows_of(columns: Columns) -> Iterator[Row]:
     for bucket, key, size, field in zip(columns.buckets, columns.keys, columns.sizes, fields, strict=True):
         yield Row(bucket, key, field, records[start : start + size])
         start += size
+
+
+def records_in_log(log: list[tuple[bytes, int, int]], applied: int, key: bytes) -> list[Record]:
+    """Returns the base and the deltas that the stored `key` has at index `applied`, if a Raft log has all of them."""
+    found: list[Record] = []
+    for index in range(applied, log[0][1], -1):
+        command = log[index - log[0][1]][0]
+        if command[0] == 0 and not is_entry(command):  # an entry of version 0.1.0 does not name the keys that it writes
+            break
+        if command[0] != chunking.LAST and key not in command:
+            continue
+        try:
+            entry = entry_at(log, index)
+        except ValueError:
+            break
+        for row in reversed([] if entry is None else [row for row in rows_of(entry[1]) if row.key == key]):
+            if row.field in DELETING_TYPES:
+                return []
+            found.append(Record(row.encoded[0], row.field, row.value))
+            if row.field >= 0:
+                return [] if found[-1].type == MARKER else found[::-1]
+    return []
 
 
 def encode_replies(replies: list[Any], tunables: Tunables = DEFAULT_TUNABLES) -> bytes:

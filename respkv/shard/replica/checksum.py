@@ -11,25 +11,31 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from hashlib import sha1
+from pathlib import Path
 from typing import Final
 
 from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import FrozenView
 from respkv.storage.errors import Damaged
+from respkv.storage.record import MARKER
+from respkv.storage.unreadable import marker_error
 from respkv.system.threads import Worker
 
 _HEAD: Final = struct.Struct("<IBq")  # key length, type, expiry in ms
 _CHECKSUM_BYTES: Final = 20
+_CORRUPT: Final = "its data files are corrupt"
 
 
 class Checksum:
     """The checksum (`value`) and the number of keys (`keys`) of a frozen view.
 
-    Both are final once the iterator `steps` is exhausted. Each step reads one chunk of a value.
+    Both are final once the iterator `steps` is exhausted. Each step reads one chunk of a value, and raises
+    `Damaged` if that is unreadable. `path` is the data directory.
     """
 
-    def __init__(self, view: FrozenView) -> None:
+    def __init__(self, view: FrozenView, path: Path = Path()) -> None:
         self.keys = 0
+        self._path = path
         self.steps = self._compute(view)
         self._total = 0
 
@@ -39,6 +45,8 @@ class Checksum:
 
     def _compute(self, view: FrozenView) -> Iterator[None]:
         for key, record_type, expire_ms, chunks in view:
+            if record_type == MARKER:
+                raise marker_error(self._path, key)
             hashed = sha1(_HEAD.pack(len(key), record_type, expire_ms) + key, usedforsecurity=False)
             for chunk in chunks:
                 hashed.update(chunk)
@@ -75,7 +83,11 @@ class ChecksumJob:
 
         That normally happens just before the next entry is applied, but an idle shard has no next entry.
         """
-        if self.checksum is None and not self.is_done and self.replica.group.applied >= self._index:
+        if self.replica.repair.discard.need is not None:
+            self.finish("it is waiting to discard its files")
+        elif self.replica.repair.replacement.corruption is not None:
+            self.finish(_CORRUPT)
+        elif self.checksum is None and not self.is_done and self.replica.group.applied >= self._index:
             self._freeze()
 
     def _before_apply(self, index: int) -> None:
@@ -93,7 +105,7 @@ class ChecksumJob:
         except OSError as error:
             self.finish(f"it cannot open its data files: {error.strerror}")
         else:
-            self.checksum = Checksum(self._view)
+            self.checksum = Checksum(self._view, engine.path)
 
     def advance(self, budget_s: float) -> None:
         """Continues computing the checksum for about `budget_s` seconds."""
@@ -105,7 +117,8 @@ class ChecksumJob:
                 if now() >= deadline:
                     return
         except Damaged:  # the engine has reported it to the replica, which repairs itself
-            self.finish("its data files are corrupt")
+            self.replica.maintenance.scrub()  # the rest of the data may not be compared
+            self.finish(_CORRUPT)
         except OSError as error:
             self.finish(f"it cannot read its data files: {error.strerror}")
         else:

@@ -29,7 +29,8 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.repair import CANNOT_REPAIR, QUARANTINE_SUFFIX, StartError, quarantine_directory
+from respkv.shard.replica.errors import CANNOT_REPAIR, StartError
+from respkv.shard.replica.quarantine import QUARANTINE_SUFFIX, quarantine_directory
 from respkv.storage.engine import Engine
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -107,7 +108,7 @@ def open_journal(
             log.info("journal_salvaged", missing_entries=sum(len(each.missing) for each in journal.logs.values()))
         return journal
     stored_map = map_store.read(config.dir)
-    quarantine_directory(directory, config.disk_headroom_bytes, disk, clock)
+    quarantine_directory(directory, disk, clock)
     if stored_map is not None:  # the configuration cannot replace it
         make_directory(directory, disk)
         map_store.write(config.dir, stored_map, disk)

@@ -8,6 +8,7 @@ while that cause persists, so the next leader has to know the cause:
 | ------------------------------------- | ----------------------------- | ----------------------------------- |
 | the node is degraded                  | `Group.degraded`              | `respkv.server.limits.degradation`  |
 | shard 0's leader cannot reach a shard | `worse_connected`, `unready`  | `respkv.server.limits.connectivity` |
+| the replica is corrupt                | `corrupt`                     | `respkv.shard.replica.repair`       |
 | the node is shutting down             | `Elections.stopping_peers`    | `prepare_shutdown`                  |
 | the replica is being removed          | the shard's target replicas   | `respkv.raft.reconfiguration`       |
 
@@ -43,12 +44,14 @@ class LeaderTransfers:
     Attributes:
         unready: the nodes that report that placement must not give them the shard (`Report.unready`).
         worse_connected: the nodes that lack a link which this node has.
+        corrupt: the nodes whose replicas are waiting for a repair.
     """
 
     def __init__(self, shard: Shard, node: str, group: Group, handle: ShardHandle, role: LeaderRole) -> None:
         self.placement = Placement(shard.replicas, handle.tunables)
         self.unready: set[str] = set()
         self.worse_connected: set[str] = set()
+        self.corrupt: set[str] = set()
         self._shard = shard
         self._node = node
         self._group = group
@@ -136,12 +139,12 @@ class LeaderTransfers:
             self._group.transfer(target)
         return target is not None
 
-    def start_or_retry(self) -> None:
+    def start_or_retry(self, to: str) -> None:
         """Works like `start`, unless a transfer is in progress or this was tried within the last `RETRY_S`."""
         now = self._now()
         if now >= self._retry_at and self._group.transferring is None:
             self._retry_at = now + RETRY_S
-            self.start()
+            self.start(to)
 
     def prepare_shutdown(self) -> None:
         """Stops campaigning and transfers leadership. Call it again if this replica still becomes the leader."""
@@ -159,7 +162,8 @@ class LeaderTransfers:
 
     def _is_fit(self, name: str) -> bool:
         """Whether node `name` can take over without delay, and would keep the leadership."""
-        return self._may_lead(name) and name not in self._group.degraded and self._has_caught_up(name)
+        is_healthy = name not in self._group.degraded and name not in self.corrupt
+        return self._may_lead(name) and is_healthy and self._has_caught_up(name)
 
     def _has_caught_up(self, name: str) -> bool:
         """A follower can need a snapshot although it lags by few entries, if those are large."""

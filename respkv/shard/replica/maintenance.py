@@ -28,13 +28,14 @@ from respkv.system.threads import Worker
 
 KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
 ARCHIVE_TIMES_MAX = 4  # the same for a lagging archiver; less, so that snapshot transfers have room
+SCRUB_EVERY_S = 6 * 3600  # a lost key makes comparisons fail, and they are then repeated every hour
 RELEASE_ENTRIES = 50_000  # per pass, of those that were kept for an archiver: trimming millions would block the loop
 
 
 class ReplicaMaintenance:
     """Maintains one replica's storage engine and its Raft group's part of the journal.
 
-    `on_corruption` is called when corruption is found. `fatal` is called for any other error, after which the disk
+    Corruption is passed to the engine's `on_damage`. `fatal` is called for any other error, after which the disk
     cannot be trusted. `trimmable(index)` returns how far, up to `index`, the log may be trimmed without removing
     entries that the receiver of a snapshot still needs. `needed_by_archivers` is that of `ServerHooks`.
     """
@@ -47,7 +48,6 @@ class ReplicaMaintenance:
         journal: Journal,
         *,
         worker: Worker,
-        on_corruption: Callable[[Damaged], None],
         fatal: Callable[[BaseException], None],
         trimmable: Callable[[int], int],
         needed_by_archivers: Callable[[int], int | None],
@@ -62,14 +62,13 @@ class ReplicaMaintenance:
         self._worker = worker
         self._now = group.clock.now
         self._tunables = engine.tunables
-        self._on_corruption = on_corruption
         self._fatal = fatal
         self._trimmable = trimmable
         self._needed_by_archivers = needed_by_archivers
         self._held_after: int | None = None  # the index after which entries are kept for an archiver
         self._synced_at = self._now()
         self._synced_bytes = self._seen_bytes = engine.written_bytes
-        self._verified_at = float("-inf")
+        self._verified_at = self._scrubbed_at = float("-inf")
         self._stored_by_all = 0  # the index up to which all members have the log
         self._candidate: tuple[float, int] | None = None  # a time, and the index that was replicated by then
 
@@ -77,6 +76,11 @@ class ReplicaMaintenance:
     def recently_verified(self) -> bool:
         """Whether all files passed verification within the last `snapshot_verified_for_s`."""
         return self._now() - self._verified_at < self._tunables.snapshot_verified_for_s
+
+    def scrub(self) -> None:
+        """Verifies all files in the next pass, unless this was requested within the last `SCRUB_EVERY_S`."""
+        if self._now() - self._scrubbed_at >= SCRUB_EVERY_S:
+            self._scrubbed_at, self.verify_requested = self._now(), True
 
     def expire_verification(self) -> None:
         """Makes the next snapshot wait for a new verification."""
@@ -116,7 +120,7 @@ class ReplicaMaintenance:
                 await self._step(engine, task)
         except Damaged as corruption:
             if engine is self.engine:
-                self._on_corruption(corruption)
+                engine.on_damage(corruption)
         except Exception as error:  # noqa: BLE001 - after any error the disk cannot be trusted
             if engine is self.engine:
                 self._fatal(error)

@@ -1,94 +1,237 @@
-"""Recovery from corrupt or missing files: the replica quarantines them, starts empty, and is refilled by the others.
+"""How a replica recovers from corrupt or missing files. A record is lost only if it is corrupt on every replica.
 
-- `respkv.shard.replica.journal_opening` handles a corrupt or missing journal.
-- Data files that are corrupt, missing or older than the oldest entry in the journal make that replica a learner. If
-  corruption is found while running, the replica discards its data as soon as another replica leads, or immediately if
-  the corruption prevents an entry from being applied.
+| what is corrupt                           | the replica                                      | module            |
+| ----------------------------------------- | ------------------------------------------------ | ----------------- |
+| a record whose key is known               | votes, and gets that key through the log         | `key_repair`      |
+| data whose keys are unknown               | votes, and replaces its files with a snapshot    | `replacement`     |
+| data that cannot be opened, or is missing | quarantines it, and is refilled as a learner     | `store`           |
+| the journal                               | loses what it cannot recover of its Raft state   | `journal_opening` |
 
-`respkv.raft.rejoin` explains these states, and why no acknowledged write is lost. A shard with only one replica cannot
-be refilled; the node then refuses to start and reports the file and offset.
-
-A quarantined directory is renamed to `<name>.damaged-<seconds>`. Only the latest copy of each is kept, and only if the
-disk has room.
+No repair deletes files before their replacement has been verified, with the one exception in `discard`. Files that may
+hold the last copy of a record are kept in a quarantine (`quarantine`). `respkv.raft.rejoin` explains why a learner
+loses no acknowledged write. A shard's only replica cannot be refilled; if its data cannot be opened, the node refuses
+to start and reports the file and offset.
 """
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Callable
+from functools import partial
+from itertools import islice
 from pathlib import Path
+from typing import Final
 
 import structlog
 
-from respkv.fileio.disk import Disk, is_last
-from respkv.fileio.removal import list_entries, remove_tree
-from respkv.system.clock import Clock
+from respkv.cluster.comparison import Comparison
+from respkv.cluster.map import REPAIR_VERSION
+from respkv.raft.group import Group
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.replica.discard import Discard, Need, is_passed_by_all
+from respkv.shard.replica.key_repair import KeyRepair
+from respkv.shard.replica.leader_transfer import LeaderTransfers
+from respkv.shard.replica.quarantine import DELETE_PAUSE_S, quarantines_of, size_of
+from respkv.shard.replica.replacement import Condition, Replacement
+from respkv.shard.replica.store import ReplicaStore
+from respkv.storage.engine import Engine
+from respkv.storage.errors import Damaged
+from respkv.storage.unreadable import is_corrupt, is_readable, mark
+from respkv.system.threads import Worker
 
 log = structlog.get_logger()
 
-QUARANTINE_SUFFIX = ".damaged-"
-FREE_STEP_BYTES = 4 << 20
-CANNOT_REPAIR = (
-    "The node cannot repair its data. Keep the directory and check the disk; if no other node has the data, restore a"
-    " backup."
-)
+RECORDED_KEYS_MAX: Final = 1000
+_BLOCKED_REMEDY: Final = "overwrite or delete the lost keys that `respkv status` names, or run `respkv change upgrade`"
 
 
-class StartError(Exception):
-    """The node cannot start with its data. The message explains why."""
+class Repair:
+    """Chooses and coordinates the repairs of one replica.
 
-
-def delete_directory(path: Path, disk: Disk, pause: Callable[[], None] = lambda: None) -> None:
-    """Durably deletes the directory `path` and everything in it, if it exists. Raises OSError.
-
-    Freeing all blocks of a large file at once stalls other syncs on the disk, so it calls `pause` after each
-    `FREE_STEP_BYTES`.
+    Args:
+        engine: returns the replica's current storage engine.
+        start_over: empties the replica, whose new engine comes from the given function.
+        on_error: handles a disk error.
     """
-    if not path.exists():
-        return
-    for entry in list_entries(path):
-        if entry.is_dir() and not entry.is_symlink():
-            delete_directory(entry, disk, pause)
-        elif not entry.is_symlink() and entry.stat().st_size > FREE_STEP_BYTES:
-            _delete_in_steps(entry, disk, pause)
+
+    def __init__(
+        self,
+        group: Group,
+        handle: ShardHandle,
+        store: ReplicaStore,
+        transfers: LeaderTransfers,
+        hooks: ServerHooks,
+        *,
+        engine: Callable[[], Engine],
+        start_over: Callable[[Callable[[], Engine]], None],
+        worker: Worker,
+        on_error: Callable[[BaseException], None],
+    ) -> None:
+        self.keys = KeyRepair(group, handle, transfers, engine=engine, announce_stall=hooks.announce_stall)
+        self.replacement = Replacement(group, transfers)
+        self.discard = Discard(group)
+        self.may_mark = hooks.may_mark
+        self._group = group
+        self._handle = handle
+        self._store = store
+        self._transfers = transfers
+        self._engine = engine
+        self._start_over = start_over
+        self._worker = worker
+        self._on_error = on_error
+        self._logged_files: set[str] = set()
+        self._is_blocking_copy = self._is_deleting = False
+        self._refused_index = 0  # of the last snapshot that did not fit
+        self._recorded = store.read_unreadable()
+        self._listed_at = 0.0  # when the quarantines were last listed
+        self._review_quarantines()
+
+    def start(self, found: list[Damaged]) -> None:
+        """Repairs the corruption that was `found` while the replica started, and what a restart has interrupted."""
+        for corruption in found:
+            self.on_corruption(corruption)
+        for key in self._recorded:
+            is_readable(self._engine(), key)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the replica is known to be corrupt, or has unreadable keys."""
+        return self.replacement.corruption is not None or bool(self.keys.unreadable)
+
+    # -- finding corruption
+
+    def on_corruption(self, corruption: Damaged) -> None:
+        """Handles corruption that the storage engine has found. Only the first in each file is logged."""
+        if self.replacement.corruption is not None:  # a rebuild, in another thread, gets no further than this
+            return
+        starts_repair = not self.is_needed
+        if corruption.key is not None:
+            if not self.keys.add(corruption.key):
+                return
+        elif corruption.file in self._engine().corrupt_files:  # the engine finds the keys, if there are any
+            starts_repair = False
         else:
-            disk.unlink(entry)
-    if not path.is_symlink() and not path.is_mount():
-        disk.remove_dir(path)
-    disk.sync_dir(path if path.exists() else path.parent)
+            self.replacement.require(corruption, Condition.CORRUPT)
+            self._logged_files.clear()
+        self._handle.avoid_plain_reads(self.is_needed)
+        if starts_repair or corruption.file.name not in self._logged_files:
+            self._logged_files.add(corruption.file.name)
+            self._store.report_corruption(corruption, starts_repair=starts_repair)
 
+    def on_stuck(self, corruption: Damaged) -> None:
+        """Handles corruption that keeps the replica from applying the next entry."""
+        self.replacement.require(corruption, Condition.STUCK)
+        self._group.resign()
+        self.pause_applying(True)
 
-def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
-    try:
-        fd = disk.open(path)
-    except OSError:  # the file is read-only, or no descriptor is free
-        disk.unlink(path)
-        return
-    try:
-        disk.unlink(path)
-        size_bytes = os.fstat(fd).st_size
-        while size_bytes and is_last(fd):  # an export or a hard link may still need the content
-            size_bytes = max(0, size_bytes - FREE_STEP_BYTES)
-            disk.truncate(fd, size_bytes)
-            pause()
-    finally:
-        disk.close(fd)
+    def pause_applying(self, is_replacing: bool) -> None:
+        """Keeps the data as it is while it `is_replacing`, since a rebuild reads it, and while the replica is stuck."""
+        is_paused = is_replacing or self.replacement.condition is Condition.STUCK
+        if is_paused != self._group.is_apply_paused:
+            self._group.pause_applying(is_paused)
+            if is_paused:
+                self._handle.halted()
 
+    def has_intact_copy(self, corruption: Damaged) -> bool:
+        """On the leader, returns whether a replica that could take over may have the corrupt data intact."""
+        if self.replacement.corruption is not None:
+            return self.replacement.successor() is not None
+        return corruption.key is not None and self.keys.has_intact_copy(corruption.key)
 
-def quarantine_directory(path: Path, headroom_bytes: int, disk: Disk, clock: Clock) -> None:
-    """Quarantines the directory `path`, or deletes it if the disk has no room for a second copy.
+    def on_replaced(self, unreadable: list[bytes]) -> None:
+        """Handles new data, in which the keys `unreadable` have markers."""
+        if self.replacement.corruption is not None and self._group.votes:
+            log.info("replica_repaired", shard=self._group.shard, index=self._group.applied, term=self._group.term)
+        self.replacement.complete()
+        self.discard.cancel()
+        self.keys.unreadable.clear()
+        self.pause_applying(False)
+        self._review_quarantines()
+        for key in unreadable:
+            self.keys.add(key)
 
-    That room must include `headroom_bytes` of spare space. Raises OSError.
-    """
-    for older in path.parent.glob(f"{path.name}{QUARANTINE_SUFFIX}*"):
-        remove_tree(older)
-    size = sum(file.stat().st_blocks * 512 for file in path.rglob("*") if file.is_file())
-    quarantined = path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{int(clock.unix_s())}")
-    disk.rename(path, quarantined)
-    disk.sync_dir(path.parent)
-    if shutil.disk_usage(path.parent).free < size + headroom_bytes:
-        log.warning("damaged_files_removed", path=str(path), bytes=size, reason="no room on the disk to keep them")
-        remove_tree(quarantined)
-    else:
-        log.warning("damaged_files_kept", path=str(quarantined), bytes=size)
+    def maintain(self) -> None:
+        """Follows the state of the repairs. Call it about once a second."""
+        group, leader = self._group, self._group.leader_id
+        self._transfers.corrupt = self.keys.askers | self.replacement.peers.keys()
+        self._handle.avoid_plain_reads(self.is_needed)
+        if self.is_needed and leader not in (None, group.id) and 0 < self._handle.peer_version(leader) < REPAIR_VERSION:
+            self.discard.require(self.discard.need or Need.DATA)
+        elif self.discard.need is Need.DATA or (not self.is_needed and group.applied >= self._refused_index):
+            self.discard.cancel()
+        keys = sorted(islice(self.keys.unreadable, RECORDED_KEYS_MAX))
+        if keys != self._recorded and min(len(keys), len(self._recorded)) < RECORDED_KEYS_MAX:
+            self._recorded = keys
+            self._store.write_unreadable(keys)
+
+    # -- copying the data
+
+    def prepare_copy(self) -> bool:
+        """On a leader that has to send a snapshot or slots, returns whether none of its files is known to be corrupt.
+
+        A corrupt file is not rewritten while it holds unreadable keys. Those that no replica can supply now are
+        therefore given markers, and the file is kept in a quarantine.
+        """
+        engine, keys = self._engine(), list(self.keys.unreadable)
+        if not engine.corrupt_files:
+            self._is_blocking_copy = False
+            return True
+        is_between_entries = self._group.applied == self._group.commit
+        if keys and is_between_entries and not any(map(self.keys.may_be_repaired, keys)):
+            self._mark(engine, keys)
+        return False
+
+    def _mark(self, engine: Engine, keys: list[bytes]) -> None:
+        if not self.may_mark():
+            if not self._is_blocking_copy:
+                log.error("copy_blocked", shard=self._group.shard, keys=len(keys), remedy=_BLOCKED_REMEDY)
+            self._is_blocking_copy = True
+        elif keys := [key for key in keys if is_corrupt(engine, key)]:
+            try:
+                self._store.keep(engine.corrupt_files)
+                mark(engine, keys)
+            except OSError as error:
+                self._on_error(error)
+            self._review_quarantines()
+
+    # -- giving up files
+
+    def on_no_space(self, index: int, size_bytes: int) -> None:
+        """Handles a snapshot at `index` that was refused for lack of space."""
+        available_bytes = self._store.available_bytes() + sum(map(size_of, quarantines := self._quarantines()))
+        self._refused_index = index
+        if quarantines and size_bytes <= available_bytes:
+            self.discard.require(Need.QUARANTINES)
+        elif self._engine().applied > 1 and size_bytes <= available_bytes + size_of(self._store.path):
+            self.discard.require(Need.ALL_FILES)
+
+    def on_compared(self, comparison: Comparison, requested_at: float) -> None:
+        """Gives up the files that a comparison, which began after the time `requested_at`, has made dispensable."""
+        need, quarantines = self.discard.permitted_by(comparison, requested_at), self._quarantines()
+        if need is Need.DATA:
+            self._start_over(self._store.quarantine)
+        elif need is Need.ALL_FILES:
+            self._start_over(self._store.delete)
+        elif need is Need.QUARANTINES:
+            self.discard.cancel()
+            self._delete(quarantines)
+        elif is_passed_by_all(comparison) and self._group.id in comparison.replicas and requested_at >= self._listed_at:
+            self._delete(quarantines[:-1])
+
+    def _review_quarantines(self) -> None:
+        self.discard.has_old_quarantines, self._listed_at = len(self._quarantines()) > 1, self._group.clock.now()
+
+    def _quarantines(self) -> list[Path]:
+        return [] if self._is_deleting else quarantines_of(self._store.path)
+
+    def _delete(self, quarantines: list[Path]) -> None:
+        def done(error: BaseException | None) -> None:
+            self._is_deleting = False
+            if error is None:
+                self._review_quarantines()
+            else:
+                self._on_error(error)
+
+        self._is_deleting, self.discard.has_old_quarantines = True, False
+        pause = partial(self._worker.sleep, DELETE_PAUSE_S)
+        self._worker.submit_slow(partial(self._store.delete_quarantines, quarantines, pause), done)

@@ -28,6 +28,7 @@ from respkv.raft.messages import (
     Introduce,
     Introduced,
     Invitation,
+    SnapshotMessage,
 )
 from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.snapshot import SnapshotReceiver
@@ -45,9 +46,11 @@ from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.loading import EngineLoader
 from respkv.shard.replica.maintenance import ReplicaMaintenance
 from respkv.shard.replica.membership import Membership, ShardProgress, prepare_start
+from respkv.shard.replica.repair import Repair
+from respkv.shard.replica.replacement import Condition
 from respkv.shard.replica.snapshots import RateLimit, Snapshots
 from respkv.shard.replica.space import SpaceGuard
-from respkv.shard.replica.store import ReplicaStore, configuration_record
+from respkv.shard.replica.store import ReplicaStore, configuration_record, remains_of
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Engine
@@ -93,7 +96,6 @@ class Replica:
         self.node = node
         self.handle = handle
         self.dirty = False
-        self.corruption: Damaged | None = None
         self._config = config
         self._journal = journal
         self._send = send
@@ -102,8 +104,10 @@ class Replica:
         self._clock = clock = handle.clock
         self._leader_change_log = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, clock.now())
         self._receiving_since = clock.now()  # when the last incoming snapshot began
+        self._offered_index = 0  # of the last incoming snapshot
         self._loader: EngineLoader | None = None  # set while a received snapshot is being loaded
         self._before_apply: Callable[[int], None] | None = None
+        self._early_corruption: list[Damaged] | None = []  # what is found before the replica can repair it
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
 
         known = prepare_start(journal.logs[shard.id], identity, shard.replicas if epoch == 1 else None, invitation)
@@ -120,11 +124,19 @@ class Replica:
         self.snapshots = Snapshots(group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used)
         self.maintenance: ReplicaMaintenance = self._make_maintenance(hooks)
         on_error = self.space.on_error
-        self.leader_role = handle.attach(group, machine, hooks, offload=worker.submit, fatal=on_error, pace=pace)
+        self.leader_role = handle.attach(
+            group,
+            machine,
+            hooks,
+            offload=worker.submit,
+            fatal=on_error,
+            has_intact_copy=self._has_intact_copy,
+            pace=pace,
+        )
         self.cleanup = GarbageCollector(handle, worker, fatal)
         self.transfers = LeaderTransfers(shard, node, group, handle, self.leader_role)
         self.receiver = SnapshotReceiver(
-            shard.id, store.incoming_path, disk, send, self._load_snapshot, store.available_bytes
+            shard.id, store.incoming_path, disk, send, self._load_snapshot, store.available_bytes, self._on_no_space
         )
         self.receiver.drop()  # a partial snapshot left by an earlier process
         self.voter_recovery = VoterRecovery(group, identity, send=send, repaired=handle.wake)
@@ -139,6 +151,19 @@ class Replica:
         self.membership.follow(shard.replicas, epoch)
         if invitation is not None:
             self.voter_recovery.on_invitation(invitation)
+        self.repair = Repair(
+            group,
+            handle,
+            store,
+            self.transfers,
+            hooks,
+            engine=lambda: self.engine,
+            start_over=self._start_over,
+            worker=worker,
+            on_error=on_error,
+        )
+        found, self._early_corruption = self._early_corruption, None
+        self.repair.start(found or [])
 
     def _make_store(self, disk: Disk, is_only_replica: bool) -> ReplicaStore:
         return ReplicaStore(
@@ -196,7 +221,6 @@ class Replica:
             self._config,
             self._journal,
             worker=self._worker,
-            on_corruption=self._on_corruption,
             fatal=self.space.on_error,
             trimmable=self.snapshots.trimmable,
             needed_by_archivers=hooks.needed_by_archivers,
@@ -267,10 +291,8 @@ class Replica:
     def _run(self, step: Callable[[], None]) -> None:
         try:
             step()
-        except Damaged:  # an entry cannot be applied here; `_on_corruption` was called
-            if self.store.is_only_replica:
-                raise
-            self._start_over()
+        except Damaged as corruption:  # an entry cannot be applied here
+            self.repair.on_stuck(corruption)
         except OSError as error:
             if not is_out_of_space(error):
                 raise
@@ -285,8 +307,9 @@ class Replica:
         self.voter_recovery.tick()
         self.membership.tick()
         self.snapshots.resume()
-        if self.corruption is not None and not self.store.is_only_replica:
-            self._prepare_repair()
+        if self.repair.replacement.corruption is not None:
+            self.repair.pause_applying(self.receiver.busy)
+            self.repair.replacement.tick()
 
     def receive(self, peer: str, fields: list[Any]) -> None:
         """Handles a Raft or snapshot message from the replica on `peer`.
@@ -311,12 +334,7 @@ class Replica:
         elif message.kind == SNAPSHOT_ACK:
             self.snapshots.acknowledged(peer, message)
         elif self.voter_recovery.voter_status <= VoterStatus.LEARNER:
-            if message.kind == SNAPSHOT_BEGIN:
-                self._receiving_since = self._clock.now()
-            try:
-                self.receiver.receive(peer, message, self.group.applied)
-            except OSError as error:
-                self._fatal(error)
+            self._receive_snapshot(peer, message)
 
     def link_up(self, peer: str) -> None:
         self.group.connected(peer)
@@ -366,7 +384,7 @@ class Replica:
             self._system_listeners[name](record)
 
     def _notify_system_listeners(self) -> None:
-        # A corrupt record is reported to `_on_corruption`, and this is called again when the replica is refilled.
+        # A corrupt record is reported to `_on_corruption`, and the listener is called when it has been repaired.
         with contextlib.suppress(Damaged):
             for name in self._system_listeners:
                 self._on_system(name, self.machine.db.system_record(name))
@@ -374,34 +392,24 @@ class Replica:
     # -- corruption
 
     def _on_corruption(self, corruption: Damaged) -> None:
-        """Handles the storage engine's first report of corrupt data. `tick` starts the repair."""
-        if self.corruption is None:
-            self.corruption = corruption
-            self.store.report_corruption(corruption)
-            self.handle.avoid_plain_reads()
+        if self._early_corruption is None:
+            self.repair.on_corruption(corruption)
+        else:
+            self._early_corruption.append(corruption)
 
-    def _prepare_repair(self) -> None:
-        """Repairs a corrupt replica: transfers its leadership away, and discards its data once another replica leads.
+    def _has_intact_copy(self, corruption: Damaged) -> bool:
+        return self.repair.has_intact_copy(corruption)
 
-        Until then its data may be needed.
-        """
-        group = self.group
-        if group.leader:
-            self.transfers.start_or_retry()
-        elif group.leader_id is not None and group.is_connected(group.leader_id):
-            self._start_over()
-
-    def _start_over(self) -> None:
-        """Moves the corrupt files aside and continues as an empty replica, which the leader will refill."""
+    def _start_over(self, open_empty: Callable[[], Engine] | None = None) -> None:
+        """Continues as an empty replica, which the leader will refill. By default the files are quarantined."""
         try:
             self._close_files(discard=True)
             self.group.start_over()
             self.voter_recovery.lost()
-            self._use(self.store.quarantine())
+            self._use((open_empty or self.store.quarantine)())
+            self.repair.on_replaced([])
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
-            return
-        self.corruption = None
 
     def _close_files(self, *, discard: bool = False) -> None:
         """Stops background work on the data files and closes the storage engine. `discard` skips the final sync."""
@@ -443,35 +451,69 @@ class Replica:
     # -- snapshots
 
     def send_snapshots(self) -> None:
-        """Starts and supervises the snapshot transfers that followers need."""
-        wanted = self.snapshots.supervise()
-        if not wanted:
+        """Starts and supervises the snapshot transfers that followers need.
+
+        Their checksums must have been verified recently, unless the files are known to be corrupt (`Replacement`).
+        """
+        replacement = self.repair.replacement
+        wanted = self.snapshots.supervise(replacement.peers)
+        if replacement.corruption is not None:
+            if self.group.leader and self._loader is None:
+                self._offer_or_rebuild(replacement.corruption, wanted)
+        elif wanted and self.repair.prepare_copy():
+            if self.maintenance.recently_verified:
+                self.snapshots.begin(wanted, self.engine)
+                self.maintenance.expire_verification()  # a new fault could otherwise fail one transfer after the other
+            else:
+                self.maintenance.verify_requested = True
+
+    def _offer_or_rebuild(self, corruption: Damaged, wanted: set[str]) -> None:
+        """On a corrupt leader, offers its files to the corrupt followers, or else rebuilds them if it has to."""
+        replacement = self.repair.replacement
+        self.snapshots.begin(replacement.take_offers(wanted), self.engine)
+        is_stuck = replacement.condition is Condition.STUCK
+        if self.snapshots.senders or not (wanted or is_stuck):
             return
-        if self._may_send_snapshot():
-            self.snapshots.begin(wanted, self.engine)
-            self.maintenance.expire_verification()  # otherwise a new fault could reach one replica after the other
-        else:
-            self.maintenance.verify_requested = True
+        if replacement.take_attempt_alone():
+            log.warning("replica_rebuilding", shard=self.shard.id)
+            self._receiving_since = self._clock.now()
+            self.receiver.reserve()
+            self._load_snapshot(self.engine.applied, self.engine.applied_term)
+        elif is_stuck and not self.group.nodes:
+            self._fatal(corruption)
 
     def _retention_used(self) -> float:
         return self.maintenance.retention_used()
 
-    def _may_send_snapshot(self) -> bool:
-        """Whether the data files may be sent as a snapshot.
+    @property
+    def _obsolete_index(self) -> int:
+        """The highest index at which a snapshot is of no use."""
+        return self.group.applied if self.repair.replacement.corruption is None else 0
 
-        Their checksums must have been verified recently. Files known to be corrupt are sent only if no other replica
-        can lead.
-        """
-        if self.corruption is not None:
-            return not any(map(self.group.may_lead, self.group.other_voters))
-        return self.maintenance.recently_verified
+    def _receive_snapshot(self, peer: str, message: SnapshotMessage) -> None:
+        if message.kind == SNAPSHOT_BEGIN:
+            self._receiving_since, self._offered_index = self._clock.now(), message.last_index
+        try:
+            self.receiver.receive(peer, message, self._obsolete_index)
+        except OSError as error:
+            self._fatal(error)
+        if self.repair.replacement.corruption is not None:
+            self.repair.pause_applying(self.receiver.busy)
+
+    def _on_no_space(self, size_bytes: int) -> None:
+        self.repair.on_no_space(self._offered_index, size_bytes)
 
     def _load_snapshot(self, index: int, term: int) -> bool:
         """Starts loading the received snapshot in a background thread, and returns True.
 
         Until it is loaded, the replica keeps its current data and takes part in Raft as it did during the transfer.
         """
-        open_engine = partial(self.store.open_incoming, index, term)
+        own = None
+        if self.repair.replacement.corruption is not None and self.group.log.term_at(index) == term:
+            self.repair.pause_applying(True)
+            self.maintenance.stop()
+            own = remains_of(self.engine, self.group.log, may_mark=self.repair.may_mark())
+        open_engine = partial(self.store.open_incoming, index, term, own)
         transfer_s = self._clock.now() - self._receiving_since
         self._loader = EngineLoader(self._worker, open_engine, self._on_loaded, transfer_s, self._clock)
         return True
@@ -484,7 +526,7 @@ class Replica:
                 if not isinstance(result, Damaged | EngineUnavailable) and not is_out_of_space(result):
                     raise result
                 self.receiver.refuse_install(str(result))
-            elif self.group.leader or result.applied <= self.group.applied:
+            elif self._is_obsolete(result):
                 self._discard(result)
                 self.receiver.refuse_install("the replica has caught up from the log")
             else:
@@ -492,6 +534,11 @@ class Replica:
                 self.receiver.report_install(is_done=True)
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
+
+    def _is_obsolete(self, loaded: Engine) -> bool:
+        if self.repair.replacement.corruption is not None:
+            return loaded.applied < self.engine.applied
+        return self.group.leader or loaded.applied <= self.group.applied
 
     def _discard(self, engine: Engine) -> None:
         """Closes a storage engine that was never used, and frees its key index in the background."""
@@ -508,12 +555,15 @@ class Replica:
         """Replaces the replica's data with the snapshot that `engine` has loaded."""
         self.cleanup.stop()
         self.maintenance.stop()
+        if self.group.leader:  # of corrupt data
+            self.group.resign()
         with self._deferring_deallocation():
             self._close_engine()
-            self.store.install(engine)
+            unreadable = self.store.install(engine, has_data=self.engine.applied > 1)
         self._use(engine)
         self.group.installed(engine.applied, engine.applied_term, self.store.configuration)
         log.info("snapshot_installed", shard=self.shard.id, index=engine.applied)
+        self.repair.on_replaced(unreadable)
 
     @contextlib.contextmanager
     def _deferring_deallocation(self) -> Iterator[None]:
@@ -538,8 +588,10 @@ class Replica:
         self._leader_change_log.poll(self.group, self._clock.now())
         self.machine.db.idle.observe()
         self.cleanup.start()
-        self.receiver.drop_if_obsolete(self.group.applied)
-        self.maintenance.start()
+        self.receiver.drop_if_obsolete(self._obsolete_index)
+        self.repair.maintain()
+        if self._loader is None or not self.group.is_apply_paused:  # a rebuild reads the files
+            self.maintenance.start()
 
     def place_leader(self, *, follow_clients: bool = True) -> None:
         """Transfers leadership to the node that should lead. Call this about once a second.
@@ -548,7 +600,7 @@ class Replica:
 
         No transfer starts while a snapshot is in flight, because the next leader would have to send it again.
         """
-        if self.corruption is None and not self.snapshots.senders:
+        if self.repair.replacement.corruption is None and not self.snapshots.senders:
             self.transfers.place_leader(follow_clients=follow_clients)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The snapshot transfers of a leader: one for each follower that needs Raft entries which are already trimmed.
+"""The snapshot transfers of a leader: one for each follower that is corrupt, or needs entries which are trimmed.
 
 A snapshot is the storage engine's data files, sent by `respkv.raft.snapshot`. `supervise` returns the followers that
 need one, and the caller calls `begin` if the files may be sent. A failed transfer is retried with exponential backoff.
@@ -108,8 +108,11 @@ class Snapshots:
         able = [name for name in group.other_voters if group.is_responsive(name) and name not in group.needs_snapshot]
         return peer in group.other_voters and 2 * (len(able) + 1) <= len(group.other_voters) + 1
 
-    def supervise(self) -> set[str]:
-        """Drops finished and stalled transfers. Returns the followers that need a new transfer now."""
+    def supervise(self, corrupt: Iterable[str] = ()) -> set[str]:
+        """Drops finished and stalled transfers. Returns the followers that need a new transfer now.
+
+        The `corrupt` followers need one even if they have all entries.
+        """
         group, now = self._group, self._now()
         for peer, sender in list(self.senders.items()):
             sender.tick(now)
@@ -119,7 +122,9 @@ class Snapshots:
         if not group.leader:
             return set()
         waiting = {peer for peer, (_, end) in self._failed.items() if now < end}
-        return {peer for peer in group.needs_snapshot - self.senders.keys() - waiting if group.is_connected(peer)}
+        served = {peer for peer, (_, end) in self._delivered.items() if now < end}  # they may not have said so yet
+        needy = group.needs_snapshot | {peer for peer in corrupt if peer in group.nodes and peer not in served}
+        return {peer for peer in needy - self.senders.keys() - waiting if group.is_connected(peer)}
 
     def _note_end(self, peer: str, sender: SnapshotSender, now: float) -> None:
         if sender.delivered:

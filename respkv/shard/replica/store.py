@@ -2,24 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 import structlog
 
 from respkv.config import Config
+from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, TYPE, SystemRecord, pack, system_key, unpack
-from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
+from respkv.raft.chunking import LAST
+from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
 from respkv.raft.journal import Journal
-from respkv.raft.log import VoterStatus
+from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.snapshot import INCOMING
-from respkv.shard.replica.repair import CANNOT_REPAIR, StartError, quarantine_directory
+from respkv.shard.protocol.entry import entry_at
+from respkv.shard.replica.errors import CANNOT_REPAIR, StartError
+from respkv.shard.replica.quarantine import (
+    delete_directory,
+    quarantine_directory,
+    quarantine_files,
+    quarantines_of,
+    size_of,
+)
 from respkv.storage.batch import Batch, Columns
 from respkv.storage.conversion import open_snapshot
 from respkv.storage.engine import Engine, EngineOptions, Reader, Statistics
 from respkv.storage.errors import Damaged, OnDamage
 from respkv.storage.opening import open_engine, refuse_newer
+from respkv.storage.rebuilding import Remains, rebuild
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
@@ -27,6 +40,8 @@ log = structlog.get_logger()
 
 
 _CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is the index of its entry
+_UNREADABLE_NAME = "unreadable"
+_VERIFIED = "the other replicas have been verified"
 
 
 def configuration_record(engine: Reader, index: int, command: bytes) -> Columns:
@@ -49,6 +64,27 @@ def read_configuration(engine: Reader) -> Indexed:
         return UNKNOWN
     index, command = unpack(record.value)
     return Indexed(index, Configuration.from_entry(command))
+
+
+def remains_of(engine: Engine, shard_log: ShardLog, *, may_mark: bool) -> Remains:
+    """Returns a corrupt replica's data with a copy of its log, for `ReplicaStore.open_incoming`."""
+    entries = list(shard_log)
+    base, last = entries[0][1], entries[-1][1]
+
+    def records(after: int, through: int) -> Iterator[Columns]:
+        if after < through and not base <= after < through <= last:
+            raise Damaged(engine.path, 0, f"the log lacks entries between {after} and {through}")
+        for index in range(after + 1, through + 1):
+            command = entries[index - base][0]
+            if command[0] == CONFIGURATION:
+                yield configuration_record(engine, index, command)
+            elif command[0] in (0, LAST):
+                entry = entry_at(entries, index)
+                if entry is None:
+                    raise Damaged(engine.path, 0, f"entry {index} was written by version 0.1.0")
+                yield entry[1]
+
+    return Remains(engine, records, may_mark)
 
 
 class ReplicaStore:
@@ -83,6 +119,8 @@ class ReplicaStore:
         self.is_only_replica = is_only_replica
         self.configuration = UNKNOWN
         self._incoming_configuration = UNKNOWN
+        self._incoming_markers: list[Damaged] = []
+        self._installed_markers: list[Damaged] | None = None
         self.repairs = 0
         self._shard_id = shard
         self.config = config
@@ -127,14 +165,33 @@ class ReplicaStore:
 
     def quarantine(self) -> Engine:
         """Moves the data directory out of the way and opens an empty one."""
-        quarantine_directory(self.path, self.config.disk_headroom_bytes, self._disk, self._clock)
+        quarantine_directory(self.path, self._disk, self._clock)
         return self._open_engine()
 
-    def open_incoming(self, index: int, term: int, pause: Callable[[], None] = lambda: None) -> Engine:
-        """Opens the received snapshot in `incoming_path`, and leaves the replica's current data untouched.
+    def delete(self) -> Engine:
+        """Deletes the data directory and opens an empty one. Until the files are gone, they are a quarantine."""
+        engine = self.quarantine()
+        self.delete_quarantines(quarantines_of(self.path))
+        return engine
 
-        A snapshot of another engine is converted first. This may run in another thread, and calls `pause` between
-        slices of the work.
+    def delete_quarantines(self, paths: list[Path], pause: Callable[[], None] = lambda: None) -> None:
+        """Deletes some of the replica's quarantines. This may run in another thread."""
+        for path in paths:
+            log.warning("damaged_files_removed", path=str(path), bytes=size_of(path), reason=_VERIFIED)
+            delete_directory(path, self._disk, pause)
+
+    def keep(self, files: Iterable[Path]) -> None:
+        """Keeps some of the data directory's files in a quarantine, before they are rewritten or replaced."""
+        quarantine_files(self.path, files, self._disk, self._clock)
+
+    def open_incoming(
+        self, index: int, term: int, own: Remains | None = None, pause: Callable[[], None] = lambda: None
+    ) -> Engine:
+        """Opens and verifies the received snapshot in `incoming_path`, and leaves the replica's current data untouched.
+
+        A snapshot of another engine is converted first. `own` is given if the replica's data is corrupt. It then
+        supplies what the snapshot lacks, or everything if there is no snapshot. This may run in another thread, and
+        calls `pause` between slices of the work.
 
         Raises:
             EngineUnavailable: the snapshot's engine is not installed.
@@ -143,18 +200,60 @@ class ReplicaStore:
             NewerFormat: a newer version of respkv wrote the snapshot.
         """
         refuse_newer(self.incoming_path)
-        opener = partial(open_snapshot, self.incoming_path, self.config.engine, self.config.disk_headroom_bytes)
-        engine, self._incoming_configuration = self._open(opener, pause)
-        if (engine.applied, engine.applied_term) != (index, term):
+        if own is None:
+            return self._open_verified(index, term, pause)
+        with suppress(Damaged):
+            engine = self._open_verified(index, term, pause)
+            if index >= own.engine.applied and not self._incoming_markers:
+                return engine
             engine.close()
-            raise Damaged(self.incoming_path, 0, f"a snapshot up to {index} reaches {engine.applied}")
+        reserve_bytes, options = self.config.disk_headroom_bytes, self._options(pause)
+        rebuild(self.incoming_path, self.config.engine, own, reserve_bytes, **options)
+        return self._open_verified(*max((index, term), (own.engine.applied, own.engine.applied_term)), pause)
+
+    def _open_verified(self, index: int, term: int, pause: Callable[[], None]) -> Engine:
+        found: list[Damaged] = []
+        self._incoming_markers = found
+
+        def on_damage(corruption: Damaged) -> None:
+            (self._on_damage if found is self._installed_markers else found.append)(corruption)
+
+        opener = partial(open_snapshot, self.incoming_path, self.config.engine, self.config.disk_headroom_bytes)
+        engine, self._incoming_configuration = self._open(opener, on_damage, pause)
+        try:
+            if (engine.applied, engine.applied_term) != (index, term):
+                raise Damaged(self.incoming_path, 0, f"a snapshot up to {index} reaches {engine.applied}")
+            for job in engine.verify():
+                (job or pause)()
+        except BaseException:
+            engine.close()
+            raise
         return engine
 
-    def install(self, engine: Engine) -> None:
-        """Replaces the data with the snapshot that `open_incoming` has opened as `engine`."""
+    def install(self, engine: Engine, *, has_data: bool) -> list[bytes]:
+        """Replaces the data with the snapshot that `open_incoming` has opened as `engine`. Returns its unreadable keys.
+
+        If it has any, and the replica `has_data`, the old files are kept in a quarantine: they may hold those values.
+        """
+        unreadable = [each.key for each in self._incoming_markers if each.key is not None]
+        if unreadable and has_data:
+            self.keep(file for file in self.path.rglob("*") if file.is_file())
         engine.move_to(self.path)
         engine.merge_dead_ratio = self.config.merge_dead_ratio  # CONFIG SET may have changed it during the load
-        self.configuration = self._incoming_configuration
+        self.configuration, self._installed_markers = self._incoming_configuration, self._incoming_markers
+        return unreadable
+
+    def read_unreadable(self) -> list[bytes]:
+        """Returns the keys that `write_unreadable` has last recorded."""
+        return checkedfile.read(self.path / _UNREADABLE_NAME, list[bytes]) or []
+
+    def write_unreadable(self, keys: list[bytes]) -> None:
+        """Records unreadable keys, so that their repair continues after a restart without a read of all files."""
+        with suppress(OSError):  # they are found again when they are read
+            if keys:
+                checkedfile.write(self.path / _UNREADABLE_NAME, keys, self._disk)
+            else:
+                self._disk.unlink(self.path / _UNREADABLE_NAME)
 
     def available_bytes(self) -> int:
         """The disk space that an incoming snapshot may use."""
@@ -165,36 +264,41 @@ class ReplicaStore:
             return 0
         return free - self.config.disk_headroom_bytes
 
-    def report_corruption(self, error: Damaged) -> None:
-        """Logs corruption, and counts a repair if there are other replicas to repair from."""
+    def report_corruption(self, error: Damaged, *, starts_repair: bool = True) -> None:
+        """Logs corruption. If it `starts_repair`, counts that repair, provided that there are other replicas."""
         log.error(
             "replica_damaged", shard=self._shard_id, file=str(error.file), offset=error.offset, reason=error.reason
         )
-        if not self.is_only_replica:
+        if starts_repair and not self.is_only_replica:
             self.repairs += 1
             log.warning("replica_repairing", shard=self._shard_id)
 
     def _open_engine(self) -> Engine:
-        engine, self.configuration = self._open(partial(open_engine, self.path, self.config.engine))
+        engine, self.configuration = self._open(partial(open_engine, self.path, self.config.engine), self._on_damage)
         return engine
 
-    def _open(self, opener: Callable[..., Engine], pause: Callable[[], None] = lambda: None) -> tuple[Engine, Indexed]:
-        """Opens an engine with `opener`, and returns it with the Raft configuration that is stored in it.
-
-        Corruption that is found here is only raised: a corrupt snapshot says nothing about the replica's own data.
-        """
-        is_open = False
-        options = EngineOptions(
+    def _options(self, pause: Callable[[], None]) -> EngineOptions:
+        return EngineOptions(
             **LAYOUT,
             segment_bytes=self.config.segment_bytes,
             disk=self._disk,
             merge_dead_ratio=self.config.merge_dead_ratio,
             cache_bytes=self.config.read_cache_bytes // max(1, len(self._journal.logs)),
             pause=pause,
-            repairs_files=False,
+            repairs_files=True,
             tunables=self._tunables,
         )
-        engine = opener(on_damage=lambda corruption: self._on_damage(corruption) if is_open else None, **options)
+
+    def _open(
+        self, opener: Callable[..., Engine], on_damage: OnDamage, pause: Callable[[], None] = lambda: None
+    ) -> tuple[Engine, Indexed]:
+        """Opens an engine with `opener`, and returns it with the Raft configuration that is stored in it.
+
+        Corruption that is found here is only raised. Later corruption is passed to `on_damage`.
+        """
+        is_open = False
+        options = self._options(pause)
+        engine = opener(on_damage=lambda corruption: on_damage(corruption) if is_open else None, **options)
         try:
             configuration = read_configuration(engine)
             engine.has(INTENT_KEY, RECORDS_BUCKET)  # the state machine cannot be created if this lookup fails

@@ -59,7 +59,6 @@ class LocalState:
     def use(self, machine: Machine | None) -> None:
         """Makes `machine` both the writer and the reader, for example after a snapshot was installed."""
         self.writer = machine
-        self._avoids_plain_reads = False
         self.read_from(machine)
         self.follow_slot_epoch()
 
@@ -118,10 +117,11 @@ class LocalState:
         self._encodings = encodings
         self.refresh()
 
-    def avoid_plain_reads(self) -> None:
-        """Disables GET's fast paths until the next `use`, after corruption was found.
+    def avoid_plain_reads(self, is_corrupt: bool) -> None:
+        """Disables GET's fast paths while the replica `is_corrupt`.
 
         Only normal execution lets another replica answer a read of a corrupt value.
         """
-        self._avoids_plain_reads = True
-        self.refresh()
+        if is_corrupt != self._avoids_plain_reads:
+            self._avoids_plain_reads = is_corrupt
+            self.refresh()

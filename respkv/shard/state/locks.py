@@ -59,12 +59,19 @@ class Locks:
             self._intent = decode_intent(record.value)
         return self._intent
 
-    def covers(self, key: bytes) -> bool:
-        """Whether the intent may change the stored key `key`. Requires `are_held`."""
+    @property
+    def is_intent_unreadable(self) -> bool:
         try:
-            writes = self.intent.writes
+            _ = self.are_held and self.intent
         except Damaged:  # the engine has reported it to the replica, which repairs it
             return True
+        return False
+
+    def covers(self, key: bytes) -> bool:
+        """Whether the intent may change the stored key `key`. Requires `are_held`."""
+        if self.is_intent_unreadable:
+            return True
+        writes = self.intent.writes
         if self._keys is None:
             self._keys = frozenset(writes.keys)
         return key in self._keys or writes.fields[:1] == [CLEAR_FIELD] or self._is_handover(self._keys)

@@ -40,7 +40,8 @@ from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Columns
 from respkv.storage.engine import Engine, LargeValueReader
 from respkv.storage.errors import Damaged
-from respkv.storage.record import LargeRecord
+from respkv.storage.record import MARKER_VALUE, LargeRecord
+from respkv.storage.unreadable import report_markers
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 
 _NEVER: Final = float("inf")
@@ -254,6 +255,8 @@ class Machine:
         if any(key.startswith(index_key(b"")) for key in keys):
             self.indexes.load_definitions()
         if SLOT_RECORD_KEY in keys:
+            if not columns.records or MARKER_VALUE in columns.records:  # a migration has copied lost keys
+                report_markers(self.engine, columns)
             self._slot_record_applied()
         if not all(key.startswith((INTENT_KEY, SLOT_RECORD_KEY)) for key in keys):
             self._reader = None

@@ -12,7 +12,7 @@ from respkv.raft.journal_reader import check
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import APPEND, INTRODUCED
 from respkv.raft.segment import ENTRY, FRAME, MISSING, RESTORED, STATE, JournalCorrupt, intact_frames
-from respkv.shard.replica.repair import StartError
+from respkv.shard.replica.errors import StartError
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds

@@ -11,7 +11,7 @@ import pytest
 
 from respkv.fileio.disk import Disk
 from respkv.fileio.removal import list_entries, remove_empty, remove_tree
-from respkv.shard.replica.repair import FREE_STEP_BYTES, delete_directory
+from respkv.shard.replica.quarantine import FREE_STEP_BYTES, delete_directory
 from respkv.storage.opening import ENGINES, open_engine
 from tests.support.engine_data import LAYOUT, copy_snapshot, put
 

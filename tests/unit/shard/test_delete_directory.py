@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from respkv.fileio.disk import Disk
-from respkv.shard.replica.repair import FREE_STEP_BYTES, delete_directory
+from respkv.shard.replica.quarantine import FREE_STEP_BYTES, delete_directory
 from tests.support.fault_disk import FaultDisk
 
 SIZE = 3 * FREE_STEP_BYTES

@@ -316,7 +316,7 @@ def test_a_verification_that_finds_corruption_clears_the_request_but_does_not_co
 
     found: list[Damaged] = []
     monkeypatch.setattr(replica.engine, "verify", verify)
-    monkeypatch.setattr(replica.maintenance, "_on_corruption", found.append)
+    monkeypatch.setattr(replica.engine, "on_damage", found.append)
     replica.maintenance.verify_requested = True
     run_round(replica)
     assert found

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import fcntl
-import shutil
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -18,8 +16,9 @@ from respkv.raft.journal_reader import ForeignJournal
 from respkv.raft.log import VoterStatus
 from respkv.raft.segment import JournalCorrupt
 from respkv.shard.pipeline.callers import Caller
+from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.journal_opening import open_journal
-from respkv.shard.replica.repair import StartError, quarantine_directory
+from respkv.shard.replica.quarantine import quarantine_directory, quarantines_of
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.damaged_replica import lay_out
@@ -94,23 +93,15 @@ def test_a_replica_without_data_files_still_votes_if_its_log_is_complete(tmp_pat
     assert replica.group.log.last_index == 19
 
 
-def test_quarantine_keeps_only_the_newest_copy_and_none_on_a_full_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    time = ManualTime()
-    for content in ("first", "second"):
-        time.advance(1)
-        (tmp_path / "shard-0").mkdir()
-        (tmp_path / "shard-0" / "file").write_text(content)
-        quarantine_directory(tmp_path / "shard-0", 0, FaultDisk(), time.clock)
-    (kept,) = tmp_path.iterdir()
-    assert kept.name == f"shard-0.damaged-{time.unix_s:.0f}"
-    assert (kept / "file").read_text() == "second"
-    (tmp_path / "shard-0").mkdir()
-    (tmp_path / "shard-0" / "file").write_text("third")
-    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=0))
-    quarantine_directory(tmp_path / "shard-0", 0, FaultDisk(), time.clock)
-    assert list(tmp_path.iterdir()) == []
+def test_a_quarantine_deletes_nothing_and_sorts_last_even_if_the_clock_was_set_back(tmp_path: Path) -> None:
+    time, path = ManualTime(), tmp_path / "shard-0"
+    for content, step_s in (("first", 10), ("second", 0), ("third", -5)):
+        time.unix_s += step_s
+        path.mkdir()
+        (path / "file").write_text(content)
+        quarantine_directory(path, FaultDisk(free=0), time.clock)
+    assert [(kept / "file").read_text() for kept in quarantines_of(path)] == ["first", "second", "third"]
+    assert not path.exists()
 
 
 class _Waiter(Caller):
@@ -145,5 +136,5 @@ def test_reading_a_corrupt_value_fails_on_a_sole_replica_and_otherwise_starts_a_
     else:
         assert waiter.answers == []
         assert (replica.repairs, waiter.pending) == (1, 1)
-    assert replica.corruption is not None
+    assert list(replica.repair.keys.unreadable) == [b"key"]
     assert replica.handle.get_plain(0, b"key") is False

@@ -27,7 +27,7 @@ from respkv.raft.messages import (
     SnapshotChunk,
     SnapshotEnd,
 )
-from respkv.shard.replica.repair import StartError
+from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged, NewerFormat
 from respkv.storage.batch import Columns
@@ -327,7 +327,7 @@ class StubGroup:
         (lambda replica, group: group.needs_snapshot.add("n2"), []),
         (lambda replica, group: setattr(group, "transferring", "n3"), []),
         (lambda replica, group: setattr(group, "leader", False), []),
-        (lambda replica, group: setattr(replica, "corruption", Damaged(Path(), 0, "bad")), []),
+        (lambda replica, group: setattr(replica.repair.replacement, "corruption", Damaged(Path(), 0, "bad")), []),
         (lambda replica, group: setattr(replica.transfers, "_elected_at", 98.0), []),
         (lambda replica, group: replica.transfers.placement.begin("n1", "n2", 95.0), []),
         (lambda replica, group: setattr(replica.transfers, "_role", SimpleNamespace(is_suspended=True)), []),
@@ -407,7 +407,7 @@ def test_repair_and_shutdown_transfer_leadership_but_only_shutdown_stops_campaig
     elections: Any = SimpleNamespace(accepts_leadership=True)
     elections.decline_leadership = lambda: setattr(elections, "accepts_leadership", False)
     group.elections = elections  # type: ignore[attr-defined]
-    replica._prepare_repair()
+    replica.transfers.start_or_retry("n2")
     assert (group.transferees, elections.accepts_leadership) == (["n2"], True)
     replica.transfers.prepare_shutdown()
     assert (group.transferees, elections.accepts_leadership) == (["n2", "n2"], False)

@@ -1,0 +1,29 @@
+"""Describes stored keys in the terms of an operator, who knows only clients' keys."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from respkv.keyspace.system import PAGES_BUCKET, RESERVED, client_key, name_of, page_key, parse_page_key, timed_key
+from respkv.printable import printable
+from respkv.storage.engine import Reader
+from respkv.storage.errors import Damaged
+
+_NAME_BYTES_MAX: Final = 200
+
+
+def describe_key(engine: Reader, key: bytes) -> str:
+    """Returns the name and database of the stored key `key` or, for a page or a timer, of its collection."""
+    if engine.bucket_of(key) == PAGES_BUCKET:
+        with suppress(Damaged):
+            name_page = engine.get(page_key(parse_page_key(key)[0], 0))
+            key = key if name_page is None else name_page.value
+    database, name = client_key(timed_key(key) or key)
+    if database < 0:
+        return f"the internal record {_quoted(name_of(name.removeprefix(RESERVED)))}"
+    return f"{_quoted(name)} in database {database}"
+
+
+def _quoted(name: bytes) -> str:
+    return f'"{printable(name[:_NAME_BYTES_MAX])}{"..." if len(name) > _NAME_BYTES_MAX else ""}"'

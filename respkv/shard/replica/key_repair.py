@@ -1,0 +1,271 @@
+"""Repairs a replica's unreadable keys through the Raft log, while the replica keeps voting and applying entries.
+
+1. A replica asks the other members about its unreadable keys. Each reads them, and responds which it has intact.
+2. The leader proposes the records of those that it has again. That entry changes no value, and repairs every replica.
+3. A leader with unreadable keys of its own then transfers leadership to a replica that has one of them intact.
+4. If no available replica has the key, the leader searches its log for the records. If they have been trimmed, the
+   commands that need the key fail. It is *lost* if it is unreadable on every voter, until it is overwritten or deleted.
+
+`respkv.control.repair` carries the requests and responses.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+import structlog
+
+from respkv.cluster.map import REPAIR_VERSION
+from respkv.keyspace.naming import describe_key
+from respkv.raft.group import Group
+from respkv.raft.timing import NEVER
+from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.entry import records_in_log
+from respkv.shard.replica.leader_transfer import LeaderTransfers
+from respkv.storage.engine import Reader
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Columns, Record, encode_all
+from respkv.storage.unreadable import is_readable, records_of
+
+log = structlog.get_logger()
+
+STEP_KEYS: Final = 256
+STEP_BYTES: Final = 1 << 20  # a request, the reads for a response and an entry each end at these limits
+ASK_EVERY_S: Final = 1.0
+RECHECK_S: Final = 60.0  # how often a lost key is read and asked for again, because a read error may not last
+WANTED_S: Final = 2 * ASK_EVERY_S  # how long a request counts
+TENURE_MIN_S: Final = 0.1  # in which the requests of the others reach a new leader
+SEARCH_SHARE: Final = 0.1  # of the event loop's time, for searches of the log; one can take 0.1 s
+SEARCH_BURST_S: Final = 0.05
+NAMES_MAX: Final = 10
+
+
+@dataclass
+class _Unreadable:
+    """What is known about one unreadable key. `version` is its record version when it was last read."""
+
+    version: int | None
+    read_at: float
+    asked_at: float = NEVER
+    holders: set[str] = field(default_factory=set)  # the nodes that have it intact
+    lacking: set[str] = field(default_factory=set)  # the nodes on which it is unreadable too
+    is_searched: bool = False  # this replica's log has been searched for its records
+
+
+class KeyRepair:
+    """Tracks one replica's unreadable keys, and repairs those of all replicas while it leads.
+
+    `engine` returns the replica's current storage engine. `announce_stall` is that of `ServerHooks`.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        handle: ShardHandle,
+        transfers: LeaderTransfers,
+        *,
+        engine: Callable[[], Reader],
+        announce_stall: Callable[[], None],
+    ) -> None:
+        self.unreadable: OrderedDict[bytes, _Unreadable] = OrderedDict()
+        self._group = group
+        self._handle = handle
+        self._transfers = transfers
+        self._engine = engine
+        self._announce_stall = announce_stall
+        self._now = group.clock.now
+        self._leader: tuple[str | None, int] = (None, 0)  # with its term
+        self._wanted: dict[bytes, float] = {}  # the keys that are intact here, and when another replica asked for them
+        self._askers: dict[str, float] = {}  # the replicas that want such keys, and when they last asked
+        self._from_log: set[bytes] = set()  # the lost keys whose records are in the log
+        self._rewritten_through = 0  # the index of the last entry that repairs keys
+        self._search_at = self._leader_since = NEVER
+
+    def add(self, key: bytes) -> bool:
+        """Records that `key` is unreadable, and returns whether that is new."""
+        if key in self.unreadable:
+            return False
+        self.unreadable[key] = _Unreadable(self._version(key), self._now())
+        self.unreadable.move_to_end(key, last=False)
+        return True
+
+    def has_intact_copy(self, key: bytes) -> bool:
+        """On the leader, returns whether a replica that could take over may have the unreadable `key` intact."""
+        known, group = self.unreadable.get(key), self._group
+        others = (name for name in group.other_voters if known is None or name not in known.lacking)
+        return any(group.may_lead(name) and group.is_responsive(name) for name in others)
+
+    def may_be_repaired(self, key: bytes) -> bool:
+        """On the leader, returns whether another replica or the log may yet supply the unreadable `key`."""
+        known = self.unreadable[key]
+        return self.has_intact_copy(key) or not known.is_searched or key in self._from_log
+
+    @property
+    def askers(self) -> set[str]:
+        """The replicas that are waiting for keys which this one has intact."""
+        return {name for name, asked_at in self._askers.items() if self._now() - asked_at < WANTED_S}
+
+    @property
+    def lost(self) -> list[bytes]:
+        """The keys that are unreadable on every voter."""
+        return [key for key, known in self.unreadable.items() if self._is_lost(known)]
+
+    def lost_names(self) -> list[str]:
+        """Describes the first few lost keys for an operator."""
+        return sorted({describe_key(self._engine(), key) for key in sorted(self.lost)[:NAMES_MAX]})
+
+    def is_lost(self, key: bytes) -> bool:
+        return key in self.unreadable and self._is_lost(self.unreadable[key])
+
+    def _is_lost(self, known: _Unreadable) -> bool:
+        return known.lacking.issuperset(self._group.other_voters)
+
+    # -- requests and responses
+
+    def step(self) -> list[bytes]:
+        """Advances the repairs, and returns the keys to ask the other members about. Call it at every tick."""
+        if self._wanted and self._group.leader and self._handle.leader_role is not None:
+            self._handle.leader_role.rewrite(self._take_records)
+        if not self.unreadable:
+            return []
+        if (self._group.leader_id, self._group.term) != self._leader:  # a new leader must learn of the keys at once
+            self._leader, self._leader_since = (self._group.leader_id, self._group.term), self._now()
+            for known in self.unreadable.values():
+                known.asked_at = NEVER
+        keys = [key for key in self._next_keys() if self._is_still_unreadable(key)]
+        if self._group.readable:
+            self._lead(keys)
+        return [key for key in keys if self._take_turn_to_ask(self.unreadable[key])]
+
+    def on_request(self, peer: str, applied: int, keys: list[bytes]) -> tuple[list[bytes], list[bytes]]:
+        """Reads the first of `keys`, which are unreadable on `peer` at its `applied` index.
+
+        Returns those that are intact here, and those that are not. The peer asks again for the rest.
+        """
+        intact, unreadable, now = [], [], self._now()
+        for key in self._within_step(keys):
+            if key not in self.unreadable and is_readable(self._engine(), key):
+                intact.append(key)
+            else:
+                unreadable.append(key)
+        self.on_response(peer, [], unreadable)
+        if intact:
+            self._askers[peer] = now
+            self._wanted = {key: at for key, at in self._wanted.items() if now - at < WANTED_S}
+            if applied >= self._rewritten_through:  # otherwise their repair may be on its way
+                self._wanted |= dict.fromkeys(intact, now)
+        return intact, unreadable
+
+    def on_response(self, peer: str, intact: list[bytes], unreadable: list[bytes]) -> None:
+        for key in self.unreadable.keys() & intact:
+            self.unreadable[key].holders.add(peer)
+            self.unreadable[key].lacking.discard(peer)
+        for key in self.unreadable.keys() & unreadable:
+            self.unreadable[key].holders.discard(peer)
+            self.unreadable[key].lacking.add(peer)
+
+    def _next_keys(self) -> list[bytes]:
+        """Returns the keys of the next step. Successive calls cycle through all unreadable keys."""
+        keys, size_bytes = [], 0
+        for key in islice(self.unreadable, STEP_KEYS):
+            keys.append(key)
+            size_bytes += len(key)
+            if size_bytes >= STEP_BYTES:
+                break
+        for key in keys:
+            self.unreadable.move_to_end(key)
+        return keys
+
+    def _is_still_unreadable(self, key: bytes) -> bool:
+        """Reads `key` again if it has been written or not read for a while, and forgets it if it is intact."""
+        known, version, now = self.unreadable[key], self._version(key), self._now()
+        if version == known.version and now - known.read_at < RECHECK_S:
+            return True
+        known.version, known.read_at = version, now
+        if not is_readable(self._engine(), key):
+            return True
+        del self.unreadable[key]
+        if not self.unreadable:
+            log.info("replica_repaired", shard=self._group.shard, index=self._group.applied, term=self._group.term)
+        return False
+
+    def _take_turn_to_ask(self, known: _Unreadable) -> bool:
+        if self._now() - known.asked_at < (RECHECK_S if self._is_lost(known) else ASK_EVERY_S):
+            return False
+        known.asked_at = self._now()
+        return True
+
+    def _version(self, key: bytes) -> int | None:
+        with suppress(Damaged):
+            return self._engine().record_version(key)
+        return None
+
+    def _within_step(self, keys: Iterable[bytes]) -> Iterator[bytes]:
+        """Yields keys until their records amount to `STEP_BYTES`. It announces a stall before a larger one."""
+        total_bytes = 0
+        for key in islice(keys, STEP_KEYS):
+            with suppress(Damaged):
+                size_bytes = 0 if key in self.unreadable else self._engine().stored_bytes(key)
+                total_bytes += size_bytes
+                if size_bytes >= self._handle.tunables.slow_load_bytes:
+                    self._announce_stall()
+            yield key
+            if total_bytes >= STEP_BYTES:
+                return
+
+    # -- the leader
+
+    def _lead(self, keys: list[bytes]) -> None:
+        """Transfers leadership to a replica that has one of the unreadable `keys`, or else searches the log for one."""
+        group, now = self._group, self._now()
+        holders = {name for key in keys for name in self.unreadable[key].holders}
+        # A node of an older release does not respond. It can at least serve the key.
+        holders |= {name for name in group.other_voters if self._handle.peer_version(name) < REPAIR_VERSION}
+        able = [name for name in sorted(holders) if group.may_lead(name) and group.is_responsive(name)]
+        if able and keys:
+            # The next leader may lack the keys that the others want, and would hand leadership back.
+            if now - self._leader_since >= (WANTED_S if self._wanted else TENURE_MIN_S):
+                self._transfers.start_or_retry(max(able, key=group.matched))
+            return
+        for key in keys:
+            known = self.unreadable[key]
+            if not known.is_searched and now >= self._search_at and not self.has_intact_copy(key):
+                self._search_log(key, known)
+
+    def _search_log(self, key: bytes, known: _Unreadable) -> None:
+        began_at, known.is_searched = self._now(), True
+        if records_in_log(self._group.log, self._group.applied, key):
+            self._from_log.add(key)
+            self._wanted[key] = began_at
+        else:
+            log.error("key_unavailable", shard=self._group.shard, key=describe_key(self._engine(), key))
+        self._search_at = max(self._search_at, began_at - SEARCH_BURST_S) + (self._now() - began_at) / SEARCH_SHARE
+
+    def _take_records(self) -> Columns | None:
+        """Returns the records of some wanted keys, for an entry that directly follows the applied state."""
+        engine, keys, records = self._engine(), [], []
+        for key in self._within_step(list(self._wanted)):
+            del self._wanted[key]
+            found = self._records_of(key)
+            keys += [key] * len(found)
+            records += found
+        if not keys:
+            return None
+        self._rewritten_through = self._group.log.last_index + 1
+        log.info("keys_rewritten", shard=self._group.shard, keys=len(set(keys)))
+        types, fields, values = zip(*records, strict=True)
+        # With `fields`, no replica takes the entry for plain SETs, which would cause keyspace notifications.
+        return Columns(list(map(engine.bucket_of, keys)), keys, *encode_all(keys, types, fields, values), fields)
+
+    def _records_of(self, key: bytes) -> list[Record]:
+        is_in_log = key in self._from_log
+        self._from_log.discard(key)
+        try:
+            return records_of(self._engine(), key)
+        except Damaged:
+            return records_in_log(self._group.log, self._group.applied, key) if is_in_log else []

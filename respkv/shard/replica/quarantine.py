@@ -1,0 +1,110 @@
+"""Quarantines: directories named `<name>.damaged-<seconds>` that keep corrupt files, which may hold intact records.
+
+This module creates and lists them, and deletes directories. `respkv.shard.replica.discard` decides when a quarantine
+may be deleted.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from respkv.fileio.disk import Disk, is_last, make_directory
+from respkv.fileio.removal import list_entries
+from respkv.system.clock import Clock
+
+log = structlog.get_logger()
+
+QUARANTINE_SUFFIX = ".damaged-"
+FREE_STEP_BYTES = 4 << 20
+DELETE_PAUSE_S = 0.01  # between the steps in which a running node frees files
+
+
+def delete_directory(path: Path, disk: Disk, pause: Callable[[], None] = lambda: None) -> None:
+    """Durably deletes the directory `path` and everything in it, if it exists. Raises OSError.
+
+    Freeing all blocks of a large file at once stalls other syncs on the disk, so it calls `pause` after each
+    `FREE_STEP_BYTES`.
+    """
+    if not path.exists():
+        return
+    for entry in list_entries(path):
+        if entry.is_dir() and not entry.is_symlink():
+            delete_directory(entry, disk, pause)
+        elif not entry.is_symlink() and entry.stat().st_size > FREE_STEP_BYTES:
+            _delete_in_steps(entry, disk, pause)
+        else:
+            disk.unlink(entry)
+    if not path.is_symlink() and not path.is_mount():
+        disk.remove_dir(path)
+    disk.sync_dir(path if path.exists() else path.parent)
+
+
+def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
+    try:
+        fd = disk.open(path)
+    except OSError:  # the file is read-only, or no descriptor is free
+        disk.unlink(path)
+        return
+    try:
+        disk.unlink(path)
+        size_bytes = os.fstat(fd).st_size
+        while size_bytes and is_last(fd):  # an export or a hard link may still need the content
+            size_bytes = max(0, size_bytes - FREE_STEP_BYTES)
+            disk.truncate(fd, size_bytes)
+            pause()
+    finally:
+        disk.close(fd)
+
+
+def quarantine_directory(path: Path, disk: Disk, clock: Clock) -> None:
+    """Turns the directory `path` into a quarantine. Raises OSError."""
+    quarantine = _new_path(path, clock)
+    disk.rename(path, quarantine)
+    disk.sync_dir(path.parent)
+    log.warning("damaged_files_kept", path=str(quarantine), bytes=size_of(quarantine))
+
+
+def quarantine_files(path: Path, files: Iterable[Path], disk: Disk, clock: Clock) -> None:
+    """Keeps `files`, which are below the directory `path`, in a new quarantine, and leaves them in place too.
+
+    They are linked if the file system allows it, and copied otherwise. Raises OSError.
+    """
+    quarantine = _new_path(path, clock)
+    kept = {file: quarantine / file.relative_to(path) for file in files}
+    for file, copy in kept.items():
+        make_directory(copy.parent, disk)
+        disk.link(file, copy)
+    for parent in sorted({copy.parent for copy in kept.values()}):
+        disk.sync_dir(parent)
+    log.warning("damaged_files_kept", path=str(quarantine), bytes=size_of(quarantine))
+
+
+def quarantines_of(path: Path) -> list[Path]:
+    """Returns the quarantines of the directory `path`, oldest first."""
+    prefix = f"{path.name}{QUARANTINE_SUFFIX}"
+    found = (each for each in path.parent.glob(f"{prefix}*") if each.name.removeprefix(prefix).isdecimal())
+    return sorted(found, key=_seconds_of)
+
+
+def size_of(path: Path) -> int:
+    """Returns the disk space that the files below the directory `path` use, in bytes."""
+    total_bytes = 0
+    for file in path.rglob("*"):
+        with suppress(FileNotFoundError):
+            total_bytes += file.stat().st_blocks * 512
+    return total_bytes
+
+
+def _new_path(path: Path, clock: Clock) -> Path:
+    """Returns the path of the next quarantine of `path`. It sorts last, even if the clock was set back."""
+    seconds = max([int(clock.unix_s()), *(_seconds_of(each) + 1 for each in quarantines_of(path))])
+    return path.with_name(f"{path.name}{QUARANTINE_SUFFIX}{seconds}")
+
+
+def _seconds_of(quarantine: Path) -> int:
+    return int(quarantine.name.rpartition(QUARANTINE_SUFFIX)[2])

@@ -1,0 +1,105 @@
+"""Decides how a replica replaces corrupt files whose keys are unknown, such as a block of RocksDB.
+
+The replica keeps its files and its vote, tells the others its *condition*, and so asks the leader for a snapshot. A
+corrupt leader first transfers leadership to a replica in a better condition. If there is none, it offers its own
+corrupt files to the other corrupt replicas. Each of them rebuilds intact data from those and its own
+(`respkv.storage.rebuilding`), and can then lead. A leader that must do without them rebuilds its data from its own
+files, in which case its corrupt values become unreadable keys.
+
+A replica makes `ATTEMPTS_MAX` offers to each peer and one attempt alone. It then logs the remedy, and serves the rest
+of its data as far as it can.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from enum import IntEnum
+from typing import Final
+
+import structlog
+
+from respkv.raft.group import Group
+from respkv.shard.replica.leader_transfer import LeaderTransfers
+from respkv.storage.errors import Damaged
+
+log = structlog.get_logger()
+
+ATTEMPTS_MAX: Final = 3
+_REMEDY: Final = "keep the data directories of all replicas, start any that is down, and otherwise restore a backup"
+
+
+class Condition(IntEnum):
+    """The state of a replica's data, from the best to the worst. The values are sent to peers."""
+
+    INTACT = 0  # as far as is known, and apart from unreadable keys
+    CORRUPT = 1
+    STUCK = 2  # the corruption keeps it from applying the next entry
+
+
+class Replacement:
+    """The conditions of a shard's replicas, as one of them knows them.
+
+    Attributes:
+        corruption: the first corruption that requires this replica's files to be replaced; None if they are intact.
+        peers: the condition of each connected replica that is not intact.
+    """
+
+    def __init__(self, group: Group, transfers: LeaderTransfers) -> None:
+        self.corruption: Damaged | None = None
+        self.condition = Condition.INTACT
+        self.peers: dict[str, Condition] = {}
+        self._group = group
+        self._transfers = transfers
+        self._offers: Counter[str] = Counter()
+        self._has_tried_alone = self._has_given_up = False
+
+    def require(self, corruption: Damaged, condition: Condition) -> None:
+        self.corruption = self.corruption or corruption
+        self.condition = max(self.condition, condition)
+
+    def complete(self) -> None:
+        """Records that the replica's files were replaced."""
+        self.corruption, self.condition = None, Condition.INTACT
+        self._offers.clear()
+        self._has_tried_alone = self._has_given_up = False
+
+    def follow(self, conditions: dict[str, Condition]) -> None:
+        """Adopts the conditions that the connected nodes have announced. A node that returns gets new offers."""
+        peers: dict[str, Condition] = {
+            name: condition for name, condition in conditions.items() if condition is not Condition.INTACT
+        }
+        for name in peers.keys() ^ self.peers.keys():
+            del self._offers[name]
+        self.peers = peers
+
+    def successor(self) -> str | None:
+        """On the leader, returns the replica in the best condition that could take over, if that is a better one."""
+        group = self._group
+        able = [name for name in group.other_voters if group.may_lead(name) and group.is_responsive(name)]
+        ranks = [(self.peers.get(name, Condition.INTACT), -group.matched(name), name) for name in able]
+        return min(ranks)[2] if ranks and min(ranks)[0] < self.condition else None
+
+    def tick(self) -> None:
+        if self.corruption is not None and self._group.leader and (successor := self.successor()) is not None:
+            self._transfers.start_or_retry(successor)
+
+    def take_offers(self, wanted: set[str]) -> set[str]:
+        """On a corrupt leader, returns those of the followers that want a snapshot to which it may offer its files."""
+        if self.successor() is not None:
+            return set()
+        offers = {name for name in wanted & self.peers.keys() if self._offers[name] < ATTEMPTS_MAX}
+        self._offers.update(offers)
+        return offers
+
+    def take_attempt_alone(self) -> bool:
+        """On a corrupt leader that has nothing to offer, returns whether it should rebuild its data from itself."""
+        has_peers_left = any(self._offers[name] < ATTEMPTS_MAX for name in self.peers.keys() & self._group.nodes.keys())
+        if self.successor() is not None or has_peers_left:
+            return False
+        if not self._has_tried_alone:
+            self._has_tried_alone = True
+            return True
+        if not self._has_given_up:
+            self._has_given_up = True
+            log.error("repair_impossible", shard=self._group.shard, reason=str(self.corruption), remedy=_REMEDY)
+        return False

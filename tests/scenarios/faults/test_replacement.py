@@ -1,0 +1,141 @@
+"""A replica whose corrupt data has no known keys keeps its files and its vote until a verified replacement exists."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
+from tests.sim.cluster import Sim
+from tests.sim.corruption import (
+    corrupt,
+    corrupt_value,
+    has_intact_copy,
+    settle,
+    shard_field,
+    store,
+    value_of,
+    wait_intact,
+)
+from tests.sim.storage import SMALL_FILES
+from tests.support.replies import error
+
+KEYS = [f"key:{number}" for number in range(30)]
+
+
+def cluster(nodes=3, engine="rocksdb", **options):
+    return Sim(nodes, read_cache_bytes=0, engine=engine, **SMALL_FILES | options)
+
+
+def scan(sim, names):
+    """Makes these replicas verify their files."""
+    for name in names:
+        sim.replica(name).maintenance.verify_requested = True
+    sim.run_until(lambda: not any(sim.replica(name).maintenance.verify_requested for name in names))
+
+
+def assert_all_values(sim, keys=KEYS):
+    assert sim.client(sim.running[-1]).mget(keys) == list(map(value_of, keys))
+
+
+@pytest.mark.parametrize("name", ["a", "c"], ids=["leader", "follower"])
+def test_a_corrupt_replica_votes_until_its_replacement_is_installed(name):
+    with cluster() as sim:
+        store(sim, KEYS)
+        chunks = sim.hold(SNAPSHOT_CHUNK)
+        corrupt_value(sim, name, "key:5")
+        scan(sim, name)
+        sim.run_until("snapshot_receiving", on=name)
+        assert (sim.replica(name).group.votes, shard_field(sim, name, "corrupt")) == (True, 1)
+        assert has_intact_copy(sim, name, "key:6")
+        assert sim.call(name, "INCR meanwhile") == 1
+        chunks.release()
+        wait_intact(sim)
+        assert_all_values(sim)
+        assert len(sim.events("snapshot_installed")) == 1
+
+
+def test_three_replicas_with_a_different_corrupt_value_each_repair_each_other():
+    with cluster() as sim:
+        store(sim, KEYS)
+        for name, key in zip("abc", KEYS[3::7], strict=False):
+            corrupt_value(sim, name, key)
+        scan(sim, "abc")
+        wait_intact(sim)
+        assert_all_values(sim)
+
+
+def test_replicas_that_are_stuck_at_different_entries_repair_each_other():
+    """A write cannot be applied if the block with its key is corrupt, and then nobody knows that block's other keys."""
+    with cluster() as sim:
+        keys = [f"small:{number}" for number in range(600)]
+        sim.client("a").mset({key: value_of(key)[:200] for key in keys})
+        for name in "abc":
+            sim.call(name, "BGREWRITEAOF")
+        settle(sim)
+        sim.kill("abc")
+        for name, key in zip("abc", keys[::250], strict=True):
+            corrupt(sim, name, value_of(key)[50:150])
+        sim.rejoin("abc")
+        for key in keys[::-250] + keys[::250]:
+            sim.run_until(lambda key=key: sim.call("b", ["SET", key, value_of(key)[:200]]) == b"OK")
+        scan(sim, "abc")
+        wait_intact(sim)
+        assert sim.client("c").mget(keys) == [value_of(key)[:200] for key in keys]
+
+
+def test_a_value_that_is_corrupt_on_every_replica_becomes_a_lost_key():
+    with cluster() as sim:
+        store(sim, KEYS)
+        corrupt_value(sim, "abc", "key:5")
+        scan(sim, "abc")
+        sim.run_until(lambda: [shard_field(sim, name, "lost_keys") for name in "abc"] == [1, 1, 1])
+        assert "corrupt on disk" in error(sim.call("b", "GET key:5"))
+        assert_all_values(sim, KEYS[6:])
+        assert len(sim.events("damaged_files_kept")) == 3
+        assert sim.call("b", "DEL key:5") == 1
+        wait_intact(sim)
+
+
+def test_a_corrupt_single_node_rebuilds_its_files_to_gain_replicas():
+    with cluster(1) as sim:
+        store(sim, KEYS)
+        corrupt_value(sim, "a", "key:5")
+        sim.join(), sim.join()
+        sim.operate("REPLICAS 3")
+        assert "corrupt on disk" in error(sim.call("b", "GET key:5"))
+        assert_all_values(sim, KEYS[6:])
+
+
+def test_a_block_of_keys_that_is_corrupt_everywhere_ends_the_repair_and_deletes_nothing():
+    with cluster() as sim:
+        store(sim, KEYS)
+        sim.client("a").mset({f"small:{number}": value_of(f"small:{number}")[:200] for number in range(200)})
+        settle(sim)
+        corrupt(sim, "abc", value_of("small:100")[50:150])
+        scan(sim, "abc")
+        offers = sim.record(SNAPSHOT_BEGIN)
+        sim.run(200)
+        count = len(offers)
+        sim.run(200)
+        assert 0 < count == len(offers)
+        assert all(has_intact_copy(sim, name, "key:6") for name in "abc")
+        assert "corrupt on disk" in error(sim.call("b", "GET small:100"))
+
+
+@pytest.mark.parametrize(
+    ("sender", "receiver"), [("bitcask", "bitcask"), ("rocksdb", "rocksdb"), ("bitcask", "rocksdb")]
+)
+def test_a_byte_that_changes_during_a_transfer_is_not_installed(sender, receiver):
+    with cluster(2, sender, replicas=2) as sim:
+        store(sim, KEYS)
+        name = sim.join(engine=receiver)
+        begin = sim.hold(SNAPSHOT_BEGIN)
+        sim.operate("REPLICAS 3", wait=False)
+        sim.run_until("snapshot_sending")
+        corrupt_value(sim, "a", "key:5")
+        begin.release()
+        assert "corrupt" in sim.run_until("snapshot_refused", on=name)["reason"]
+        assert not sim.replica(name).group.votes
+        sim.wait_for_change()
+        wait_intact(sim)
+        assert has_intact_copy(sim, name, "key:5")
