@@ -322,7 +322,8 @@ def test_a_replica_whose_vote_may_be_in_the_corrupt_frame_becomes_a_stranger():
 def test_random_corruption_of_all_journals_loses_nothing(seed):
     """In each round, any frames are corrupted that leave every entry intact on one replica."""
     rng, written = Random(seed), 0
-    with Sim(shards=2, seed=seed, tunables=UNSYNCED_DATA, journal_segment_bytes=4096) as sim:
+    # A simulated power failure destroys RocksDB's files, which bypass the simulated disk.
+    with Sim(shards=2, seed=seed, tunables=UNSYNCED_DATA, journal_segment_bytes=4096, engine="bitcask") as sim:
         for _ in range(4):
             sim.transfer(rng.randrange(2), rng.choice("abc"))
             write(sim, range(written, written + 15), rng.choice("abc"))
