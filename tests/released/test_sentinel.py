@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import CURRENT, VERSION_1_PEERS, VERSION_2_PEERS, VERSION_3_PEERS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, VERSION_2_AND_3_PEERS, Version, cluster
 from tests.support.cluster import wait_until
 from tests.support.sentinel import agreed_master, enable_sentinel
 
@@ -31,7 +31,7 @@ def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(versio
         assert "unknown kind" not in old.log()
 
 
-@pytest.mark.parametrize("version", VERSION_2_PEERS + VERSION_3_PEERS, ids=str)
+@pytest.mark.parametrize("version", VERSION_2_AND_3_PEERS, ids=str)
 def test_sentinels_of_both_versions_agree_on_the_master_after_each_failover(version: Version, tmp_path: Path) -> None:
     released = version.program(tmp_path / "program")
     with cluster(version.unpack("cluster", tmp_path), released, start=False, ELECTION_TIMEOUT_MS="1000") as nodes:

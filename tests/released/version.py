@@ -103,6 +103,8 @@ VERSIONS = [Version(path.parent.name) for path in sorted(HERE.glob("*/contents.j
 VERSION_1_PEERS = [version for version in VERSIONS if version.interoperates and version.cluster_version == 1]
 VERSION_2_PEERS = [version for version in VERSIONS if version.cluster_version == 2]
 VERSION_3_PEERS = [version for version in VERSIONS if version.cluster_version == 3]
+# For expensive tests: CI runs the newer release, and `make test-all` both.
+VERSION_2_AND_3_PEERS = [pytest.param(each, marks=pytest.mark.campaign) for each in VERSION_2_PEERS] + VERSION_3_PEERS
 
 
 @dataclass(frozen=True)
