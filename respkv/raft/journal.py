@@ -41,6 +41,7 @@ from respkv.raft.segment import (
     FRAME,
     Frame,
     JournalCorrupt,
+    list_segments,
 )
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
@@ -126,7 +127,7 @@ class Journal:
         empty, with the voter status `status_if_new`, which says whether the replica may vote. If `shards` is None, the
         node holds whichever shards the journal contains. `locked` is called once the directory is locked, before any
         segment is read or created. `on_failure` gets the first disk error after this call has returned; by default it
-        is raised. After a salvage, `keep_corrupt` may move the superseded segments away; otherwise they are deleted.
+        is raised. After a salvage, `keep_corrupt` is called with the old segments before they are deleted.
 
         Raises:
             ForeignJournal: it contains a shard that is not among `shards`.
@@ -438,7 +439,8 @@ class Journal:
         if self.corruption is None:
             self._compact(frames, torn=torn is not None)
         else:  # salvaged frames cannot be continued in place
-            self._files.compact(self.sequence + 1, *self._contents(), may_skip=False, keep_old=keep_corrupt)
+            keep_corrupt([path for _, path in list_segments(self.directory)])
+            self._files.compact(self.sequence + 1, *self._contents(), may_skip=False)
             self.synced = self.sequence = self.sequence + 1
 
     def _contents(self) -> tuple[list[bytes], dict[int, int]]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -124,19 +124,11 @@ class SegmentFiles:
         for leftover in (*self.directory.glob("*.tmp"), *self.directory.glob("*.spare")):
             self.disk.unlink(leftover)
 
-    def compact(
-        self,
-        sequence: int,
-        parts: list[bytes],
-        top: dict[int, int],
-        *,
-        may_skip: bool,
-        keep_old: Callable[[list[Path]], None] = lambda _: None,
-    ) -> bool:
+    def compact(self, sequence: int, parts: list[bytes], top: dict[int, int], *, may_skip: bool) -> bool:
         """Writes `parts` as frame `sequence` of a fresh segment, syncs it, and deletes all other segments.
 
         `top` is the highest log index in `parts`, by shard. With `may_skip`, a full disk is not an error: the old
-        segments stay as they are, and the result is False. `keep_old` may move them away before they are deleted.
+        segments stay as they are, and the result is False.
         """
         old = list_segments(self.directory)
         number = old[-1][0] + 1 if old else 1
@@ -165,8 +157,7 @@ class SegmentFiles:
         self._superseded += self.segments
         self.segments = [segment]
         self.unsynced = [segment]
-        keep_old([stale for _, stale in old])
-        for _, stale in list_segments(self.directory)[:-1]:
+        for _, stale in old:
             self.disk.unlink(stale)
         if old:  # if they came back, a corrupt header of the fresh segment would make them current again
             self.disk.sync_dir(self.directory)

@@ -36,7 +36,7 @@ def journal_not_salvaged(replace: Replace) -> None:
 
 @mutation("the segments of a salvaged journal are deleted")
 def corrupt_segments_deleted(replace: Replace) -> None:
-    replace(journal_opening, "quarantine_segments", lambda *_args, **_options: None)
+    replace(journal_opening, "quarantine_files", lambda *_args, **_options: None)
 
 
 @mutation("no frame records that the last write was synced")

@@ -32,8 +32,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.journal_opening import quarantine_segments
-from respkv.shard.replica.quarantine import quarantine_directory
+from respkv.shard.replica.quarantine import quarantine_directory, quarantine_files
 from respkv.system.clock import SYSTEM_CLOCK
 
 _SEGMENT_BYTES: Final = 1 << 20  # the node replaces this segment when it starts
@@ -138,11 +137,15 @@ def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) ->
 def _open_journal(directory: Path, disk: Disk) -> Journal:
     """Opens the journal. If it is corrupt, its segment files are quarantined; the rest of `journal/` has to stay."""
     path = directory / "journal"
-    quarantine = partial(quarantine_segments, disk=disk, clock=SYSTEM_CLOCK)
+    quarantine = partial(quarantine_files, path, disk=disk, clock=SYSTEM_CLOCK)
     try:
         return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, keep_corrupt=quarantine)
     except JournalCorrupt:
-        quarantine([segment for _, segment in list_segments(path)])
+        segments = [segment for _, segment in list_segments(path)]
+    quarantine(segments)
+    for segment in reversed(segments):
+        disk.unlink(segment)
+    disk.sync_dir(path)
     return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk)
 
 

@@ -30,7 +30,7 @@ from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.errors import CANNOT_REPAIR, StartError
-from respkv.shard.replica.quarantine import QUARANTINE_SUFFIX, quarantine_directory
+from respkv.shard.replica.quarantine import quarantine_directory, quarantine_files
 from respkv.storage.engine import Engine
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -90,7 +90,7 @@ def open_journal(
             disk=disk,
             status_if_new=voter_status,
             locked=locked,
-            keep_corrupt=partial(quarantine_segments, disk=disk, clock=clock),
+            keep_corrupt=partial(quarantine_files, directory, disk=disk, clock=clock),
             on_failure=on_failure,
             clock=clock,
             tunables=tunables,
@@ -117,17 +117,6 @@ def open_journal(
 
 def _log_corruption(corruption: JournalCorrupt) -> None:
     log.error("replica_damaged", file=str(corruption.file), offset=corruption.offset, reason=corruption.detail)
-
-
-def quarantine_segments(segments: list[Path], disk: Disk, clock: Clock) -> None:
-    """Quarantines a journal's `segments`, given oldest first. Its other files stay. Raises OSError."""
-    directory = segments[0].parent
-    quarantine = directory.with_name(f"{directory.name}{QUARANTINE_SUFFIX}{int(clock.unix_s())}")
-    make_directory(quarantine, disk)
-    for segment in reversed(segments):
-        disk.rename(segment, quarantine / segment.name)
-    disk.sync_dir(quarantine)
-    disk.sync_dir(directory)
 
 
 def trim_missing_entries(group: Group, engine: Engine, directory: Path) -> None:
