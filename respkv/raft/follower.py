@@ -40,7 +40,7 @@ class Follower:
     Attributes:
         verified: the index up to which the log is known to match the current leader's.
         is_halted: it stores no entries.
-        is_behind: it is halted, or has not caught up with a leader since it was.
+        is_behind: it is halted, or has not caught up since it was or since it had no space for a snapshot.
         wants_snapshot: it is halted, and has asked for a snapshot.
         may_apply: false while the state machine cannot store entries. The commit index then does not advance.
     """

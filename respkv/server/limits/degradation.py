@@ -49,7 +49,7 @@ CAUSES: Final[dict[Resource, str]] = {
     "files": "its data files use nearly all file descriptors",
 }
 """The resources that a node can be short of, each with the clause that describes the shortage to an operator."""
-_HALTED: Final = "its disk is too full to store the writes of shard{} {}"
+_TOO_FULL: Final = "its disk is too full to store the writes of shard{} {}"
 
 
 @dataclass
@@ -85,17 +85,17 @@ class Degradation:
 
     def extend_report(self, report: Report) -> Report:
         """Adds this node's current shortages, and the shards whose search indexes it is building, to its report."""
-        halted = [str(shard) for shard, replica in self._replicas.items() if replica.group.is_halted]
+        full = [str(shard) for shard, replica in self._replicas.items() if replica.space.lacks_space]
         is_short = {
-            "disk": self._disk.is_low or bool(halted),
+            "disk": self._disk.is_low or bool(full),
             "memory": self._evictor.is_full,
             "files": any(each.handle.admission.is_short_of("files") for each in self._replicas.values()),
         }
         shortages = tuple(resource for resource in CAUSES if is_short[resource])
-        causes = CAUSES | {"disk": _HALTED.format("s" * (len(halted) > 1), ", ".join(halted))} if halted else CAUSES
+        causes = CAUSES | {"disk": _TOO_FULL.format("s" * (len(full) > 1), ", ".join(full))} if full else CAUSES
         cause = " and ".join(causes[resource] for resource in shortages)
         building = tuple(shard for shard, replica in self._replicas.items() if replica.machine.indexes.is_building)
-        is_critical = self._disk.is_critical or bool(halted)
+        is_critical = self._disk.is_critical or bool(full)
         return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical, unready=building)
 
     def tick(self, view: ReportView) -> None:

@@ -202,8 +202,19 @@ class Repair:
         self._refused_index = index
         if quarantines and size_bytes <= available_bytes:
             self.discard.require(Need.QUARANTINES)
-        elif self._engine().applied > 1 and size_bytes <= available_bytes + size_of(self._store.path):
+        elif self._engine().applied > 1 and size_bytes <= available_bytes + self._replaceable_bytes(size_bytes):
             self.discard.require(Need.ALL_FILES)
+
+    def _replaceable_bytes(self, snapshot_bytes: int) -> int:
+        """Returns the size of the files that may make room for a snapshot.
+
+        The replicas of a node fall behind together, and each may be too small to restore the headroom alone. So one
+        also counts the files of the others, provided that its snapshot is at most half the size of its own.
+        """
+        own_bytes = size_of(self._store.path)
+        if 2 * snapshot_bytes > own_bytes:
+            return own_bytes
+        return sum(map(size_of, self._store.path.parent.glob("shard-*")))
 
     def on_compared(self, comparison: Comparison, requested_at: float) -> None:
         """Gives up the files that a comparison, which began after the time `requested_at`, has made dispensable."""

@@ -501,6 +501,7 @@ class Replica:
             self.repair.pause_applying(self.receiver.busy)
 
     def _on_no_space(self, size_bytes: int) -> None:
+        self.space.on_snapshot_refused()
         self.repair.on_no_space(self._offered_index, size_bytes)
 
     def _load_snapshot(self, index: int, term: int) -> bool:

@@ -67,12 +67,26 @@ class SpaceGuard:
         self._fatal = fatal
         self._now = group.clock.now
         self._failed: Engine | None = None
+        self._has_refused_snapshot = False
         self._reopen_at = self._reopened_at = NEVER
         self._backoff_s = PROBE_EVERY_S
 
     @property
     def has_engine_failed(self) -> bool:
         return self._failed is self._engine()
+
+    @property
+    def lacks_space(self) -> bool:
+        """Whether the replica is halted, or has not caught up since a snapshot did not fit."""
+        return self._group.is_halted or (self._has_refused_snapshot and self._group.follower.is_behind)
+
+    def on_snapshot_refused(self) -> None:
+        """Handles a snapshot that does not fit. The log then stands still, even if the replica is not halted."""
+        follower = self._group.follower
+        self._has_refused_snapshot = True
+        if not follower.is_behind:
+            follower.is_behind = True
+            self._handle.halted()
 
     def on_error(self, error: BaseException) -> None:
         """Handles an error of the storage engine: halts the replica if the disk is full, and else stops the node."""
@@ -100,6 +114,7 @@ class SpaceGuard:
         `is_exhausted` says that the disk is nearly full, and `is_needed` that the other voters are no majority.
         """
         group, is_journal_full = self._group, self._journal.is_full
+        self._has_refused_snapshot &= group.follower.is_behind
         saves_space = not is_needed and (is_exhausted or self._awaits_snapshot)
         if self.has_engine_failed and not (saves_space or is_journal_full):
             self._reopen_if_due()

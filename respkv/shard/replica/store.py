@@ -170,9 +170,9 @@ class ReplicaStore:
 
     def delete(self) -> Engine:
         """Deletes the data directory and opens an empty one. Until the files are gone, they are a quarantine."""
-        engine = self.quarantine()
-        self.delete_quarantines(quarantines_of(self.path))
-        return engine
+        quarantine_directory(self.path, self._disk, self._clock)
+        self.delete_quarantines(quarantines_of(self.path))  # the disk may have no space for a new engine before that
+        return self._open_engine()
 
     def delete_quarantines(self, paths: list[Path], pause: Callable[[], None] = lambda: None) -> None:
         """Deletes some of the replica's quarantines. This may run in another thread."""

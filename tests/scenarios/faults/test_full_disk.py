@@ -80,6 +80,38 @@ def test_a_follower_whose_disk_fills_forwards_commands_and_catches_up_when_it_ha
             recover(sim, "c")
 
 
+@pytest.mark.parametrize(("shards", "is_quota"), [(1, False), (3, False), (1, True)])
+@pytest.mark.slow
+def test_a_follower_that_the_data_has_outgrown_returns_after_keys_are_deleted(shards: int, is_quota: bool) -> None:
+    """With three shards, the files of no single one make room for the headroom."""
+    with Sim(shards=shards, **SMALL_DISK) as sim:
+        Capacity(sim["c"].disk, 3 * HEADROOM_BYTES // 2, is_quota=is_quota)
+        keys = [f"key{number}" for number in range(120)]
+        for key in keys:
+            sim.run_until(lambda key=key: sim.call("a", ["SET", key, VALUE]) == b"OK")
+            sim.run(0.05)
+        sim.run_until("snapshot_refused", on="c")
+        assert not sim.events("damaged_files_removed")
+        assert sim.call("c", ["DEL", *keys[5:]]) == len(keys) - 5
+        sim.run_until(lambda: not sim["c"].server.degradation.is_degraded, "c recovers", 300)
+        sim.assert_replicas_equal()
+        assert all(replica.group.votes for replica in sim["c"].replicas.values())
+
+
+def test_a_follower_without_room_for_a_snapshot_is_degraded_and_serves_no_stale_reads() -> None:
+    with Sim(journal_keep_bytes=0, **SMALL_DISK) as sim:
+        sim.kill("c")
+        write(sim, 30, pause_s=0.1)
+        Capacity(sim["c"].disk, HEADROOM_BYTES + 8 * len(VALUE))
+        sim.start("c")
+        sim.run_until("snapshot_refused", on="c")
+        sim.run(FORWARDS_AFTER_S)
+        assert sim.info("c", "respkv")["degraded"] == "disk"
+        assert sim.send("c", "READONLY", "GET key29", cluster_view=True).replies(2)[1] == VALUE
+        assert sim.call("c", "INCR counter") == 1
+        recover(sim, "c")
+
+
 @finds("last_space_not_saved")
 def test_a_follower_that_is_not_needed_leaves_some_space_free() -> None:
     with Sim(**SMALL_DISK) as sim:
