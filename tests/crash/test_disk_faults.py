@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from respkv.tunables import Tunables
-from tests.crash import full_disk, inject
+from tests.crash import full_disk, full_follower, inject
 from tests.crash.inject import Injector
 from tests.crash.isolated import isolated, unavailable_reason
 from tests.crash.writers import check, wait_for_progress, writing
@@ -168,6 +168,17 @@ def test_nodes_with_really_full_disks_reject_writes_and_recover(tmp_path: Path) 
         )
         return
     command = isolated([sys.executable, "-m", full_disk.__name__, str(tmp_path / "disks")])
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment({}), timeout=FULL_DISK_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize(("engine", "shards"), [("bitcask", 1), ("bitcask", 3), ("rocksdb", 1), ("rocksdb", 3)])
+def test_a_follower_survives_a_really_full_disk_and_catches_up(tmp_path: Path, engine: str, shards: int) -> None:
+    if (reason := unavailable_reason()) is not None:
+        warnings.warn(f"no disk was really filled: {reason}; tests/scenarios simulates one", stacklevel=1)
+        return
+    command = isolated([sys.executable, "-m", full_follower.__name__, str(tmp_path / "disks"), engine, str(shards)])
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, env=environment({}), timeout=FULL_DISK_S)
     assert done.returncode == 0, done.stdout + done.stderr
 
