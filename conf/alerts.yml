@@ -35,6 +35,14 @@ groups:
           summary: The replicas of shard {{ $labels.shard }} hold different data.
           runbook_url: docs/backup.md#replicas-differ
 
+      - alert: RespkvReplicaCorrupt
+        expr: respkv_shard_is_corrupt == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: Shard {{ $labels.shard }} on {{ $labels.instance }} has corrupt data that no repair has replaced.
+          runbook_url: docs/backup.md#corrupt-files
+
       - alert: RespkvWritesRejected
         expr: max by (job, namespace, shard) (respkv_shard_rejects_writes and respkv_shard_is_leader == 1) == 1
         for: 1m

@@ -72,6 +72,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     journal_mutations,
     membership_mutations,
     migration_mutations,
+    repair_mutations,
 )
 from tests.sim.planting import MUTATIONS, mutation
 from tests.sim.simulation import Result, run

@@ -7,9 +7,11 @@ import json
 import pytest
 
 from respkv.control.repair import KeysRequest
-from respkv.raft.messages import SNAPSHOT_BEGIN
+from respkv.raft.messages import ACK, SNAPSHOT_BEGIN
+from respkv.storage.unreadable import is_readable
 from tests.sim.cluster import Sim
 from tests.sim.corruption import corrupt, corrupt_value, files_with, settle, shard_field, store, value_of, wait_intact
+from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES
 from tests.support.replies import error
 
@@ -37,6 +39,7 @@ def verify(sim, name="a"):
     ]
 
 
+@finds("keys_not_repaired")
 def test_a_repair_moves_one_key_and_costs_no_vote():
     with cluster() as sim:
         store(sim, KEYS)
@@ -90,15 +93,57 @@ def test_a_repair_is_invisible_to_subscribers_and_keeps_deltas_and_expiries():
         assert sim.call("b", "HMGET hash field other") == [value_of("hash"), b"1"]
 
 
+@finds("comparison_reads_nothing")
 def test_the_daily_comparison_repairs_what_nobody_reads():
-    with cluster(verify_interval_s=30) as sim:
+    with cluster(verify_interval_s=10) as sim:
         store(sim, KEYS)
         for name, key in zip("abc", KEYS[3::7], strict=False):
             corrupt_value(sim, name, key)
-        sim.run_until(lambda: len(sim.events("data_file_repaired")) == 3)
+        sim.run_until(lambda: len(sim.events("data_file_repaired")) == 3, "all files are rewritten", 20)
         wait_intact(sim)
 
 
+@finds("no_key_log")
+def test_a_single_node_starts_with_a_corrupt_record_in_its_last_write():
+    with cluster(1, segment_bytes=1 << 22) as sim:
+        store(sim, KEYS)
+        sim.kill("a")
+        corrupt_value(sim, "a", KEYS[-1])
+        sim.start("a")
+        assert sim.client("a").mget(KEYS[:-1]) == list(map(value_of, KEYS[:-1]))
+        assert LOST in error(sim.call("a", ["GET", KEYS[-1]]))
+
+
+@finds("repair_drops_tombstones")
+def test_deleted_keys_stay_deleted_when_the_file_with_their_tombstones_is_repaired():
+    with cluster(merge_dead_ratio=0.9) as sim:
+        store(sim, KEYS)
+        sim.call("a", "DEL key:1 key:2")
+        store(sim, ["later"])
+        corrupt(sim, "c", b"\x05\0\0\0\0\0\0\0key:1", 9)
+        corrupt_value(sim, "c", "later")
+        assert verify(sim) == []
+        wait_intact(sim)
+        sim.restart("c")
+        sim.assert_replicas_equal()
+
+
+@finds("rewrites_stale_records")
+def test_a_repair_does_not_undo_a_write_in_flight():
+    with cluster() as sim:
+        store(sim, KEYS)
+        corrupt_value(sim, "c", "key:5")
+        acknowledgements = sim.hold(ACK)
+        writer = sim.send("a", "SET key:5 new")
+        sim.act("c", lambda: is_readable(sim.replica("c").engine, b"key:5"))
+        sim.run(0.2)
+        acknowledgements.release()
+        assert writer.reply() == b"OK"
+        wait_intact(sim)
+        assert sim.call("a", "GET key:5") == b"new"
+
+
+@finds("waits_for_lost_key")
 def test_a_key_that_only_a_stopped_replica_has_is_repaired_when_that_returns():
     with cluster(journal_keep_bytes=1 << 15) as sim:
         store(sim, KEYS)

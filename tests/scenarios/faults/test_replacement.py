@@ -16,6 +16,7 @@ from tests.sim.corruption import (
     value_of,
     wait_intact,
 )
+from tests.sim.mutations import finds
 from tests.sim.storage import SMALL_FILES
 from tests.support.replies import error
 
@@ -54,14 +55,36 @@ def test_a_corrupt_replica_votes_until_its_replacement_is_installed(name):
         assert len(sim.events("snapshot_installed")) == 1
 
 
+@finds("discards_before_replacement", "corrupt_files_not_offered")
 def test_three_replicas_with_a_different_corrupt_value_each_repair_each_other():
     with cluster() as sim:
         store(sim, KEYS)
         for name, key in zip("abc", KEYS[3::7], strict=False):
             corrupt_value(sim, name, key)
         scan(sim, "abc")
-        wait_intact(sim)
+        wait_intact(sim, 20)
         assert_all_values(sim)
+
+
+@finds("rebuild_skips_entries")
+def test_a_stuck_replica_brings_its_data_up_to_date_for_a_rebuild():
+    with cluster() as sim:
+        keys = [f"small:{number}" for number in range(100)]
+        sim.client("a").mset({key: value_of(key)[:200] for key in keys})
+        store(sim, KEYS[:10])
+        sim.kill("c")
+        corrupt(sim, "c", value_of(keys[0])[50:150])
+        corrupt_value(sim, "a", "key:1")
+        corrupt_value(sim, "b", "key:2")
+        sim.rejoin("c")
+        sim.call("a", ["SET", keys[0], 1])
+        sim.call("a", "SET key:9 later")
+        sim.run_until(lambda: sim.replica("c").group.is_apply_paused)
+        scan(sim, "ab")
+        wait_intact(sim, 20)
+        sim.transfer(0, "c")
+        assert sim.client("c").mget(keys[0], keys[1], "key:9") == [b"1", value_of(keys[1])[:200], b"later"]
+        assert_all_values(sim, KEYS[:9])
 
 
 def test_replicas_that_are_stuck_at_different_entries_repair_each_other():
@@ -83,6 +106,7 @@ def test_replicas_that_are_stuck_at_different_entries_repair_each_other():
         assert sim.client("c").mget(keys) == [value_of(key)[:200] for key in keys]
 
 
+@finds("replaced_files_not_kept")
 def test_a_value_that_is_corrupt_on_every_replica_becomes_a_lost_key():
     with cluster() as sim:
         store(sim, KEYS)
@@ -106,6 +130,7 @@ def test_a_corrupt_single_node_rebuilds_its_files_to_gain_replicas():
         assert_all_values(sim, KEYS[6:])
 
 
+@finds("offers_without_end")
 def test_a_block_of_keys_that_is_corrupt_everywhere_ends_the_repair_and_deletes_nothing():
     with cluster() as sim:
         store(sim, KEYS)
@@ -114,18 +139,15 @@ def test_a_block_of_keys_that_is_corrupt_everywhere_ends_the_repair_and_deletes_
         corrupt(sim, "abc", value_of("small:100")[50:150])
         scan(sim, "abc")
         offers = sim.record(SNAPSHOT_BEGIN)
-        sim.run(200)
+        sim.run(18)
         count = len(offers)
-        sim.run(200)
+        sim.run(20)
         assert 0 < count == len(offers)
         assert all(has_intact_copy(sim, name, "key:6") for name in "abc")
         assert "corrupt on disk" in error(sim.call("b", "GET small:100"))
 
 
-@pytest.mark.parametrize(
-    ("sender", "receiver"), [("bitcask", "bitcask"), ("rocksdb", "rocksdb"), ("bitcask", "rocksdb")]
-)
-def test_a_byte_that_changes_during_a_transfer_is_not_installed(sender, receiver):
+def change_a_byte_during_a_transfer(sender, receiver):
     with cluster(2, sender, replicas=2) as sim:
         store(sim, KEYS)
         name = sim.join(engine=receiver)
@@ -139,3 +161,13 @@ def test_a_byte_that_changes_during_a_transfer_is_not_installed(sender, receiver
         sim.wait_for_change()
         wait_intact(sim)
         assert has_intact_copy(sim, name, "key:5")
+
+
+@finds("snapshot_not_verified")
+def test_a_byte_that_changes_during_a_transfer_is_not_installed():
+    change_a_byte_during_a_transfer("bitcask", "bitcask")
+
+
+@pytest.mark.parametrize("sender", ["bitcask", "rocksdb"])
+def test_a_rocksdb_replica_verifies_the_snapshot_of_either_engine(sender):
+    change_a_byte_during_a_transfer(sender, "rocksdb")

@@ -1,0 +1,160 @@
+"""Planted bugs in the repair of corrupt data files (`respkv.shard.replica.repair`)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace as replace_fields
+
+from respkv.control.verification.leader import ComparisonLeader
+from respkv.fileio.removal import remove_tree
+from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.replica import repair, replacement, store
+from respkv.shard.replica.checksum import ChecksumJob
+from respkv.shard.replica.discard import Discard
+from respkv.shard.replica.key_repair import KeyRepair
+from respkv.shard.replica.quarantine import quarantines_of
+from respkv.shard.replica.repair import Repair
+from respkv.shard.replica.replacement import Condition, Replacement
+from respkv.shard.replica.store import ReplicaStore
+from respkv.storage import rebuilding
+from respkv.storage.bitcask.key_log import KeyLogWrite
+from respkv.storage.bitcask.merge import Merge
+from tests.sim.membership_mutations import Replace
+from tests.sim.planting import mutation
+
+# --- replacing files ---
+
+
+@mutation("a corrupt follower discards its files before it has a replacement")
+def discards_before_replacement(replace: Replace) -> None:
+    def maintain(self: Repair) -> None:
+        if self.replacement.corruption is not None and not self._group.leader:
+            self._start_over(self._store.delete)
+
+    replace(Repair, "maintain", maintain)
+
+
+@mutation("a receiver does not verify the files of a snapshot")
+def snapshot_not_verified(replace: Replace) -> None:
+    original = store.open_snapshot
+
+    def open_snapshot(*args, **options):
+        engine = original(*args, **options)
+
+        def skip_once():
+            del engine.verify
+            return iter(())
+
+        engine.verify = skip_once
+        return engine
+
+    replace(store, "open_snapshot", open_snapshot)
+
+
+@mutation("a corrupt leader offers its files to a corrupt follower for ever")
+def offers_without_end(replace: Replace) -> None:
+    replace(replacement, "ATTEMPTS_MAX", 1 << 30)
+
+
+@mutation("corrupt replicas do not combine their data")
+def corrupt_files_not_offered(replace: Replace) -> None:
+    replace(Replacement, "take_offers", lambda _self, _wanted: set())
+
+
+@mutation("a rebuild does not apply the entries between its two copies")
+def rebuild_skips_entries(replace: Replace) -> None:
+    original = rebuilding._add_intact
+    replace(rebuilding, "_add_intact", lambda loader, copy, _entries: original(loader, copy, ()))
+
+
+@mutation("files are replaced by ones with unreadable keys, and are not kept")
+def replaced_files_not_kept(replace: Replace) -> None:
+    replace(ReplicaStore, "keep", lambda _self, _files: None)
+
+
+# --- giving up files ---
+
+
+@mutation("a new quarantine deletes the older ones")
+def quarantine_deletes_older(replace: Replace) -> None:
+    original = store.quarantine_directory
+
+    def quarantine_directory(path, *args):
+        for older in quarantines_of(path):
+            remove_tree(older)
+        original(path, *args)
+
+    replace(store, "quarantine_directory", quarantine_directory)
+
+
+@mutation("old quarantines are deleted after a comparison that has skipped a voter")
+def quarantine_deleted_unverified(replace: Replace) -> None:
+    replace(repair, "is_passed_by_all", lambda _comparison: True)
+
+
+@mutation("a replica discards its files although no majority of the others has passed a comparison")
+def discards_unverified(replace: Replace) -> None:
+    replace(Discard, "permitted_by", lambda self, _comparison, _requested_at: self.need)
+
+
+@mutation("a comparison that began before the need allows a replica to discard its files")
+def discards_after_old_comparison(replace: Replace) -> None:
+    original = Discard.permitted_by
+    replace(Discard, "permitted_by", lambda self, comparison, _at: original(self, comparison, float("inf")))
+
+
+@mutation("a replica that waits to discard its files takes part in comparisons")
+def discarding_replica_is_compared(replace: Replace) -> None:
+    original = ChecksumJob.poll
+
+    def poll(self: ChecksumJob) -> None:
+        discard = self.replica.repair.discard
+        need, discard._need = discard._need, None
+        original(self)
+        discard._need = need
+
+    replace(ChecksumJob, "poll", poll)
+
+
+@mutation("a replica keeps its files although a snapshot fits only in their place")
+def never_discards(replace: Replace) -> None:
+    replace(Repair, "on_no_space", lambda *_: None)
+
+
+# --- repair by key ---
+
+
+@mutation("a corrupt record with a known key makes the replica replace all its files")
+def keys_not_repaired(replace: Replace) -> None:
+    replace(Repair, "on_corruption", lambda self, error: self.replacement.require(error, Condition.CORRUPT))
+
+
+@mutation("the leader reads the records for a repair while an entry is in flight")
+def rewrites_stale_records(replace: Replace) -> None:
+    def propose_rewrite(self: LeaderRole, read_records) -> None:
+        self._rewrite = None
+        if (columns := read_records()) is not None:
+            self.propose_records(self._machine.next_timestamp_ms(), [], columns, None)
+
+    replace(LeaderRole, "_propose_rewrite", propose_rewrite)
+
+
+@mutation("commands wait for a key that no replica has")
+def waits_for_lost_key(replace: Replace) -> None:
+    replace(KeyRepair, "has_intact_copy", lambda _self, _key: True)
+
+
+@mutation("a data file without a hint has no key log")
+def no_key_log(replace: Replace) -> None:
+    replace(KeyLogWrite, "run", lambda *_: None)
+
+
+@mutation("the rewrite of a corrupt data file drops its tombstones")
+def repair_drops_tombstones(replace: Replace) -> None:
+    replace(Merge, "_write_deletions", lambda _self, _deletions: iter(()))
+
+
+@mutation("a comparison reads no data")
+def comparison_reads_nothing(replace: Replace) -> None:
+    replace(
+        ComparisonLeader, "_continue", lambda self, running: self._finish(replace_fields(running, next_bucket=1 << 20))
+    )
