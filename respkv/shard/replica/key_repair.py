@@ -4,7 +4,7 @@
 2. The leader proposes the records of those that it has again. That entry changes no value, and repairs every replica.
 3. A leader with unreadable keys of its own then transfers leadership to a replica that has one of them intact.
 4. If no available replica has the key, the leader searches its log for the records. If they have been trimmed, the
-   commands that need the key fail. It is *lost* if it is unreadable on every voter, until it is overwritten or deleted.
+   commands that need the key fail. A lost key stays so until it is overwritten or deleted.
 
 `respkv.control.repair` carries the requests and responses.
 """

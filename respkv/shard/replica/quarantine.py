@@ -1,7 +1,6 @@
-"""Quarantines: directories named `<name>.damaged-<seconds>` that keep corrupt files, which may hold intact records.
+"""Creates and lists quarantines, which are named `<name>.damaged-<seconds>`, and deletes directories.
 
-This module creates and lists them, and deletes directories. `respkv.shard.replica.discard` decides when a quarantine
-may be deleted.
+`respkv.shard.replica.discard` decides when a quarantine may be deleted.
 """
 
 from __future__ import annotations

@@ -228,7 +228,7 @@ class Replica:
 
     @property
     def machine(self) -> Machine:
-        """The current state machine. It is replaced when a snapshot is installed or the replica is reset."""
+        """The current state machine. It is replaced when a snapshot is installed or the replica starts over."""
         assert self.handle.machine is not None
         return self.handle.machine
 

@@ -11,7 +11,7 @@ import structlog
 
 from respkv.config import Config
 from respkv.fileio import checkedfile
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, replace_file
 from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, TYPE, SystemRecord, pack, system_key, unpack
 from respkv.raft.chunking import LAST
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
@@ -41,6 +41,7 @@ log = structlog.get_logger()
 
 _CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is the index of its entry
 _UNREADABLE_NAME = "unreadable"
+_LOG_NAME = "raft-log"
 _VERIFIED = "the other replicas have been verified"
 
 
@@ -153,6 +154,8 @@ class ReplicaStore:
             corruption = error
         self.report_corruption(corruption)
         shard_log = self._journal.logs[self._shard_id]
+        if existed and len(shard_log) > 1:  # the other replicas' copies of an entry may be corrupt
+            replace_file(self.path / _LOG_NAME, b"".join(shard_log.entries_as_records()), disk=self._disk)
         shard_log.lose()
         if shard_log.voter_status is VoterStatus.VOTER:
             shard_log.set_voter_status(VoterStatus.LEARNER)

@@ -71,20 +71,20 @@ def test_a_stuck_replica_brings_its_data_up_to_date_for_a_rebuild():
     with cluster() as sim:
         keys = [f"small:{number}" for number in range(100)]
         sim.client("a").mset({key: value_of(key)[:200] for key in keys})
-        store(sim, KEYS[:10])
+        store(sim, KEYS)
         sim.kill("c")
         corrupt(sim, "c", value_of(keys[0])[50:150])
         corrupt_value(sim, "a", "key:1")
         corrupt_value(sim, "b", "key:2")
         sim.rejoin("c")
         sim.call("a", ["SET", keys[0], 1])
-        sim.call("a", "SET key:9 later")
+        sim.client("a").mset(dict.fromkeys(KEYS[3:], "later"))
         sim.run_until(lambda: sim.replica("c").group.is_apply_paused)
         scan(sim, "ab")
         wait_intact(sim, 20)
         sim.transfer(0, "c")
-        assert sim.client("c").mget(keys[0], keys[1], "key:9") == [b"1", value_of(keys[1])[:200], b"later"]
-        assert_all_values(sim, KEYS[:9])
+        assert sim.client("c").mget(keys[0], keys[1]) == [b"1", value_of(keys[1])[:200]]
+        assert sim.client("c").mget(KEYS) == [*map(value_of, KEYS[:3]), *[b"later"] * 27]
 
 
 def test_replicas_that_are_stuck_at_different_entries_repair_each_other():

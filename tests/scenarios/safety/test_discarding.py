@@ -107,3 +107,13 @@ def test_older_quarantines_stay_until_all_voters_have_been_verified():
         assert len(kept) == 2
         sim.rejoin("b")
         sim.run_until(lambda: quarantines(sim, "c") == kept[1:], "the older one is deleted", 120)
+
+
+def test_a_replica_that_cannot_open_its_data_keeps_its_log_in_the_quarantine():
+    with Sim(engine="bitcask") as sim:
+        sim.call("a", "SET key only-in-the-log")
+        sim.wait_caught_up()
+        sim.kill("c", power=True)
+        break_header(sim, "c")
+        (kept,) = quarantines(sim, "c")
+        assert b"only-in-the-log" in (kept / "raft-log").read_bytes()
