@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 LATENCY_S = (0.0001, 0.001)
 WATCH_AND_GET = 2
+CORRUPT_VALUE = "ERR the value is corrupt on disk"
 TIMEOUT_MARGIN_S = 4.0  # added to the server's own timeout
 
 
@@ -190,6 +191,10 @@ class Client:
             self.world.event_log.counts["refused as outdated"] += 1
         if error and operation.args[0] in CLEARS and parameters.shards > 1 and not parameters.cross_shard:
             return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
+        if error and parameters.corrupts and str(reply).startswith(CORRUPT_VALUE):
+            self.world.event_log.counts["refused as corrupt"] += 1
+            operation.complete(self.world.now, Failure("CORRUPT"))
+            return
         operation.complete(self.world.now, reply_of(operation.args, str(reply) if error else reply, error=error))
         if operation.outcome == "unknown":
             self._note_abandoned_pops([operation])

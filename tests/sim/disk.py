@@ -54,6 +54,11 @@ class SimDisk(PowerLossDisk):
         self.is_corrupt = True
         super().flip_bit(path, at)
 
+    def durable_content(self, path):
+        """Returns what a power loss is certain to leave of a file."""
+        file = self._names.get(str(path))
+        return bytes(file.durable) if file is not None and self._durable_names.get(str(path)) is file else b""
+
     def on_process_exit(self):
         """Closes the descriptors that the process left open and cancels pending faults."""
         self.dies_in = 0

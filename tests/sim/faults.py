@@ -9,9 +9,11 @@ from functools import partial
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, SIZE_MASK, offset_of
 from tests.sim.aimed_faults import aim_at_migration, aim_at_round, miss_the_gate
+from tests.sim.corrupt_replicas import CORRUPTION
 from tests.sim.data_loss import DATA_LOSS
 from tests.sim.degraded import degrade, free_disk
 from tests.sim.full_disk import FULL_DISKS
+from tests.sim.lost_copies import LOST_COPIES
 from tests.sim.node import SimNode
 from tests.sim.operator_mistakes import MISTAKES, restore_own_directory
 from tests.sim.world import World
@@ -276,7 +278,9 @@ _FAULTS: dict[str, Fault] = {
     "migration step": aim_at_migration,
     "missed gate": miss_the_gate,
     **_NETWORK_FAULTS,
+    **CORRUPTION,
     **DATA_LOSS,
     **FULL_DISKS,
+    **LOST_COPIES,
     **MISTAKES,
 }

@@ -38,7 +38,7 @@ STEPS_MAX: Final = 200_000
 SHOWN_MAX: Final = 40
 
 Outcome = Literal["applied", "unknown", "not applied"]
-NOT_APPLIED_CODES: Final = frozenset(("CLUSTERDOWN", "BUSY", "MISCONF", "EXECABORT"))
+NOT_APPLIED_CODES: Final = frozenset(("CLUSTERDOWN", "BUSY", "MISCONF", "EXECABORT", "CORRUPT"))
 UNKNOWN_CODES: Final = frozenset(("TIMEOUT",))
 
 

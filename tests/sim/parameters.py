@@ -54,6 +54,12 @@ DEGRADATION = {"low disk": 0.15, "disk freed": 0.1}
 # Faults that fill a disk (`tests.sim.full_disk`), likewise as shares.
 FULL_DISKS = {"full disk": 0.2, "disk emptied": 0.2}
 
+# Faults that corrupt the files of all nodes (`tests.sim.corrupt_replicas`), likewise as shares.
+CORRUPTION = {"corrupt data": 0.5, "corrupt journals": 0.2, "repair step": 0.2}
+
+# Faults that leave a record fewer intact copies than a majority (`tests.sim.lost_copies`), likewise as shares.
+LOST_COPIES = {"corrupt copies": 0.3, "corrupt headers": 0.01}
+
 CHANGES_FROM = 100_000_000  # the first seed that changes members
 CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
 MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
@@ -62,6 +68,8 @@ LARGE_CLUSTER_NODES = 30
 DEGRADED_FROM = 400_000_000  # the first seed with degraded nodes
 CUT_LINK_FROM = 500_000_000  # the first seed in which a link stays cut
 FULL_DISK_FROM = 600_000_000  # the first seed in which disks fill up
+CORRUPTION_FROM = 700_000_000  # the first seed that corrupts all replicas
+LOST_COPIES_FROM = 790_000_000  # the first of those seeds in which a record may be corrupt on a majority
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -129,6 +137,8 @@ class Parameters:
     degrades: bool = False  # nodes run short of disk space
     keeps_link_cut: bool = False  # after the other faults, one link is cut until leadership has settled
     fills_disks: bool = False  # disks fill up; after the other faults, one stays full until leadership has settled
+    corrupts: bool = False  # the files of all nodes are corrupted, but each record stays intact on a majority
+    loses_copies: bool = False  # with `corrupts`: some records do not
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
     request_s: float = 1.0  # the maximum time between two requests
@@ -255,21 +265,29 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, kinds=(*parameters.kinds, "long"))
     if not bias and seed % 9 == 4:
         parameters = replace(parameters, inherits=True)
-    if not bias and seed % 11 == 6:
+    if not bias and (seed % 11 == 6 or corrupts(seed)):
         parameters = replace(parameters, cache_bytes=0, faults=parameters.faults | {"corruption": 5.0})
     if not bias and seed % 8 in {4, 5, 7}:  # excludes the seeds in seeds.txt, so that their parameters stay the same
         parameters = replace(parameters, inline_sync=True)
     if not bias:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
-        parameters = _with_changes(_with_mistakes(_with_more_kinds(parameters, seed), seed), seed)
-        parameters = _with_migrations(_with_cross_shard_workload(parameters, seed), seed)
-        parameters = _with_full_disks(_with_cut_link(_with_degraded_nodes(parameters, seed), seed), seed)
+        parameters = _with_families(parameters, seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
             merged["faults"] = parameters.faults | bias["faults"]
         parameters = replace(parameters, **merged)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
+
+
+def _with_families(parameters: Parameters, seed: int) -> Parameters:
+    """Adds the workloads and faults that depend on the seed's range."""
+    if loses_copies(seed):
+        return _with_lost_copies(parameters, seed)
+    parameters = _with_changes(_with_mistakes(_with_more_kinds(parameters, seed), seed), seed)
+    parameters = _with_migrations(_with_cross_shard_workload(parameters, seed), seed)
+    parameters = _with_full_disks(_with_cut_link(_with_degraded_nodes(parameters, seed), seed), seed)
+    return _with_corruption(parameters, seed)
 
 
 def _with_more_kinds(parameters: Parameters, seed: int) -> Parameters:
@@ -431,6 +449,44 @@ def _with_full_disks(parameters: Parameters, seed: int) -> Parameters:
     faults = {name: weight for name, weight in parameters.faults.items() if name not in DATA_LOSS | MISTAKES}
     faults |= {name: share * sum(faults.values()) for name, share in FULL_DISKS.items()}
     return replace(parameters, fills_disks=True, faults=faults, mistakes=False, leader_stays=False)
+
+
+def corrupts(seed: int) -> bool:
+    """The 100 million seeds from `CORRUPTION_FROM` on corrupt all replicas, and so do 8 in 37 higher ones."""
+    return seed >= CORRUPTION_FROM and (seed < CORRUPTION_FROM + CHANGES_FROM or seed % 37 < 8)
+
+
+def loses_copies(seed: int) -> bool:
+    """The last 10 million of those seeds corrupt records on a majority, and so do 2 in 37 higher ones."""
+    return seed >= LOST_COPIES_FROM and (seed < CORRUPTION_FROM + CHANGES_FROM or seed % 37 < 2)
+
+
+def _with_corruption(parameters: Parameters, seed: int) -> Parameters:
+    """Replaces the corruption of one node's live records with that of any byte on any node."""
+    if not corrupts(seed):
+        return parameters
+    faults = {name: weight for name, weight in parameters.faults.items() if name != "corruption"}
+    faults |= {name: share * sum(faults.values()) for name, share in CORRUPTION.items()}
+    return replace(
+        parameters,
+        corrupts=True,
+        faults=faults,
+        preloads=True,
+        cache_bytes=Parameters.cache_bytes if seed % 5 == 1 else 0,
+        segment_bytes=min(parameters.segment_bytes, 8192),
+        inherits=False,
+        keeps_link_cut=False,
+        leader_stays=False,
+        think_s=max(parameters.think_s, 0.05),
+    )
+
+
+def _with_lost_copies(parameters: Parameters, seed: int) -> Parameters:
+    """Restricts the workload to strings, which a DEL removes without reading them."""
+    parameters = _with_corruption(parameters, seed)
+    faults = {name: share * sum(parameters.faults.values()) for name, share in LOST_COPIES.items()}
+    kinds = tuple(kind for kind in parameters.kinds if kind != "flush")
+    return replace(parameters, loses_copies=True, faults=parameters.faults | faults, kinds=kinds)
 
 
 def _with_large_cluster(parameters: Parameters) -> Parameters:

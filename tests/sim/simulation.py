@@ -30,6 +30,7 @@ from tests.sim.invariants import Broken
 from tests.sim.leftovers import leftovers
 from tests.sim.legacy_journals import write_legacy_journals
 from tests.sim.linearizable import Operation, check
+from tests.sim.lost_copies import KEPT
 from tests.sim.parameters import Parameters, choose
 from tests.sim.world import World
 
@@ -123,6 +124,13 @@ def _run(world: World) -> None:
     else:
         _inject_faults(world, operator)
     _end_faults(world)
+    if parameters.loses_copies and world.corruption.may_stop:
+        _check_stopped(world)
+        return
+    if parameters.loses_copies:
+        _delete(world, world.corruption.await_lost_keys())
+    if parameters.corrupts:
+        world.corruption.await_repairs()
     if parameters.degrades:
         degraded.check_availability(world)
     operator.finish()
@@ -134,6 +142,11 @@ def _run(world: World) -> None:
         _serve_all(world)
     last_reads = _read_all(world)
     _check_converged(world)
+    _check_history(world, last_reads)
+
+
+def _check_history(world: World, last_reads: list[Operation]) -> None:
+    parameters = world.parameters
     if world.event_log.counts["command_failed"]:
         raise Broken("a command ended in an internal error")
     operations = world.history.operations
@@ -162,13 +175,43 @@ def _note_shards(world: World) -> None:
             operation.shard = shards
 
 
+def _check_stopped(world: World) -> None:
+    """Checks a cluster in which a shard may have stopped: its replies are right, and it keeps the last copies."""
+    world.run(RECOVERY_S)
+    keys = sorted({key for operation in world.history.operations for key in model.keys_of(operation.args)})
+    answered = [each for each in _send(world, list(map(model.read_of, keys))) if each.outcome == "applied"]
+    world.event_log.counts["shard stopped"] += any(world.leader_of(shard) is None for shard in world.shards)
+    world.corruption.check_last_copies()
+    _check_history(world, answered)
+
+
+def _delete(world: World, keys: list[bytes]) -> None:
+    """Deletes lost keys, as an operator would."""
+    end = world.now + RECOVERY_S
+    while keys:
+        if world.now >= end:
+            raise Broken(f"these lost keys cannot be deleted: {keys}")
+        keys = [each.args[1] for each in _send(world, [[b"DEL", key] for key in keys]) if each.outcome != "applied"]
+        world.run(0.1)
+
+
 def _preload(world: World) -> None:
-    loader = Client(world, len(world.clients))
-    loader.stopped = True
-    world.clients.append(loader)
-    world.run_until(loader.connect, RECOVERY_S, "a node accepts clients")
-    loader.send(world.workload.preload())
-    world.run_until(lambda: not loader.waiting, RECOVERY_S, "the first keys are written")
+    commands = world.workload.preload()
+    if world.parameters.loses_copies:
+        commands = [[b"SET", key, value] for key, value in KEPT.items()]
+    _send(world, commands)
+
+
+def _send(world: World, commands: list[list[bytes]]) -> list[Operation]:
+    """Sends a pipeline from a new client, and returns its operations when they have ended."""
+    client = Client(world, len(world.clients))
+    client.stopped = True
+    world.clients.append(client)
+    world.run_until(client.connect, RECOVERY_S, "a node accepts clients")
+    client.send(commands)
+    operations = list(client.waiting)
+    world.run_until(lambda: not client.waiting, RECOVERY_S, "a pipeline is answered")
+    return operations
 
 
 def _await_newest_version(world: World) -> None:
@@ -180,6 +223,8 @@ def _await_newest_version(world: World) -> None:
 
 def _inject_faults(world: World, operator: Operator) -> None:
     parameters, rng = world.parameters, random.Random(world.seed + 1)
+    if parameters.corrupts:
+        world.corruption.start()
     for name in parameters.first_faults:
         inject_fault(world, rng, name)
     if parameters.requests:
@@ -206,6 +251,8 @@ def _end_faults(world: World) -> None:
         node.disk.dies_in = 0
         node.disk.fails.clear()
         remove_limit(node.disk)
+        if world.parameters.corrupts:  # a file is repaired by a merge, which needs space
+            degraded.free_disk(node)
         node.resume()
         if not node.up:
             node.start()

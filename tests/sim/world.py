@@ -20,10 +20,12 @@ from typing import TYPE_CHECKING, Any
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from tests.sim.aimed_faults import MIGRATION_STEPS, RECOVERY_STEPS, ROUND_STEPS
+from tests.sim.corrupt_replicas import Corruption
 from tests.sim.disk import ProcessDied
 from tests.sim.event_log import EventLog
 from tests.sim.invariants import UNIX_S, Broken, InvariantChecker
 from tests.sim.linearizable import History, Operation
+from tests.sim.lost_copies import LostCopies
 from tests.sim.network import Network
 from tests.sim.node import SimNode, address_of
 from tests.sim.parameters import Parameters, small_tunables
@@ -90,6 +92,7 @@ class World:
         self.logs: list[dict[str, Any]] = []
         self.invariants = InvariantChecker(self)
         self.slot_ownership = SlotOwnership(self)
+        self.corruption = LostCopies(self) if parameters.loses_copies else Corruption(self)
         self.history = History()
         self.watched_execs: list[WatchedExec] = []
         self.abandoned_pops: list[
@@ -152,9 +155,13 @@ class World:
 
     @property
     def bad_disk(self) -> SimNode:
-        """The only node whose records may be corrupted, so that the others can always repair it."""
+        """The only node whose records the fault "corruption" hits, so that the others can always repair it."""
         replicas = self.topology.shards[0].replicas
         return self.founders[replicas[self.seed // 2 % 2 % len(replicas)]]
+
+    @property
+    def _has_corruption(self) -> bool:
+        return any(node.disk.is_corrupt for node in (*self.founders.values(), *self.nodes.values()))
 
     def _drift(self, node: SimNode) -> float:
         """Returns the node's clock drift, from -1 to 1.
@@ -264,12 +271,13 @@ class World:
         self.logs.append(values | {"event": event, "level": level, "on": self.current and self.current.name})
         was_wiped = self.current is not None and self.current.was_wiped
         is_random = not self.parameters.is_scripted
-        if event == "replica_damaged" and is_random and not (self.bad_disk.disk.is_corrupt or was_wiped):
+        if event == "replica_damaged" and is_random and not (self._has_corruption or was_wiped):
             raise Broken(f"{self.current.name if self.current else ''}: corruption that was not injected: {values}")
         if event == "peer_history_differs" and is_random and not self.parameters.mistakes:
             raise Broken(f"{self.current.name if self.current else ''} refuses a peer's own directory: {values}")
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
         self.event_log.record(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
+        self.corruption.on_event(event)
         if event == "map_proposed":
             self.change_step(self.current, event)
         elif event in ROUND_STEPS + RECOVERY_STEPS:
