@@ -179,10 +179,11 @@ def _check_stopped(world: World) -> None:
     """Checks a cluster in which a shard may have stopped: its replies are right, and it keeps the last copies."""
     world.run(RECOVERY_S)
     keys = sorted({key for operation in world.history.operations for key in model.keys_of(operation.args)})
-    answered = [each for each in _send(world, list(map(model.read_of, keys))) if each.outcome == "applied"]
+    is_open = any(node.accepts_clients for node in world.nodes.values())  # shard 0 has the ACL users
+    reads = _send(world, list(map(model.read_of, keys))) if is_open else []
     world.event_log.counts["shard stopped"] += any(world.leader_of(shard) is None for shard in world.shards)
     world.corruption.check_last_copies()
-    _check_history(world, answered)
+    _check_history(world, [each for each in reads if each.outcome == "applied"])
 
 
 def _delete(world: World, keys: list[bytes]) -> None:
