@@ -96,14 +96,21 @@ class KeyRepair:
 
     def has_intact_copy(self, key: bytes) -> bool:
         """On the leader, returns whether a replica that could take over may have the unreadable `key` intact."""
-        known, group = self.unreadable.get(key), self._group
-        others = (name for name in group.other_voters if known is None or name not in known.lacking)
-        return any(group.may_lead(name) and group.is_responsive(name) for name in others)
+        known = self.unreadable.get(key)
+        return any(known is None or name not in known.lacking for name in self._transfers.able_successors())
 
     def may_be_repaired(self, key: bytes) -> bool:
-        """On the leader, returns whether another replica or the log may yet supply the unreadable `key`."""
-        known = self.unreadable[key]
-        return self.has_intact_copy(key) or not known.is_searched or key in self._from_log
+        """On the leader, returns whether another replica or the log may yet supply the unreadable `key`.
+
+        A voter that needs a snapshot cannot, because its copy may be outdated. The snapshot would replace that copy, so
+        it is worth waiting for an absent voter: the key may be intact on a majority.
+        """
+        known, group = self.unreadable[key], self._group
+        if self.has_intact_copy(key) or not known.is_searched or key in self._from_log:
+            return True
+        lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - known.lacking
+        absent = self._transfers.absent_voters()
+        return bool(lagging - absent and absent - known.lacking)
 
     @property
     def askers(self) -> set[str]:
@@ -226,7 +233,7 @@ class KeyRepair:
         holders = {name for key in keys for name in self.unreadable[key].holders}
         # A node of an older release does not respond. It can at least serve the key.
         holders |= {name for name in group.other_voters if self._handle.peer_version(name) < REPAIR_VERSION}
-        able = [name for name in sorted(holders) if group.may_lead(name) and group.is_responsive(name)]
+        able = [name for name in self._transfers.able_successors() if name in holders]
         if able and keys:
             # The next leader may lack the keys that the others want, and would hand leadership back.
             if now - self._leader_since >= (WANTED_S if self._wanted else TENURE_MIN_S):

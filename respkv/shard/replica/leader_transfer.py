@@ -127,6 +127,16 @@ class LeaderTransfers:
         target, degraded = self._successor(to), self._group.degraded
         return target if target in degraded and self._node not in degraded else None
 
+    def able_successors(self) -> list[str]:
+        """Returns the replicas that could take over without a snapshot, which a corrupt leader cannot send."""
+        group = self._group
+        available = (name for name in group.other_voters if group.may_lead(name) and group.is_responsive(name))
+        return sorted(name for name in available if name not in group.needs_snapshot)
+
+    def absent_voters(self) -> set[str]:
+        """On a leader, returns the voters that do not respond."""
+        return {name for name in self._group.other_voters if not self._group.is_responsive(name)}
+
     def start(self, to: str | None = None) -> bool:
         """Transfers leadership to node `to`, or else to the group's `successor`. Returns whether it started.
 

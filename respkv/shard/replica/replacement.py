@@ -74,8 +74,7 @@ class Replacement:
 
     def successor(self) -> str | None:
         """On the leader, returns the replica in the best condition that could take over, if that is a better one."""
-        group = self._group
-        able = [name for name in group.other_voters if group.may_lead(name) and group.is_responsive(name)]
+        group, able = self._group, self._transfers.able_successors()
         ranks = [(self.peers.get(name, Condition.INTACT), -group.matched(name), name) for name in able]
         return min(ranks)[2] if ranks and min(ranks)[0] < self.condition else None
 
@@ -94,7 +93,7 @@ class Replacement:
     def take_attempt_alone(self) -> bool:
         """On a corrupt leader that has nothing to offer, returns whether it should rebuild its data from itself."""
         has_peers_left = any(self._offers[name] < ATTEMPTS_MAX for name in self.peers.keys() & self._group.nodes.keys())
-        if self.successor() is not None or has_peers_left:
+        if self.successor() is not None or has_peers_left or self._awaits_absent_voter():
             return False
         if not self._has_tried_alone:
             self._has_tried_alone = True
@@ -103,3 +102,9 @@ class Replacement:
             self._has_given_up = True
             log.error("repair_impossible", shard=self._group.shard, reason=str(self.corruption), remedy=_REMEDY)
         return False
+
+    def _awaits_absent_voter(self) -> bool:
+        """Whether a snapshot with markers would replace an intact voter's files, although an absent one could lead."""
+        group, absent = self._group, self._transfers.absent_voters()
+        lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - self.peers.keys()
+        return bool(absent and lagging - absent)
