@@ -44,7 +44,7 @@ def unwritten_entries_acknowledged(replace: Replace) -> None:
     replace(Journal, "_on_write_error", on_write_error)
 
 
-@mutation("a full journal is never written again", **_FULL_DISK)
+@mutation("a full journal is never written again")
 def full_journal_not_retried(replace: Replace) -> None:
     replace(Journal, "retry", lambda _self: False)
 

@@ -277,7 +277,7 @@ def test_a_majority_of_full_disks_rejects_writes_loses_nothing_and_recovers(full
         assert sim.client("c").mget(keys) == [VALUE] * len(keys)
 
 
-@finds("unwritten_entries_acknowledged")
+@finds("unwritten_entries_acknowledged", "full_journal_not_retried")
 def test_an_entry_that_a_full_journal_could_not_write_counts_for_no_majority() -> None:
     with Sim(**SMALL_DISK) as sim:
         sim.kill("b")

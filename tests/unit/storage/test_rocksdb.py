@@ -306,6 +306,27 @@ def test_a_write_after_a_failed_flush_names_its_cause(
             put(engine, b"0second")
 
 
+def test_a_database_on_a_full_disk_opens_for_reading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_once(*_args: Any) -> Any:
+        monkeypatch.undo()
+        raise Exception(f"IO error: While appending to file: MANIFEST-000009: {os.strerror(errno.ENOSPC)}")
+
+    def open_read_only(*args: Any) -> Any:
+        monkeypatch.setattr(rocksdict, "Rdict", fail_once)  # the engine checks the files before it opens for writing
+        return open_database(*args)
+
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0first")
+    open_database = rocksdict.Rdict
+    monkeypatch.setattr(rocksdict, "Rdict", open_read_only)
+    with open_rocksdb(tmp_path) as engine:
+        assert b"0first" in engine
+        with pytest.raises(OSError, match="No space left"):
+            put(engine, b"0second")
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0second")
+
+
 def test_estimates_in_a_large_bucket_are_close(tmp_path: Path) -> None:
     with open_rocksdb(tmp_path) as engine:
         keys = fill_large_bucket(engine, expire_ms=5)
