@@ -309,7 +309,7 @@ def test_a_write_after_a_failed_flush_names_its_cause(
 def test_a_database_on_a_full_disk_opens_for_reading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_once(*_args: Any) -> Any:
         monkeypatch.undo()
-        raise Exception(f"IO error: While appending to file: MANIFEST-000009: {os.strerror(errno.ENOSPC)}")
+        raise RuntimeError(f"IO error: While appending to file: MANIFEST-000009: {os.strerror(errno.ENOSPC)}")
 
     def open_read_only(*args: Any) -> Any:
         monkeypatch.setattr(rocksdict, "Rdict", fail_once)  # the engine checks the files before it opens for writing
