@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from respkv.raft.segment import JournalCorrupt, scan
 from respkv.raft.snapshot import INCOMING
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX
 from tests.sim.corrupt_bytes import EVERYTHING, Span, Unit, choose_journal_frame, data_file_of, data_spans
@@ -154,6 +155,9 @@ class Corruption:
 
     # -- the account
 
+    def has_hit_journal(self, node: SimNode) -> bool:
+        return bool(self._flips_of(node, None))
+
     def _flips_of(self, node: SimNode, shard: int | None) -> list[Flip]:
         return [flip for flip in self.flips if flip.node is node and flip.shard == shard]
 
@@ -199,13 +203,14 @@ class Corruption:
     # -- after the faults
 
     def await_repairs(self) -> None:
-        """Has all data files verified, and waits until every replica is healthy and none of these files is corrupt."""
+        """Has all files verified, and waits until every replica is healthy and no data file or journal is corrupt."""
         world = self._world
 
         def left() -> list[str]:
             flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(DATA_SUFFIX)]
             found = [(flip.node, flip.shard, path) for flip in flips for path in flip.files()]
             files = [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
+            files += [f"the journal of {node.name}" for node in world.nodes.values() if _has_corrupt_journal(node)]
             replicas = [replica for shard in world.shards for replica in world.replicas_of(shard)]
             voters = [each for each in replicas if each.node in world.cluster_map.placement[each.shard.id]]
             return files + [f"shard {each.shard.id} on {each.node}" for each in voters if not each.is_healthy]
@@ -214,6 +219,8 @@ class Corruption:
         while True:
             for node in world.up():
                 world.at(world.now, node, partial(verify_data, node))
+                if _has_corrupt_journal(node):
+                    world.at(world.now, node, node.server.verifier.start)
             world.run(2.0)
             if not left():
                 return
@@ -234,6 +241,14 @@ class Corruption:
 
     def _corrupt_offsets(self, node: SimNode, shard: int, path: Path) -> list[int]:
         return [flip.at for flip in self._flips_of(node, shard) if flip.name == path.name and path in flip.files()]
+
+
+def _has_corrupt_journal(node: SimNode) -> bool:
+    try:
+        scan(node.disk.root / "journal")
+    except JournalCorrupt:
+        return True
+    return False
 
 
 def verify_data(node: SimNode) -> None:

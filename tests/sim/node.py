@@ -16,6 +16,7 @@ from respkv.cluster.topology import Node, Topology
 from respkv.config import Config
 from respkv.config.live import Live
 from respkv.config.tree import Cluster
+from respkv.fileio.disk import is_out_of_space
 from respkv.node import startup
 from respkv.node.core import MAINTENANCE_S, DataDirectory, Environment, NodeCore
 from respkv.node.identity import manifest
@@ -185,6 +186,12 @@ class SimNode:
             self._open_core(joined)
         except manifest.WrongDirectory as error:
             self.fatal(error)
+        except OSError as error:
+            is_salvaging = self.journal is None and self.world.corruption.has_hit_journal(self)
+            if not (is_salvaging and self.disk.capacity is not None and is_out_of_space(error)):
+                raise
+            self.world.event_log.record(self.name, "has no space to salvage its journal")
+            raise ProcessDied from error
 
     def _open_core(self, joined: ClusterMap | None) -> None:
         world, config = self.world, self.config()

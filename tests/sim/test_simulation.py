@@ -20,11 +20,13 @@ from tests.sim.loop import Worker
 from tests.sim.mutations import scripted
 from tests.sim.parameters import (
     CHANGES_FROM,
+    CORRUPTION_FROM,
     CROSS_SHARD_FROM,
     CUT_LINK_FROM,
     DEGRADED_FROM,
     FULL_DISK_FROM,
     LARGE_CLUSTER_FROM,
+    LOST_COPIES_FROM,
     MIGRATIONS_FROM,
     choose,
 )
@@ -37,6 +39,12 @@ LARGE_CLUSTER_SEED = LARGE_CLUSTER_FROM + 1
 DEGRADED_SEEDS = range(DEGRADED_FROM, DEGRADED_FROM + 4)
 CUT_LINK_SEEDS = range(CUT_LINK_FROM, CUT_LINK_FROM + 6)
 FULL_DISK_SEEDS = range(FULL_DISK_FROM, FULL_DISK_FROM + 6)
+CORRUPTION_SEEDS = {  # by an event that shows what else they do
+    "snapshot_installed": range(CORRUPTION_FROM + 4, CORRUPTION_FROM + 8),
+    "migration_copied": range(CORRUPTION_FROM + 14, CORRUPTION_FROM + 16),
+    "has a full disk": range(CORRUPTION_FROM + 121, CORRUPTION_FROM + 124),
+}
+LOST_COPIES_SEEDS = range(LOST_COPIES_FROM + 7, LOST_COPIES_FROM + 17)
 MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
@@ -112,6 +120,24 @@ def test_nodes_stay_up_and_leadership_settles_with_a_full_disk() -> None:
     result = simulate("seeds", str(FULL_DISK_SEEDS.start), str(FULL_DISK_SEEDS.stop))
     assert result.returncode == 0, result.stdout + result.stderr
     for event in ("replica_halted", "replica_resumed", "leadership settled", "writable despite a degraded node"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("other_event", CORRUPTION_SEEDS)
+def test_nothing_is_lost_while_each_record_is_intact_on_a_majority(other_event: str) -> None:
+    seeds = CORRUPTION_SEEDS[other_event]
+    result = simulate("seeds", str(seeds.start), str(seeds.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("corrupt record", "corrupt journal frame", "keys_rewritten", "data_file_repaired", other_event):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_replies_are_right_and_last_copies_are_kept_with_fewer_intact_copies() -> None:
+    result = simulate("seeds", str(LOST_COPIES_SEEDS.start), str(LOST_COPIES_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("corrupt copies", "key_unavailable", "keys_rewritten", "damaged_files_kept"):
         assert event in last_line(result)
 
 
