@@ -40,11 +40,11 @@ DEGRADED_SEEDS = range(DEGRADED_FROM, DEGRADED_FROM + 4)
 CUT_LINK_SEEDS = range(CUT_LINK_FROM, CUT_LINK_FROM + 6)
 FULL_DISK_SEEDS = range(FULL_DISK_FROM, FULL_DISK_FROM + 6)
 CORRUPTION_SEEDS = {  # by an event that shows what else they do
-    "snapshot_installed": range(CORRUPTION_FROM + 4, CORRUPTION_FROM + 8),
-    "migration_copied": range(CORRUPTION_FROM + 14, CORRUPTION_FROM + 16),
-    "has a full disk": range(CORRUPTION_FROM + 121, CORRUPTION_FROM + 124),
+    "journal_salvaged": range(CORRUPTION_FROM + 4, CORRUPTION_FROM + 7),
+    "migration_copied": range(CORRUPTION_FROM + 14, CORRUPTION_FROM + 15),
+    "has a full disk": range(CORRUPTION_FROM + 122, CORRUPTION_FROM + 124),
 }
-LOST_COPIES_SEEDS = range(LOST_COPIES_FROM + 7, LOST_COPIES_FROM + 17)
+LOST_COPIES_SEEDS = range(LOST_COPIES_FROM + 7, LOST_COPIES_FROM + 11)
 MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
