@@ -73,8 +73,12 @@ class FileHead(NamedTuple):
         """Decodes the header in the first 64 bytes of `data`, or returns None if it is invalid."""
         if len(data) < FILE_HEAD_BYTES or crc32(data[:60]) != _U32.unpack_from(data, 60)[0]:
             return None
-        magic, salt, first_id, last_id, base_index, generation = _FILE_HEAD.unpack_from(data)
-        return cls(salt, first_id, last_id, base_index, generation) if magic == FILE_MAGIC else None
+        return cls.decode_unverified(data) if data[: len(FILE_MAGIC)] == FILE_MAGIC else None
+
+    @classmethod
+    def decode_unverified(cls, data: bytes) -> FileHead:
+        """Decodes a header that may be corrupt or incomplete."""
+        return cls(*_FILE_HEAD.unpack_from(bytes(data[:FILE_HEAD_BYTES]).ljust(FILE_HEAD_BYTES, b"\0"))[1:])
 
     @property
     def seed(self) -> int:

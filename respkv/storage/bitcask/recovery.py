@@ -11,7 +11,8 @@ replayed, the data after it is one of two things:
   written. They are truncated together with everything after them, and the truncation is logged.
 
 With `repairs_files`, replay continues past a corrupt frame that the file's key log lists. Its records enter the keydir
-unverified, like those of a hint, and the file is marked as corrupt.
+unverified, like those of a hint, and the file is marked as corrupt. So is a file with a corrupt header, whose fields
+follow from its name and from the other files.
 
 An unsealed file is zero-filled after its content, so trailing zeros are its normal end. They are a hole, which is not
 read. Zeros that the file system stores, as in a copy of the file, must be read, because frames may follow them.
@@ -127,7 +128,9 @@ class Recovery:
             try:
                 size = os.fstat(fd).st_size
                 contents = Contents(path, fd, size, Damaged, ahead_bytes=0, read=self._disk.read)
-                head = FileHead.decode(contents[0:FILE_HEAD_BYTES])
+                head = stored = FileHead.decode(contents[0:FILE_HEAD_BYTES])
+                if head is None and self._repairs_files and size >= FILE_HEAD_BYTES:
+                    head = self._derive_head(names[position:], fd, contents)
                 if head is None:
                     self._headless = names[position:]
                     self._check_missing_head(path, fd, contents, self._headless)
@@ -139,10 +142,29 @@ class Recovery:
                     raise Damaged(path, 0, "the header belongs to another directory")
                 self.salt = head.salt
                 self.files.append(DataFile(path, name, head, position, fd, size, self._disk))
+                self.files[-1].corrupt = stored is None
             except BaseException:
                 if not self.files or self.files[-1].fd != fd:
                     self._disk.close(fd)
                 raise
+
+    def _derive_head(self, names: list[Name], fd: int, contents: Contents) -> FileHead | None:
+        """Returns the header of the first of `names`, in which it is corrupt, if its hint or key log confirms it.
+
+        Either also proves that the header was durable. `base_index` is not confirmed.
+        """
+        name, path = names[0], self._path / f"{names[0]}{DATA_SUFFIX}"
+        stored = FileHead.decode_unverified(contents[0:FILE_HEAD_BYTES])
+        salts = [self.salt or stored.salt]
+        for other in names[1:2]:
+            with self._open_headless(other) as (_, later):
+                salts.append(FileHead.decode_unverified(later[0:FILE_HEAD_BYTES]).salt)
+        for salt in salts:
+            head = FileHead(salt, name.first_id, name.last_id, stored.base_index if self.files else 0, name.generation)
+            file = DataFile(path, name, head, 0, fd, len(contents), self._disk)
+            if _has_key_log(file) or hint.read(file.hint_path, file) is not None:
+                return head
+        return None
 
     def _check_missing_head(self, path: Path, fd: int, contents: Contents, names: list[Name]) -> None:
         """Raises `Damaged` for the invalid header of the file at `path`, unless a crash before its first sync can
@@ -163,6 +185,10 @@ class Recovery:
             if file.name not in hints or not self._load_hint(file):
                 self._scan(file)
             self._index, self._term, self._clock_ms = file.index, file.term, file.clock_ms
+            is_whole = file.sealed or (file.key_log is not None and file.key_log.end == file.length)
+            for following in self.files[position + 1 : position + 2]:
+                if following.corrupt and is_whole:  # its header is derived
+                    following.head, following.index = following.head._replace(base_index=file.index), file.index
             if file.sealed:
                 self.synced_index = max(self.synced_index, file.index)
                 if self._headless and file is self.files[-1]:
@@ -277,6 +303,8 @@ class Recovery:
             has_seal = _ends_in_seal(other.contents(), other.seed)
             if other.name.generation or has_seal or hint.read(other.hint_path, other) is not None:
                 return f"a later file, {other.path.name}, is sealed"
+            if _has_key_log(other):
+                return f"a later file, {other.path.name}, had been synced"
         for name in self._headless:
             if (self._path / f"{name}{HINT_SUFFIX}").exists() or self._ends_in_seal_without_head(name):
                 return f"a later file, {name}{DATA_SUFFIX}, is sealed"
@@ -381,6 +409,12 @@ class Recovery:
             self._pause()
         for at in range(start, file.length, _COPY_BYTES):
             self._disk.write(file.fd, contents[at : min(at + _COPY_BYTES, file.length)], at)
+
+
+def _has_key_log(file: DataFile) -> bool:
+    key_log = KeyLog(file.seed)
+    key_log.load(file.key_log_path)
+    return key_log.end > 0
 
 
 def _columns_of(parts: list[Records]) -> tuple[list[bytes], list[int], list[int]]:
