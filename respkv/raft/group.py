@@ -521,8 +521,13 @@ class Group:
         return self._apply_loop.is_paused
 
     def pause_applying(self, is_paused: bool) -> None:
-        """Stops or resumes applying entries, for a state machine that is being replaced. They are still stored."""
+        """Stops or resumes applying entries, for a state machine that is being replaced. They are still stored.
+
+        A leader resigns, since its reads would miss committed entries. If elected again, it does not become `readable`.
+        """
         self._apply_loop.is_paused = is_paused
+        if is_paused:
+            self.resign()
         self._wake()
 
     def apply_committed(self) -> None:

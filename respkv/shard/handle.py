@@ -499,10 +499,10 @@ class ShardHandle:
         self.inflight.installed()
         self.blocked.register_again()
 
-    def halted(self) -> None:
-        """Handles a replica that has halted. The node then relies on other nodes, as if it had no replica."""
+    def stop_following_log(self) -> None:
+        """Relies on other nodes, as a node without a replica does, because the replica is not applying its log."""
         self.leadership.review()
-        self.inflight.halted()
+        self.inflight.stop_following_log()
         self.wake()
 
     def take_command_counts(self) -> Counter[str]:

@@ -3,6 +3,8 @@
 Two copies may be at different log indexes. The intact keys of the older one are copied first, and the entries between
 the two are applied to them. A delta without a base is dead, so every key that is present then has its current value.
 The newer copy supplies the keys that are missing, and its key count shows whether all have been found.
+
+Only two copies are combined at a time, so a rebuild fails if neither of them can list some key.
 """
 
 from __future__ import annotations

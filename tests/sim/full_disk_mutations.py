@@ -77,7 +77,7 @@ def halted_log_followed(replace: Replace) -> None:
 
 @mutation("the batches in flight keep waiting for the log of a replica that has halted")
 def halted_log_awaited(replace: Replace) -> None:
-    replace(InFlightBatches, "halted", lambda _self: None)
+    replace(InFlightBatches, "stop_following_log", lambda _self: None)
 
 
 @mutation("a follower halts although its shard needs it")

@@ -69,7 +69,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "standing": group.log.voter_status.name.lower(),
         "halted": int(group.is_halted),
         "repairs": replica.repairs,
-        "corrupt": int(replica.repair.replacement.corruption is not None),
+        "corrupt": int(replica.repair.replacement.is_required),
         "unreadable_keys": len(replica.repair.keys.unreadable),
         "lost_keys": len(replica.repair.keys.lost),
         "prepared": int(locks.are_held),

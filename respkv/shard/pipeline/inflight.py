@@ -439,7 +439,7 @@ class InFlightBatches:
         """Handles an installed snapshot, which does not show which of the in-flight batches it contains."""
         self.lose_log("this replica was replaced by a snapshot")
 
-    def halted(self) -> None:
+    def stop_following_log(self) -> None:
         """Handles a replica that has halted, so that the outcomes of the batches in flight will not reach its log."""
         self._advance(self.forwards.values(), _ON_HALT)
         self.lose_log("this node's replica applies no entries")

@@ -85,7 +85,7 @@ class ChecksumJob:
         """
         if self.replica.repair.discard.need is not None:
             self.finish("it is waiting to discard its files")
-        elif self.replica.repair.replacement.corruption is not None:
+        elif self.replica.repair.replacement.is_required:
             self.finish(_CORRUPT)
         elif self.checksum is None and not self.is_done and self.replica.group.applied >= self._index:
             self._freeze()

@@ -25,11 +25,11 @@ _REMEDY: Final = "start or repair the other replicas, or free disk space on this
 
 
 class Need(Enum):
-    """What a replica has to give up."""
+    """What a replica has to do with its files."""
 
-    QUARANTINES = auto()  # delete them
-    ALL_FILES = auto()  # delete its quarantines and its data
-    DATA = auto()  # quarantine its data
+    DELETE_QUARANTINES = auto()
+    DELETE_ALL = auto()
+    QUARANTINE_DATA = auto()
 
 
 class Discard:

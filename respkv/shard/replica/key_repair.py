@@ -143,7 +143,8 @@ class KeyRepair:
         if (self._group.leader_id, self._group.term) != self._leader:  # a new leader must learn of the keys at once
             self._leader, self._leader_since = (self._group.leader_id, self._group.term), self._now()
             for known in self.unreadable.values():
-                known.asked_at = NEVER
+                known.asked_at, known.is_searched = NEVER, False
+            self._from_log.clear()
         keys = [key for key in self._next_keys() if self._is_still_unreadable(key)]
         if self._group.readable:
             self._lead(keys)

@@ -90,12 +90,16 @@ def quarantines_of(path: Path) -> list[Path]:
     return sorted(found, key=_seconds_of)
 
 
-def size_of(path: Path) -> int:
-    """Returns the disk space that the files below the directory `path` use, in bytes."""
+def size_of(path: Path, *, counts_links: bool = True) -> int:
+    """Returns the disk space that the files below the directory `path` use, in bytes.
+
+    Without `counts_links`, it omits the files that have other names too, whose deletion would free nothing.
+    """
     total_bytes = 0
     for file in path.rglob("*"):
         with suppress(FileNotFoundError):
-            total_bytes += file.stat().st_blocks * 512
+            status = file.stat()
+            total_bytes += status.st_blocks * 512 if counts_links or status.st_nlink == 1 else 0
     return total_bytes
 
 

@@ -96,13 +96,13 @@ class Repair:
     @property
     def is_needed(self) -> bool:
         """Whether the replica is known to be corrupt, or has unreadable keys."""
-        return self.replacement.corruption is not None or bool(self.keys.unreadable)
+        return self.replacement.is_required or bool(self.keys.unreadable)
 
     # -- finding corruption
 
     def on_corruption(self, corruption: Damaged) -> None:
         """Handles corruption that the storage engine has found. Only the first in each file is logged."""
-        if self.replacement.corruption is not None:  # a rebuild, in another thread, gets no further than this
+        if self.replacement.is_required:  # this must come first: a rebuild calls it from another thread
             return
         starts_repair = not self.is_needed
         if corruption.key is not None:
@@ -121,31 +121,30 @@ class Repair:
     def on_stuck(self, corruption: Damaged) -> None:
         """Handles corruption that keeps the replica from applying the next entry."""
         self.replacement.require(corruption, Condition.STUCK)
-        self._group.resign()
-        self.pause_applying(True)
+        self.hold_data(is_replacing=False)
 
-    def pause_applying(self, is_replacing: bool) -> None:
-        """Keeps the data as it is while it `is_replacing`, since a rebuild reads it, and while the replica is stuck."""
+    def hold_data(self, *, is_replacing: bool) -> None:
+        """Applies no entries while the replica `is_replacing` its data, which a rebuild reads, or is stuck."""
         is_paused = is_replacing or self.replacement.condition is Condition.STUCK
         if is_paused != self._group.is_apply_paused:
             self._group.pause_applying(is_paused)
             if is_paused:
-                self._handle.halted()
+                self._handle.stop_following_log()
 
     def has_intact_copy(self, corruption: Damaged) -> bool:
         """On the leader, returns whether a replica that could take over may have the corrupt data intact."""
-        if self.replacement.corruption is not None:
+        if self.replacement.is_required:
             return self.replacement.successor() is not None
         return corruption.key is not None and self.keys.has_intact_copy(corruption.key)
 
     def on_replaced(self, unreadable: list[bytes]) -> None:
         """Handles new data, in which the keys `unreadable` have markers."""
-        if self.replacement.corruption is not None and self._group.votes:
+        if self.replacement.is_required and self._group.votes:
             log.info("replica_repaired", shard=self._group.shard, index=self._group.applied, term=self._group.term)
         self.replacement.complete()
         self.discard.cancel()
         self.keys.unreadable.clear()
-        self.pause_applying(False)
+        self.hold_data(is_replacing=False)
         self._review_quarantines()
         for key in unreadable:
             self.keys.add(key)
@@ -156,8 +155,8 @@ class Repair:
         self._transfers.corrupt = self.keys.askers | self.replacement.peers.keys()
         self._handle.avoid_plain_reads(self.is_needed)
         if self.is_needed and leader not in (None, group.id) and 0 < self._handle.peer_version(leader) < REPAIR_VERSION:
-            self.discard.require(self.discard.need or Need.DATA)
-        elif self.discard.need is Need.DATA or (not self.is_needed and group.applied >= self._refused_index):
+            self.discard.require(self.discard.need or Need.QUARANTINE_DATA)
+        elif self.discard.need is Need.QUARANTINE_DATA or (not self.is_needed and group.applied >= self._refused_index):
             self.discard.cancel()
         keys = sorted(islice(self.keys.unreadable, RECORDED_KEYS_MAX))
         if keys != self._recorded and min(len(keys), len(self._recorded)) < RECORDED_KEYS_MAX:
@@ -198,12 +197,13 @@ class Repair:
 
     def on_no_space(self, index: int, size_bytes: int) -> None:
         """Handles a snapshot at `index` that was refused for lack of space."""
-        available_bytes = self._store.available_bytes() + sum(map(size_of, quarantines := self._quarantines()))
+        quarantines = self._quarantines()
+        available_bytes = self._store.available_bytes() + sum(size_of(each, counts_links=False) for each in quarantines)
         self._refused_index = index
         if quarantines and size_bytes <= available_bytes:
-            self.discard.require(Need.QUARANTINES)
+            self.discard.require(Need.DELETE_QUARANTINES)
         elif self._engine().applied > 1 and size_bytes <= available_bytes + self._replaceable_bytes(size_bytes):
-            self.discard.require(Need.ALL_FILES)
+            self.discard.require(Need.DELETE_ALL)
 
     def _replaceable_bytes(self, snapshot_bytes: int) -> int:
         """Returns the size of the files that may make room for a snapshot.
@@ -214,16 +214,18 @@ class Repair:
         own_bytes = size_of(self._store.path)
         if 2 * snapshot_bytes > own_bytes:
             return own_bytes
-        return sum(map(size_of, self._store.path.parent.glob("shard-*")))
+        return sum(size_of(each) for each in self._store.path.parent.glob("shard-*") if not each.suffix)
 
     def on_compared(self, comparison: Comparison, requested_at: float) -> None:
         """Gives up the files that a comparison, which began after the time `requested_at`, has made dispensable."""
+        if self._is_deleting:
+            return
         need, quarantines = self.discard.permitted_by(comparison, requested_at), self._quarantines()
-        if need is Need.DATA:
+        if need is Need.QUARANTINE_DATA:
             self._start_over(self._store.quarantine)
-        elif need is Need.ALL_FILES:
+        elif need is Need.DELETE_ALL:
             self._start_over(self._store.delete)
-        elif need is Need.QUARANTINES:
+        elif need is Need.DELETE_QUARANTINES:
             self.discard.cancel()
             self._delete(quarantines)
         elif is_passed_by_all(comparison) and self._group.id in comparison.replicas and requested_at >= self._listed_at:

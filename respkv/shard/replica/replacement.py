@@ -25,6 +25,7 @@ from respkv.storage.errors import Damaged
 log = structlog.get_logger()
 
 ATTEMPTS_MAX: Final = 3
+RETRY_S: Final = 60.0  # after an attempt that failed for lack of space
 _REMEDY: Final = "keep the data directories of all replicas, start any that is down, and otherwise restore a backup"
 
 
@@ -42,6 +43,7 @@ class Replacement:
     Attributes:
         corruption: the first corruption that requires this replica's files to be replaced; None if they are intact.
         peers: the condition of each connected replica that is not intact.
+        has_given_up: all offers and the attempt alone have failed.
     """
 
     def __init__(self, group: Group, transfers: LeaderTransfers) -> None:
@@ -51,7 +53,13 @@ class Replacement:
         self._group = group
         self._transfers = transfers
         self._offers: Counter[str] = Counter()
-        self._has_tried_alone = self._has_given_up = False
+        self._has_tried_alone = self.has_given_up = False
+        self._retry_at = 0.0
+
+    @property
+    def is_required(self) -> bool:
+        """Whether this replica's files have to be replaced."""
+        return self.corruption is not None
 
     def require(self, corruption: Damaged, condition: Condition) -> None:
         self.corruption = self.corruption or corruption
@@ -61,7 +69,7 @@ class Replacement:
         """Records that the replica's files were replaced."""
         self.corruption, self.condition = None, Condition.INTACT
         self._offers.clear()
-        self._has_tried_alone = self._has_given_up = False
+        self._has_tried_alone = self.has_given_up = False
 
     def follow(self, conditions: dict[str, Condition]) -> None:
         """Adopts the conditions that the connected nodes have announced. A node that returns gets new offers."""
@@ -79,7 +87,7 @@ class Replacement:
         return min(ranks)[2] if ranks and min(ranks)[0] < self.condition else None
 
     def tick(self) -> None:
-        if self.corruption is not None and self._group.leader and (successor := self.successor()) is not None:
+        if self.is_required and self._group.leader and (successor := self.successor()) is not None:
             self._transfers.start_or_retry(successor)
 
     def take_offers(self, wanted: set[str]) -> set[str]:
@@ -95,13 +103,20 @@ class Replacement:
         has_peers_left = any(self._offers[name] < ATTEMPTS_MAX for name in self.peers.keys() & self._group.nodes.keys())
         if self.successor() is not None or has_peers_left or self._awaits_absent_voter():
             return False
+        if self._group.clock.now() < self._retry_at:
+            return False
         if not self._has_tried_alone:
             self._has_tried_alone = True
             return True
-        if not self._has_given_up:
-            self._has_given_up = True
+        if not self.has_given_up:
+            self.has_given_up = True
             log.error("repair_impossible", shard=self._group.shard, reason=str(self.corruption), remedy=_REMEDY)
         return False
+
+    def postpone_attempt_alone(self) -> None:
+        """Allows another attempt after `RETRY_S`, because it was not the corruption that made the last one fail."""
+        if self._has_tried_alone:
+            self._has_tried_alone, self._retry_at = False, self._group.clock.now() + RETRY_S
 
     def _awaits_absent_voter(self) -> bool:
         """Whether a snapshot with markers would replace an intact voter's files, although an absent one could lead."""

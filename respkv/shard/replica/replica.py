@@ -307,8 +307,8 @@ class Replica:
         self.voter_recovery.tick()
         self.membership.tick()
         self.snapshots.resume()
-        if self.repair.replacement.corruption is not None:
-            self.repair.pause_applying(self.receiver.busy)
+        if self.repair.replacement.is_required:
+            self.repair.hold_data(is_replacing=self.receiver.busy)
             self.repair.replacement.tick()
 
     def receive(self, peer: str, fields: list[Any]) -> None:
@@ -479,7 +479,7 @@ class Replica:
             self._receiving_since = self._clock.now()
             self.receiver.reserve()
             self._load_snapshot(self.engine.applied, self.engine.applied_term)
-        elif is_stuck and not self.group.nodes:
+        elif is_stuck and replacement.has_given_up and not self.group.nodes:
             self._fatal(corruption)
 
     def _retention_used(self) -> float:
@@ -488,7 +488,7 @@ class Replica:
     @property
     def _obsolete_index(self) -> int:
         """The highest index at which a snapshot is of no use."""
-        return self.group.applied if self.repair.replacement.corruption is None else 0
+        return 0 if self.repair.replacement.is_required else self.group.applied
 
     def _receive_snapshot(self, peer: str, message: SnapshotMessage) -> None:
         if message.kind == SNAPSHOT_BEGIN:
@@ -497,8 +497,8 @@ class Replica:
             self.receiver.receive(peer, message, self._obsolete_index)
         except OSError as error:
             self._fatal(error)
-        if self.repair.replacement.corruption is not None:
-            self.repair.pause_applying(self.receiver.busy)
+        if self.repair.replacement.is_required:
+            self.repair.hold_data(is_replacing=self.receiver.busy)
 
     def _on_no_space(self, size_bytes: int) -> None:
         self.space.on_snapshot_refused()
@@ -510,8 +510,8 @@ class Replica:
         Until it is loaded, the replica keeps its current data and takes part in Raft as it did during the transfer.
         """
         own = None
-        if self.repair.replacement.corruption is not None and self.group.log.term_at(index) == term:
-            self.repair.pause_applying(True)
+        if self.repair.replacement.is_required and self.group.log.term_at(index) == term:
+            self.repair.hold_data(is_replacing=True)
             self.maintenance.stop()
             own = remains_of(self.engine, self.group.log, may_mark=self.repair.may_mark())
         open_engine = partial(self.store.open_incoming, index, term, own)
@@ -527,6 +527,8 @@ class Replica:
                 if not isinstance(result, Damaged | EngineUnavailable) and not is_out_of_space(result):
                     raise result
                 self.receiver.refuse_install(str(result))
+                if is_out_of_space(result):
+                    self.repair.replacement.postpone_attempt_alone()
             elif self._is_obsolete(result):
                 self._discard(result)
                 self.receiver.refuse_install("the replica has caught up from the log")
@@ -537,7 +539,7 @@ class Replica:
             self._fatal(error)
 
     def _is_obsolete(self, loaded: Engine) -> bool:
-        if self.repair.replacement.corruption is not None:
+        if self.repair.replacement.is_required:
             return loaded.applied < self.engine.applied
         return self.group.leader or loaded.applied <= self.group.applied
 
@@ -556,7 +558,7 @@ class Replica:
         """Replaces the replica's data with the snapshot that `engine` has loaded."""
         self.cleanup.stop()
         self.maintenance.stop()
-        if self.group.leader:  # of corrupt data
+        if self.group.leader:  # only a corrupt replica installs data while it leads
             self.group.resign()
         with self._deferring_deallocation():
             self._close_engine()
@@ -601,7 +603,7 @@ class Replica:
 
         No transfer starts while a snapshot is in flight, because the next leader would have to send it again.
         """
-        if self.repair.replacement.corruption is None and not self.snapshots.senders:
+        if not self.repair.replacement.is_required and not self.snapshots.senders:
             self.transfers.place_leader(follow_clients=follow_clients)
 
     def close(self) -> None:

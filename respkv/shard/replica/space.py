@@ -86,7 +86,7 @@ class SpaceGuard:
         self._has_refused_snapshot = True
         if not follower.is_behind:
             follower.is_behind = True
-            self._handle.halted()
+            self._handle.stop_following_log()
 
     def on_error(self, error: BaseException) -> None:
         """Handles an error of the storage engine: halts the replica if the disk is full, and else stops the node."""
@@ -138,7 +138,7 @@ class SpaceGuard:
         if not self._group.is_halted:
             log.warning("replica_halted", shard=self._group.shard, reason=reason)
             self._group.follower.halt()
-            self._handle.halted()
+            self._handle.stop_following_log()
 
     def _resume(self) -> None:
         if self._group.is_halted:

@@ -80,7 +80,10 @@ def remains_of(engine: Engine, shard_log: ShardLog, *, may_mark: bool) -> Remain
             if command[0] == CONFIGURATION:
                 yield configuration_record(engine, index, command)
             elif command[0] in (0, LAST):
-                entry = entry_at(entries, index)
+                try:
+                    entry = entry_at(entries, index)
+                except ValueError as error:  # a salvaged journal has placeholders
+                    raise Damaged(engine.path, 0, f"entry {index} is missing from the log") from error
                 if entry is None:
                     raise Damaged(engine.path, 0, f"entry {index} was written by version 0.1.0")
                 yield entry[1]
@@ -218,7 +221,7 @@ class ReplicaStore:
         found: list[Damaged] = []
         self._incoming_markers = found
 
-        def on_damage(corruption: Damaged) -> None:
+        def on_damage(corruption: Damaged) -> None:  # `install` redirects the reports of the engine that it is given
             (self._on_damage if found is self._installed_markers else found.append)(corruption)
 
         opener = partial(open_snapshot, self.incoming_path, self.config.engine, self.config.disk_headroom_bytes)

@@ -171,7 +171,7 @@ class BitcaskMaintenance:
             yield from started.examine()
             self._repairs[file] = started
         repair = self._repairs[file]
-        if repair is None or (yield from repair.is_needed()) or self._passes < self._merges_from:
+        if repair is None or (yield from repair.has_live_corruption()) or self._passes < self._merges_from:
             return
         del self._repairs[file]  # if the merge finds more corruption, the file is examined again
         yield from self._merge([file], repair.deletions)

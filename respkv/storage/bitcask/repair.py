@@ -28,7 +28,7 @@ RECHECK_PASSES: Final = 60
 
 
 class FileRepair:
-    """The repair of one corrupt data file. Maintenance calls `examine` once, and then `is_needed` in each pass.
+    """The repair of one corrupt data file. Maintenance calls `examine` once, then `has_live_corruption` in each pass.
 
     Attributes:
         deletions: the type and key of the file's tombstones and clears, in order.
@@ -52,7 +52,7 @@ class FileRepair:
             self.deletions += [(deleting[row], key) for row, key in enumerate(keys, first) if row in deleting]
             yield from self._verify({base | extent: key for key, extent in zip(keys, extents, strict=True)})
 
-    def is_needed(self) -> Generator[Task | None, None, bool]:
+    def has_live_corruption(self) -> Generator[Task | None, None, bool]:
         """Returns whether a corrupt record of the file is still live."""
         self._passes += 1
         if self._passes % RECHECK_PASSES == 0:

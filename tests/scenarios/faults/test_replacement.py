@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+import errno
+from pathlib import Path
+from types import SimpleNamespace
+
 import pytest
 
+from respkv.raft.log import PLACEHOLDER
 from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
+from respkv.shard.replica.replacement import RETRY_S
+from respkv.shard.replica.store import remains_of
+from respkv.storage import Damaged
 from tests.sim.cluster import Sim
 from tests.sim.corruption import (
     corrupt,
@@ -130,6 +138,44 @@ def test_a_corrupt_single_node_rebuilds_its_files_to_gain_replicas():
         assert_all_values(sim, KEYS[6:])
 
 
+def begin_to_grow(sim):
+    """Makes a corrupt single node rebuild its files, because it has to send them."""
+    corrupt_value(sim, "a", "key:5")
+    sim.join(), sim.join()
+    sim.operate("REPLICAS 3", wait=False)
+    sim.run_until("replica_rebuilding")
+
+
+def test_a_leader_that_rebuilds_its_files_serves_no_stale_read():
+    with cluster(1) as sim:
+        store(sim, KEYS)
+        sim.call("a", "SET k old")
+        worker = sim.replica("a")._worker
+        worker.submit_slow = lambda job, done: worker._loop.call_later(2, worker.submit, job, done).cancel
+        begin_to_grow(sim)
+        assert (sim.call("a", "SET k new"), sim.call("a", "GET k")) == (b"OK", b"new")
+
+
+def test_a_rebuild_that_finds_the_disk_full_is_repeated(monkeypatch):
+    def fail_once(*_args, **_options):
+        monkeypatch.undo()
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with cluster(1) as sim:
+        store(sim, KEYS)
+        monkeypatch.setattr("respkv.shard.replica.store.rebuild", fail_once)
+        begin_to_grow(sim)
+        sim.run(RETRY_S)
+        sim.wait_for_change()
+        assert (len(sim.events("replica_rebuilding")), sim.events("repair_impossible")) == (2, [])
+
+
+def test_a_rebuild_refuses_a_log_with_missing_entries():
+    remains = remains_of(SimpleNamespace(path=Path()), [(b"\x01", 1, 0), (PLACEHOLDER, 2, 1)], may_mark=True)
+    with pytest.raises(Damaged, match="entry 2 is missing"):
+        list(remains.entries(1, 2))
+
+
 @finds("offers_without_end")
 def test_a_block_of_keys_that_is_corrupt_everywhere_ends_the_repair_and_deletes_nothing():
     with cluster() as sim:
@@ -139,7 +185,7 @@ def test_a_block_of_keys_that_is_corrupt_everywhere_ends_the_repair_and_deletes_
         corrupt(sim, "abc", value_of("small:100")[50:150])
         scan(sim, "abc")
         offers = sim.record(SNAPSHOT_BEGIN)
-        sim.run(18)
+        sim.run_until("repair_impossible", seconds=120)
         count = len(offers)
         sim.run(20)
         assert 0 < count == len(offers)

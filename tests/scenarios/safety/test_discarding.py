@@ -31,13 +31,15 @@ def require_space(sim, names):
     for name in names:
         repair = sim.replica(name).repair
         repair._refused_index = 1 << 40
-        repair.discard.require(Need.ALL_FILES)
+        repair.discard.require(Need.DELETE_ALL)
 
 
 def break_header(sim, name):
     """Makes a node quarantine its data at its next start."""
     with edited(sim, name) as root, min(root.glob("shard-0/*.data")).open("r+b") as file:
         file.write(b"?")
+        for hint in root.glob("shard-0/*.hint"):
+            hint.unlink()
     sim.start(name)
 
 
