@@ -41,9 +41,7 @@ def data_spans(path: Path, content: bytes, shard: int, *, has_intact_keys: bool)
     head, everything = FileHead.decode(content), frozenset({(shard, EVERYTHING)})
     if head is None:
         return []
-    key_log = KeyLog(head.seed)
-    key_log.load(path.with_suffix(KEY_LOG_SUFFIX))
-    listed_end = len(content) if path.with_suffix(HINT_SUFFIX).exists() else key_log.end
+    listed_end = len(listed_part(path, content))
     spans = [Span("file header", 0, FILE_HEAD_BYTES, everything)]
     for frame in frames(content, head.seed, FILE_HEAD_BYTES, len(content)):
         try:
@@ -59,6 +57,17 @@ def data_spans(path: Path, content: bytes, shard: int, *, has_intact_keys: bool)
             units = frozenset({(shard, key)}) if is_listed and key not in _KEYS_FOR_OPENING else everything
             spans.append(Span("record", start, end, units, frame.index))
     return spans
+
+
+def listed_part(path: Path, content: bytes) -> bytes:
+    """Returns the part of a data file that its hint or key log lists. The rest may be a torn tail."""
+    if path.with_suffix(HINT_SUFFIX).exists():
+        return content
+    if (head := FileHead.decode(content)) is None:
+        return b""
+    key_log = KeyLog(head.seed)
+    key_log.load(path.with_suffix(KEY_LOG_SUFFIX))
+    return content[: key_log.end]
 
 
 def data_file_of(path: Path) -> Path:

@@ -20,6 +20,7 @@ from respkv.raft.segment import JournalCorrupt, scan
 from respkv.raft.snapshot import INCOMING
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX
 from tests.sim.corrupt_bytes import EVERYTHING, Span, Unit, choose_journal_frame, data_file_of, data_spans
+from tests.sim.data_loss import VOTERS_MIN
 from tests.sim.invariants import Broken
 
 if TYPE_CHECKING:
@@ -170,15 +171,18 @@ class Corruption:
     def _stays_on_a_majority(self, node: SimNode, shard: int, unit: Unit, index: int) -> bool:
         world = self._world
         if shard not in world.shards:
-            return True
+            return False
         if unit is EVERYTHING:
             index = self._stored[node.name, shard]
         elif isinstance(unit, int):
             index = unit
-        members = set(world.cluster_map.placement[shard])
-        members.update(name for each in world.replicas_of(shard) for name in each.group.configuration.voters)
+        groups = [replica.group for replica in world.replicas_of(shard)]
+        voters = [each.voters for group in groups for each in (group.configuration, group.committed_configuration)]
+        members = set(world.cluster_map.placement[shard]).union(*voters)
         lacking = {name for name in members if self._stored[name, shard] < max(index, 1)}
-        spare = 1 if world.parameters.requests else (len(members) - 1) // 2  # a change may leave three voters
+        spare = (len(members) - 1) // 2
+        if world.parameters.requests:  # a change may leave three voters, and a new shard starts with one
+            spare = int(min(map(len, voters), default=0) >= VOTERS_MIN)
         losers: dict[Unit, set[str]] = defaultdict(set)
         for name, lost in self._losses(shard):
             losers[lost].add(name)

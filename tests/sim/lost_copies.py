@@ -16,7 +16,7 @@ from respkv.shard.replica.quarantine import QUARANTINE_SUFFIX
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import DATA_SUFFIX
 from respkv.storage.unreadable import is_readable
-from tests.sim.corrupt_bytes import EVERYTHING, Span
+from tests.sim.corrupt_bytes import EVERYTHING, Span, listed_part
 from tests.sim.corrupt_replicas import REPAIR_S, Corruption, verify_data
 from tests.sim.invariants import Broken
 
@@ -82,7 +82,8 @@ class LostCopies(Corruption):
     def flip(self, node: SimNode, shard: int | None, path: Path, span: Span) -> None:
         self.check_last_copies()
         super().flip(node, shard, path, span)
-        self._surviving = _keys_in([each.disk.durable_content(file) for each, file in self._all_data_files()])
+        files = self._all_data_files()
+        self._surviving = _keys_in([listed_part(file, each.disk.durable_content(file)) for each, file in files])
 
     def check_last_copies(self) -> None:
         if deleted := self._surviving - _keys_in([path.read_bytes() for _, path in self._all_data_files()]):
