@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from respkv.raft.snapshot import INCOMING
 from respkv.shard.replica.quarantine import QUARANTINE_SUFFIX
 from respkv.storage import record
-from respkv.storage.bitcask.datafile import DATA_SUFFIX
+from respkv.storage.bitcask.datafile import DATA_SUFFIX, Name
 from respkv.storage.unreadable import is_readable
 from tests.sim.corrupt_bytes import EVERYTHING, Span, listed_part
 from tests.sim.corrupt_replicas import REPAIR_S, Corruption, verify_data
@@ -82,7 +82,7 @@ class LostCopies(Corruption):
     def flip(self, node: SimNode, shard: int | None, path: Path, span: Span) -> None:
         self.check_last_copies()
         super().flip(node, shard, path, span)
-        files = self._all_data_files()
+        files = [(each, file) for each, file in self._all_data_files() if not _is_merged(file)]
         self._surviving = _keys_in([listed_part(file, each.disk.durable_content(file)) for each, file in files])
 
     def check_last_copies(self) -> None:
@@ -142,6 +142,12 @@ def _add_if_readable(replica, key: bytes, holders: list[str]) -> None:
 
 def _data_files(node: SimNode, shard: int) -> list[Path]:
     return sorted((node.disk.root / f"shard-{shard}").glob(f"*{DATA_SUFFIX}"))
+
+
+def _is_merged(path: Path) -> bool:
+    """Returns whether a merge has replaced a data file. A power failure can undo its deletion."""
+    name, _ = Name.parse(path.name)
+    return any(Name.parse(other.name)[0].replaces(name) for other in path.parent.glob(f"*{DATA_SUFFIX}"))
 
 
 def _keys_in(contents: list[bytes]) -> set[bytes]:
