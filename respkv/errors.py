@@ -485,7 +485,7 @@ def corrupt_value(where: str) -> RespError:
     """The error for reading a corrupt value that no other replica can supply."""
     return RespError(
         f"ERR the value is corrupt on disk and there is no other replica that can supply it: {where}; "
-        "start any replica that is down, or else restore, overwrite or delete the key"
+        "start any replica that is down, and retry; if `respkv status` names the key as lost, restore or delete it"
     )
 
 

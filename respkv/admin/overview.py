@@ -285,7 +285,7 @@ def find_lost_keys(nodes: Iterable[NodeStatus]) -> list[str]:
         if values.get("lost_keys", "0") != "0"
     }
     return [
-        f"shard {shard} has {counted(count, 'record')} that no replica can read"
+        f"shard {shard} has {counted(count, 'lost key')}"
         f" ({printable(', '.join(names)) or 'a user who may run CLUSTER VERIFY sees the keys'});"
         " restore each key from a backup, or overwrite or delete it"
         for shard, (count, names) in sorted(found.items())
@@ -295,7 +295,8 @@ def find_lost_keys(nodes: Iterable[NodeStatus]) -> list[str]:
 def find_corrupt_replicas(nodes: Iterable[NodeStatus]) -> list[str]:
     """Returns a warning for each replica that waits for a repair."""
     return [
-        f"the replica of shard {shard} on {node.node} is corrupt and waits for a repair; keep the other replicas up"
+        f"the replica of shard {shard} on {node.node} is corrupt and waits for a repair; keep the other replicas up,"
+        " and look for `repair_impossible` in the logs if this lasts"
         for node in nodes
         for shard, values in node.shards.items()
         if values.get("corrupt") == "1" or values.get("unreadable_keys") != values.get("lost_keys")

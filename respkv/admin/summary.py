@@ -183,7 +183,7 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     shards = tuple(_shard(nodes, number, leaders.get(number), newest, down_since) for number in numbers)
     described = tuple(_node(node, newest) for node in nodes)
     change = None if newest is None else newest.change
-    wrong_data = find_mismatches(nodes) + find_lost_keys(nodes)
+    wrong_data = find_mismatches(nodes) + find_lost_keys(nodes) + find_corrupt_replicas(nodes)
     idle, zones = [], []
     if newest is not None and change is None:  # a change may be about to correct the placement
         idle, zones = _idle_node_warnings(newest), _zone_warnings(newest)
@@ -191,7 +191,6 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     isolated = _isolation_warnings(nodes, views)
     links = isolated + _address_warnings(nodes, views)
     outages = _refounding_warnings(nodes) + _majority_warnings(shards, down_since) + _prepared_warnings(shards)
-    outages += find_corrupt_replicas(nodes)
     shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
     backup = _backup(nodes)
     warnings = wrong_data + outages + shortages + links + _backup_warnings(backup) + settings + idle + zones

@@ -21,7 +21,7 @@ def marker(key: bytes, expire_ms: int) -> StoredRecord:
 
 def marker_error(directory: Path, key: bytes) -> Damaged:
     """The error for reading the marker of `key` in the data directory `directory`."""
-    return Damaged(directory, 0, "a record was corrupt when these files were written", key)
+    return Damaged(directory, 0, "the key is lost", key)
 
 
 def is_marker_error(engine: Reader, error: Damaged) -> bool:

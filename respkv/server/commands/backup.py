@@ -103,11 +103,20 @@ def _not_leader(replica: Replica) -> RespError:
     return RespError(f"TRYAGAIN this node does not lead shard {replica.shard.id}; send BACKUP BEGIN to its leader")
 
 
+def _corrupt(replica: Replica) -> RespError | None:
+    """Returns the error for a replica whose files could not be restored. A backup of them might replace a good one."""
+    if not (replica.repair.is_needed or replica.engine.corrupt_files):
+        return None
+    return RespError(f"TRYAGAIN shard {replica.shard.id} has corrupt data; if that lasts, see `respkv status`")
+
+
 def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapshots, replica: Replica) -> Reply:
     """Replaces the connection's snapshot, and returns the names and lengths of its files."""
     client = call.session.id
     if client not in clients:  # it has disconnected, so nothing would close the files
         return None
+    if (failure := _corrupt(replica)) is not None:
+        return failure
     try:
         return snapshots.assign(client, replica.engine.snapshot())
     except OSError as error:
@@ -139,11 +148,15 @@ def backup_cut(call: Call, route: CrossShardRoute) -> Later:
     summary="Claim a snapshot that BACKUP CUT has taken and list its files with their lengths",
     syntax="shard:integer token:integer",
 )
-def backup_claim(call: Call, cuts: Cuts, snapshots: BackupSnapshots) -> Reply:
+def backup_claim(call: Call, cuts: Cuts, replicas: LocalReplicas, snapshots: BackupSnapshots) -> Reply:
     shard = integer(call.args[2])
     snapshot = cuts.claim(shard, integer(call.args[3]))
     if snapshot is None:
         raise RespError(f"TRYAGAIN this node has no snapshot of shard {shard} with that token; send BACKUP CUT again")
+    for replica in replicas:
+        if replica.shard.id == shard and (failure := _corrupt(replica)) is not None:
+            snapshot.close()
+            raise failure
     return snapshots.assign(call.session.id, snapshot)
 
 

@@ -472,7 +472,8 @@ class Replica:
         replacement = self.repair.replacement
         self.snapshots.begin(replacement.take_offers(wanted), self.engine)
         is_stuck = replacement.condition is Condition.STUCK
-        if self.snapshots.senders or not (wanted or is_stuck):
+        is_alone = not self.group.nodes and self.repair.may_mark()  # only a rebuild can then name the lost keys
+        if self.snapshots.senders or not (wanted or is_stuck or is_alone):
             return
         if replacement.take_attempt_alone():
             log.warning("replica_rebuilding", shard=self.shard.id)

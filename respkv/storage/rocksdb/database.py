@@ -178,13 +178,14 @@ class Database:
             raise self.read_error(error) from None
         return values
 
-    def cursor(self, stop: bytes, *, fill_cache: bool = False) -> Cursor:
-        """A point-in-time view of the rows below `stop`. It must be closed."""
+    def cursor(self, stop: bytes, *, fill_cache: bool = False, verifies: bool = True) -> Cursor:
+        """A point-in-time view of the rows below `stop`. It must be closed. Unless it `verifies`, rows may be wrong."""
         if self.closed:
             raise Failed(f"{self.path} is closed")
         options = rocksdict.ReadOptions()
         options.set_iterate_upper_bound(stop)
         options.fill_cache(fill_cache)
+        options.set_verify_checksums(verifies)
         return Cursor(self, self._db.iter(options), stop)
 
     def keys(self, start: bytes, stop: bytes, limit: int) -> list[bytes]:

@@ -256,7 +256,7 @@ class RocksDBReader:
                 yield from view.values.records(key, head)
 
     def salvage(self) -> Iterator[list[StoredRecord]]:
-        return salvage(self._database, self.bucket_count)
+        return salvage(self._database, self._layout)
 
     def in_disk_order(self, buckets: range) -> Iterator[bytes]:
         return self._keys.keys(buckets)

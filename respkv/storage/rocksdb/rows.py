@@ -135,6 +135,10 @@ def deadline_row(section: int, expire_ms: int = 0, bucket: int = 0, key: bytes =
     return _DEADLINE.pack(DEADLINES, section, expire_ms, bucket) + key
 
 
+def expiry_in_deadline(row_key: bytes) -> int:
+    return int(_DEADLINE.unpack_from(row_key)[2])
+
+
 def bucket_in_deadline(row_key: bytes) -> int:
     return int.from_bytes(row_key[DEADLINE_KEY_AT - 2 : DEADLINE_KEY_AT])
 

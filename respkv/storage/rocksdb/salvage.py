@@ -1,45 +1,92 @@
-"""Reads what is left of a corrupt database. An iterator ends at a corrupt block, so this searches for its other end."""
+"""Reads what is left of a corrupt database.
+
+An iterator ends at a corrupt block, so this searches for its other end. The keys in between are listed without the
+block's checksum, because a row key holds the bucket and the hash of its key, and so verifies itself. Values have no
+checksums of their own, so all keys of a corrupt block are unreadable.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
+from operator import ne
 from typing import Final
 
 from respkv.storage.engine import StoredRecord
 from respkv.storage.errors import Damaged
 from respkv.storage.rocksdb import rows
 from respkv.storage.rocksdb.database import Cursor, Database
+from respkv.storage.rocksdb.rows import Layout
 from respkv.storage.rocksdb.values import Values
 from respkv.storage.unreadable import marker
 
 _POSITION_BYTES: Final = rows.KEY_AT - len(rows.HEADS)  # a position is a bucket and a key hash, as one integer
 
 
-def salvage(database: Database, buckets: int) -> Iterator[list[StoredRecord]]:
+def salvage(database: Database, layout: Layout) -> Iterator[list[StoredRecord]]:
     """Implements `respkv.storage.engine.Engine.salvage`."""
-    values = Values(database)
-    for row_key, encoded in _intact_heads(database, buckets):
+    values, lost = Values(database), []
+    for row_key, encoded in _heads(database, layout):
+        if encoded is None:
+            lost.append(row_key)
+            continue
         key, head = row_key[rows.KEY_AT :], rows.decode_head(encoded)
         try:
             records = [each._replace(chunks=list(each.chunks)) for each in values.records(key, head)]
         except Damaged:
             records = [marker(key, head.expire_ms)]
         yield records
+    expiries = _expiries(database, {row_key[rows.KEY_AT :] for row_key in lost}) if lost else {}
+    for key, expire_ms in sorted(expiries.items()):
+        yield [marker(key, expire_ms)]
 
 
-def _intact_heads(database: Database, buckets: int) -> Iterator[tuple[bytes, bytes]]:
-    stop = rows.position(rows.HEADS, buckets)
-    position, end = 0, _position_of(stop)
+def _heads(database: Database, layout: Layout) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yields the row key and the value of each head that can be listed. The value is None if it is corrupt."""
+    stop = rows.position(rows.HEADS, layout.bucket_count)
+    position, end, last = 0, _position_of(stop), b""
     with database.cursor(stop) as cursor:
         while position < end:
             try:
-                for row_key, encoded in cursor.rows(_row_key(position)):
-                    position = _position_of(row_key)
-                    yield row_key, encoded
+                for last, encoded in cursor.rows(_row_key(position)):
+                    position = _position_of(last)
+                    yield last, encoded
             except Damaged:
-                position = _next_intact(cursor, position, end)
+                start, position = max(_row_key(position), last + b"\0"), _next_intact(cursor, position, end)
+                yield from _heads_near_corruption(database, layout, start, _row_key(position))
             else:
                 return
+
+
+def _heads_near_corruption(
+    database: Database, layout: Layout, start: bytes, stop: bytes
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Like `_heads`, for a range with a corrupt block. Only the row keys are taken from an unverified read."""
+    listed = set()
+    with suppress(Damaged), database.cursor(stop, verifies=False) as cursor:
+        for row_key, _ in cursor.rows(start):
+            if len(row_key) < rows.KEY_AT:
+                continue
+            key = row_key[rows.KEY_AT :]
+            expected = rows.head_row(layout.bucket_of(key), key)
+            if sum(map(ne, row_key, expected)) <= 1:  # a corrupt key would change the whole hash
+                listed.add(expected)
+    for row_key in sorted(each for each in listed if start <= each < stop):
+        try:
+            if (encoded := database.get(row_key)) is not None:
+                yield row_key, encoded
+        except Damaged:
+            yield row_key, None
+
+
+def _expiries(database: Database, keys: set[bytes]) -> dict[bytes, int]:
+    """Returns the expiry of each key according to the expiry index, as far as that is intact, or else 0."""
+    expiries = dict.fromkeys(keys, 0)
+    with suppress(Damaged), database.cursor(rows.END) as cursor:
+        for row_key, _ in cursor.rows(rows.DEADLINES):
+            if (key := row_key[rows.DEADLINE_KEY_AT :]) in keys:
+                expiries[key] = rows.expiry_in_deadline(row_key)
+    return expiries
 
 
 def _next_intact(cursor: Cursor, after: int, end: int) -> int:

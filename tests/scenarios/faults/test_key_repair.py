@@ -220,6 +220,24 @@ def test_replacing_or_deleting_a_lost_key_clears_it(command):
         assert (lost_keys(sim, "a"), verify(sim)) == ([], [])
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+def test_no_backup_is_taken_of_a_shard_with_a_lost_key(shards):
+    def take_snapshot():
+        if shards == 1:
+            return sim.call("a", "BACKUP BEGIN 0")
+        _, token, shard = next(each for each in sim.call("a", "BACKUP CUT") if each[2] == sim.shard_of("key:5"))
+        return sim.call("a", ["BACKUP", "CLAIM", shard, token])
+
+    with cluster(1, shards=shards) as sim:
+        store(sim, KEYS)
+        corrupt_value(sim, "a", "key:5")
+        assert LOST in error(sim.call("a", "GET key:5"))
+        assert "has corrupt data" in error(take_snapshot())
+        sim.call("a", "DEL key:5")
+        wait_intact(sim)
+        assert type(take_snapshot()) is list
+
+
 def test_a_lost_page_names_its_collection_and_does_not_stop_background_work():
     with cluster(1, databases=4) as sim:
         client = sim.client("a", db=3)

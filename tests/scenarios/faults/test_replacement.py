@@ -176,21 +176,44 @@ def test_a_rebuild_refuses_a_log_with_missing_entries():
         list(remains.entries(1, 2))
 
 
+SMALL = {f"small:{number}": value_of(f"small:{number}")[:200] for number in range(200)}
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("first", ["GET small:100", "SET small:100 1"])
+def test_the_keys_of_a_block_that_is_corrupt_everywhere_become_lost_keys(nodes, first):
+    with cluster(nodes) as sim:
+        client = sim.client("a")
+        client.mset(SMALL)
+        client.expire("small:100", 9000)
+        settle(sim)
+        corrupt(sim, sim.running, SMALL["small:100"][50:150])
+        sim.send("a", first)
+        sim.run_until(lambda: all(shard_field(sim, name, "lost_keys") for name in sim.running))
+        replies = {key: sim.call("a", ["GET", key]) for key in SMALL.keys() - {"small:100"}}
+        lost = [key for key, reply in replies.items() if reply != SMALL[key]]
+        assert 0 < len(lost) < 40
+        assert all("corrupt on disk" in error(replies[key]) for key in lost)
+        assert (sim.call("a", "TTL small:100") > 8000) == first.startswith("GET")
+        assert sim.call("a", ["DEL", "small:100", *lost]) == len(lost) + 1
+        wait_intact(sim)
+
+
 @finds("offers_without_end")
-def test_a_block_of_keys_that_is_corrupt_everywhere_ends_the_repair_and_deletes_nothing():
+def test_a_key_name_that_is_corrupt_everywhere_ends_the_repair_and_deletes_nothing():
     with cluster() as sim:
         store(sim, KEYS)
-        sim.client("a").mset({f"small:{number}": value_of(f"small:{number}")[:200] for number in range(200)})
+        sim.client("a").mset(SMALL | {(name := value_of("name")[:100]): 1})
         settle(sim)
-        corrupt(sim, "abc", value_of("small:100")[50:150])
+        corrupt(sim, "abc", name[20:80])
         scan(sim, "abc")
         offers = sim.record(SNAPSHOT_BEGIN)
         sim.run_until("repair_impossible", seconds=120)
         count = len(offers)
         sim.run(20)
         assert 0 < count == len(offers)
-        assert all(has_intact_copy(sim, name, "key:6") for name in "abc")
-        assert "corrupt on disk" in error(sim.call("b", "GET small:100"))
+        assert all(has_intact_copy(sim, node, "key:6") for node in "abc")
+        assert "corrupt on disk" in error(sim.call("b", ["GET", name]))
 
 
 def change_a_byte_during_a_transfer(sender, receiver):

@@ -333,7 +333,7 @@ def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -
     journal.close()
 
 
-def test_a_rollover_on_a_full_disk_is_reported_and_loses_no_synced_data(tmp_path: Path) -> None:
+def test_a_rollover_on_a_full_disk_waits_for_space_and_loses_no_synced_data(tmp_path: Path) -> None:
     disk = Small(tmp_path)
     reported: list[BaseException] = []
     journal = opened(tmp_path, (0,), segment_bytes=MIB, disk=disk, on_failure=reported.append)
@@ -342,7 +342,8 @@ def test_a_rollover_on_a_full_disk_is_reported_and_loses_no_synced_data(tmp_path
     before = states(journal)
     journal.logs[0].add(b"\0" * MIB, journal.logs[0].last_index + 1, 1)
     journal.flush()
-    assert [getattr(error, "errno", None) for error in reported] == [errno.ENOSPC]
+    assert (journal.is_full, reported) == (True, [])
+    assert journal.logs[0].durable < journal.logs[0].last_index
     journal.close()
     journal = opened(tmp_path, (0,), segment_bytes=MIB, disk=disk)
     assert states(journal) == before
@@ -366,11 +367,11 @@ def test_a_journal_opens_without_space_for_a_second_copy(tmp_path: Path) -> None
         journal = start()
         assert states(journal) == before
         assert journal.logs[0].durable == journal.logs[0].last_index
+        grow(journal, 2, size=300)
         assert [size // SMALL_SEGMENT_BYTES for size in segment_sizes(tmp_path)] == [
             size // SMALL_SEGMENT_BYTES for size in sizes
         ]
         assert not list(tmp_path.glob("*.tmp"))
-        grow(journal, 2, size=300)
         before = states(journal)
         journal.close()
         assert check_journal(tmp_path)[0] == []
