@@ -36,6 +36,7 @@ class SlotOwnership:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._rewrites: set[tuple[int, int, int]] = set()  # the shard, index and term of the entries that repair keys
 
     @cached_property
     def _shards(self) -> dict[int, _Shard]:
@@ -43,6 +44,11 @@ class SlotOwnership:
         for slot, shard in enumerate(self._world.topology.slots):
             shards[shard].slots.add(slot)
         return shards
+
+    def expect_rewrite(self, shard: int) -> None:
+        """Notes that the next entry of the running leader repairs keys. It changes no value, so they may be hidden."""
+        group = self._world.current.replicas[shard].group
+        self._rewrites.add((shard, group.log.last_index + 1, group.term))
 
     def applied(self, machine: Machine, columns: Columns) -> None:
         """Checks the records of an entry that `machine` has just applied, unless another replica has applied it."""
@@ -60,9 +66,10 @@ class SlotOwnership:
             self._hand_over(number, gained=before.importing - record.hidden, lost=record.dropping - before.dropping)
             self._world.logged("handover_applied", "debug", {"shard": number})
         is_staging = SLOT_RECORD_KEY in columns.keys and record.epoch == before.epoch
+        is_rewrite = (number, engine.applied, engine.applied_term) in self._rewrites
         for key in columns.keys[columns.fields.count(CLEAR_FIELD) :]:
             slot = slot_of_stored(key)
-            is_staged = is_staging and slot in before.importing
+            is_staged = (is_staging and slot in before.importing) or (is_rewrite and slot in record.hidden)
             is_temporary = key.endswith(RESERVED)  # SWAPDB exchanges two keys through this name
             may_delete = is_temporary or slot in before.dropping or slot in record.dropping
             is_deleted = may_delete and not engine.has(key, engine.bucket_of(key))

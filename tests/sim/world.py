@@ -278,7 +278,9 @@ class World:
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
         self.event_log.record(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
         self.corruption.on_event(event)
-        if event == "map_proposed":
+        if event == "keys_rewritten":
+            self.slot_ownership.expect_rewrite(values["shard"])
+        elif event == "map_proposed":
             self.change_step(self.current, event)
         elif event in ROUND_STEPS + RECOVERY_STEPS:
             self.round_step(self.current, event)
