@@ -499,6 +499,12 @@ class Engine(Writer, Maintenance, Protocol):
         """Yields the records of all keys, including hidden and expired ones: each base, followed by its deltas.
         Appending them to an empty engine reproduces the data. The iterator is valid until the next write."""
 
+    def stored_records(self, key: bytes) -> list[Record]:
+        """The base and the deltas of `key`, as they were written; none if it is absent. Raises `Damaged`."""
+
+    def checksums(self, key: bytes) -> bytes:
+        """What a marker for the stored `key` says about its records (`respkv.storage.unreadable`); empty if unknown."""
+
     def salvage(self) -> Iterator[list[StoredRecord]]:
         """Works like `export` on corrupt data, and yields the records of one key at a time.
 

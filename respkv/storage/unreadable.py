@@ -2,21 +2,43 @@
 
 Reading a marker raises `Damaged`, as reading the corrupt record did. The key keeps its expiry, and stays unreadable
 until a base record or a deletion replaces it.
+
+A marker's value is `MARKER_VALUE`, followed by what is known of the checksums of the records that it stands for: two
+candidates of 4 bytes for each, oldest first. One is the stored checksum and one that of the stored bytes, since either
+may be corrupt. They show whether the copy of a replica that lags is still the current one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
+from struct import Struct
+from typing import Final
 
-from respkv.storage.batch import Batch
 from respkv.storage.engine import Engine, Reader, StoredRecord
 from respkv.storage.errors import Damaged
-from respkv.storage.record import MARKER, MARKER_VALUE, OVERHEAD_BYTES, Columns, Record
+from respkv.storage.record import (
+    MARKER,
+    MARKER_VALUE,
+    OVERHEAD_BYTES,
+    TRAILER_BYTES,
+    Columns,
+    Record,
+    encode,
+    encode_all,
+)
+
+_CANDIDATES: Final = Struct("4s4s")
 
 
-def marker(key: bytes, expire_ms: int) -> StoredRecord:
-    return StoredRecord(key, MARKER, expire_ms, len(MARKER_VALUE), (MARKER_VALUE,))
+def marker(key: bytes, expire_ms: int, checksums: bytes = b"") -> StoredRecord:
+    return StoredRecord(key, MARKER, expire_ms, len(MARKER_VALUE) + len(checksums), (MARKER_VALUE + checksums,))
+
+
+def checksum_of(key: bytes, found: Record) -> bytes:
+    return encode(found.type, found.expire_ms, key, found.value)[-TRAILER_BYTES:]
 
 
 def marker_error(directory: Path, key: bytes) -> Damaged:
@@ -37,14 +59,38 @@ def report_markers(engine: Reader, columns: Columns) -> None:
 
 def mark(engine: Engine, keys: Iterable[bytes]) -> None:
     """Replaces the records of `keys`, which must be stored, with markers. The applied index stays as it is."""
-    batch = Batch(engine)
+    expiry = engine.stored_expiry
+    replace(engine, {key: [Record(MARKER, expiry(key) or 0, MARKER_VALUE + engine.checksums(key))] for key in keys})
+
+
+def current_copies(old: Engine, new: Engine, keys: Iterable[bytes]) -> dict[bytes, list[Record]]:
+    """Returns the records of `old` for which the markers of `keys` in `new` stand, as far as it has them intact."""
+    copies = {}
     for key in keys:
-        batch.put(key, MARKER_VALUE, MARKER, engine.stored_expiry(key) or 0)
+        with suppress(Damaged):
+            records, expected = old.stored_records(key), new.checksums(key)
+            pairs = list(_CANDIDATES.iter_unpack(expected))
+            matches = (checksum_of(key, each) in pair for each, pair in zip(records, pairs, strict=True))
+            if records and len(records) == len(pairs) and all(matches):
+                copies[key] = records
+    return copies
+
+
+def replace(engine: Engine, records: Mapping[bytes, list[Record]]) -> None:
+    """Appends the records of some keys, each starting with its base. The applied index stays as it is."""
     engine.is_loading = True
     try:
-        engine.append(engine.applied, engine.applied_term, engine.clock_ms, batch.columns())
+        engine.append(engine.applied, engine.applied_term, engine.clock_ms, columns_of(engine, records))
     finally:
         engine.is_loading = False
+
+
+def columns_of(engine: Reader, records: Mapping[bytes, list[Record]]) -> Columns:
+    """Encodes the records of some keys, of which there must be at least one."""
+    keys = [key for key, found in records.items() for _ in found]
+    types, fields, values = zip(*chain.from_iterable(records.values()), strict=True)
+    # With `fields`, no replica takes them for plain SETs, which would cause keyspace notifications.
+    return Columns(list(map(engine.bucket_of, keys)), keys, *encode_all(keys, types, fields, values), fields)
 
 
 def records_of(engine: Reader, key: bytes) -> list[Record]:

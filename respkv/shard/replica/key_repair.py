@@ -29,8 +29,8 @@ from respkv.shard.protocol.entry import records_in_log
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
-from respkv.storage.record import Columns, Record, encode_all
-from respkv.storage.unreadable import is_readable, records_of
+from respkv.storage.record import Columns, Record
+from respkv.storage.unreadable import columns_of, is_readable, records_of
 
 log = structlog.get_logger()
 
@@ -102,11 +102,11 @@ class KeyRepair:
     def may_be_repaired(self, key: bytes) -> bool:
         """On the leader, returns whether another replica or the log may yet supply the unreadable `key`.
 
-        A voter that needs a snapshot cannot, because its copy may be outdated. The snapshot would replace that copy, so
-        it is worth waiting for an absent voter: the key may be intact on a majority.
+        A voter that needs a snapshot keeps its copy only if the key's marker proves it to be current. It is therefore
+        worth waiting for an absent voter: the key may be intact on a majority.
         """
         known, group = self.unreadable[key], self._group
-        if self.has_intact_copy(key) or not known.is_searched or key in self._from_log:
+        if self.has_intact_copy(key) or not known.is_searched or (key in self._from_log and group.readable):
             return True
         lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - known.lacking
         absent = self._transfers.absent_voters()
@@ -146,7 +146,7 @@ class KeyRepair:
                 known.asked_at, known.is_searched = NEVER, False
             self._from_log.clear()
         keys = [key for key in self._next_keys() if self._is_still_unreadable(key)]
-        if self._group.readable:
+        if self._group.readable or self._needs_snapshot_to_commit:
             self._lead(keys)
         return [key for key in keys if self._take_turn_to_ask(self.unreadable[key])]
 
@@ -164,7 +164,7 @@ class KeyRepair:
         self.on_response(peer, [], unreadable)
         if intact:
             self._askers[peer] = now
-            self._wanted = {key: at for key, at in self._wanted.items() if now - at < WANTED_S}
+            self._wanted = {key: at for key, at in self._wanted.items() if now - at < WANTED_S or key in self._from_log}
             if applied >= self._rewritten_through:  # otherwise their repair may be on its way
                 self._wanted |= dict.fromkeys(intact, now)
         return intact, unreadable
@@ -228,6 +228,11 @@ class KeyRepair:
 
     # -- the leader
 
+    @property
+    def _needs_snapshot_to_commit(self) -> bool:
+        group = self._group
+        return group.leader and bool(group.needs_snapshot) and not self._transfers.able_successors()
+
     def _lead(self, keys: list[bytes]) -> None:
         """Transfers leadership to a replica that has one of the unreadable `keys`, or else searches the log for one."""
         group, now = self._group, self._now()
@@ -256,19 +261,16 @@ class KeyRepair:
 
     def _take_records(self) -> Columns | None:
         """Returns the records of some wanted keys, for an entry that directly follows the applied state."""
-        engine, keys, records = self._engine(), [], []
+        records = {}
         for key in self._within_step(list(self._wanted)):
             del self._wanted[key]
-            found = self._records_of(key)
-            keys += [key] * len(found)
-            records += found
-        if not keys:
+            if found := self._records_of(key):
+                records[key] = found
+        if not records:
             return None
         self._rewritten_through = self._group.log.last_index + 1
-        log.info("keys_rewritten", shard=self._group.shard, keys=len(set(keys)))
-        types, fields, values = zip(*records, strict=True)
-        # With `fields`, no replica takes the entry for plain SETs, which would cause keyspace notifications.
-        return Columns(list(map(engine.bucket_of, keys)), keys, *encode_all(keys, types, fields, values), fields)
+        log.info("keys_rewritten", shard=self._group.shard, keys=len(records))
+        return columns_of(self._engine(), records)
 
     def _records_of(self, key: bytes) -> list[Record]:
         is_in_log = key in self._from_log

@@ -55,6 +55,7 @@ from respkv.shard.state.machine import Machine
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged, EngineUnavailable
+from respkv.storage.unreadable import current_copies
 from respkv.system.threads import SLICE_PAUSE_S, Worker
 
 log = structlog.get_logger()
@@ -561,9 +562,10 @@ class Replica:
         self.maintenance.stop()
         if self.group.leader:  # only a corrupt replica installs data while it leads
             self.group.resign()
+        copies = current_copies(self.engine, engine, self.store.incoming_markers)
         with self._deferring_deallocation():
             self._close_engine()
-            unreadable = self.store.install(engine, has_data=self.engine.applied > 1)
+            unreadable = self.store.install(engine, copies, has_data=self.engine.applied > 1)
         self._use(engine)
         self.group.installed(engine.applied, engine.applied_term, self.store.configuration)
         log.info("snapshot_installed", shard=self.shard.id, index=engine.applied)

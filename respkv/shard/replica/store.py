@@ -33,6 +33,8 @@ from respkv.storage.engine import Engine, EngineOptions, Reader, Statistics
 from respkv.storage.errors import Damaged, OnDamage
 from respkv.storage.opening import open_engine, refuse_newer
 from respkv.storage.rebuilding import Remains, rebuild
+from respkv.storage.record import Record
+from respkv.storage.unreadable import replace
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
@@ -236,18 +238,26 @@ class ReplicaStore:
             raise
         return engine
 
-    def install(self, engine: Engine, *, has_data: bool) -> list[bytes]:
+    def install(self, engine: Engine, copies: dict[bytes, list[Record]], *, has_data: bool) -> list[bytes]:
         """Replaces the data with the snapshot that `open_incoming` has opened as `engine`. Returns its unreadable keys.
 
-        If it has any, and the replica `has_data`, the old files are kept in a quarantine: they may hold those values.
+        `copies` replace some of its markers. If it has markers, and the replica `has_data`, the old files are kept in a
+        quarantine: they may hold those values.
         """
-        unreadable = [each.key for each in self._incoming_markers if each.key is not None]
+        unreadable = self.incoming_markers
         if unreadable and has_data:
             self.keep(file for file in self.path.rglob("*") if file.is_file())
+        if copies:
+            replace(engine, copies)
         engine.move_to(self.path)
         engine.merge_dead_ratio = self.config.merge_dead_ratio  # CONFIG SET may have changed it during the load
         self.configuration, self._installed_markers = self._incoming_configuration, self._incoming_markers
-        return unreadable
+        return [key for key in unreadable if key not in copies]
+
+    @property
+    def incoming_markers(self) -> list[bytes]:
+        """The keys that have markers in the snapshot that `open_incoming` has opened."""
+        return [each.key for each in self._incoming_markers if each.key is not None]
 
     def read_unreadable(self) -> list[bytes]:
         """Returns the keys that `write_unreadable` has last recorded."""

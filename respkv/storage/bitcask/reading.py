@@ -16,7 +16,7 @@ from typing import Literal
 
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
-from respkv.fileio.reader import Read
+from respkv.fileio.reader import AHEAD_BYTES, Read
 from respkv.storage import record
 from respkv.storage.bitcask import chain
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
@@ -125,7 +125,7 @@ class BitcaskReader:
         value = data[HEADER_BYTES + len(key) : -TRAILER_BYTES]
         if data[0] == STRING:
             self._add_to_cache(key, (expire_ms, value) if expire_ms else value)
-        elif data[0] == MARKER and value == MARKER_VALUE:
+        elif data[0] == MARKER and value.startswith(MARKER_VALUE):
             raise self._marked(key)
         return make_record((data[0], expire_ms, value)) if expire_ms or data[0] != STRING else value
 
@@ -197,7 +197,7 @@ class BitcaskReader:
             found = self._read_large(location, key)
         if found is None:
             raise self._corruption(location, key)
-        if found.type == MARKER and found.value == MARKER_VALUE:
+        if found.type == MARKER and found.value.startswith(MARKER_VALUE):
             raise self._marked(key)
         return found
 
@@ -344,14 +344,42 @@ class BitcaskReader:
         self.on_damage(corruption)
         return corruption
 
+    def stored_records(self, key: bytes) -> list[Record]:
+        """Returns the base and the deltas of `key`, as they were written; none if it is absent."""
+        entry = self.buckets[self.bucket_of(key)].get(key)
+        return [] if entry is None else [self._record_at(link, key) for link in reversed(links(entry))]
+
+    def checksums(self, key: bytes) -> bytes:
+        """Returns what a marker for the stored `key` says about its records (`respkv.storage.unreadable`)."""
+        try:
+            return b"".join(map(self._checksums_at, reversed(links(self.buckets[self.bucket_of(key)][key]))))
+        except Damaged:
+            return b""
+
+    def _checksums_at(self, location: int) -> bytes:
+        file, start, size = self._file_of(location), offset_of(location), location & SIZE_MASK
+        contents = file.contents(ahead_bytes=0)
+        if size == SIZE_MASK:
+            size = record.size_at(contents, start)
+        if start + size > file.length:
+            raise Damaged(file.path, start, "the size of a record is corrupt")
+        end, crc = start + size - TRAILER_BYTES, 0
+        for at in range(start, end, AHEAD_BYTES):
+            crc = crc32(contents[at : min(at + AHEAD_BYTES, end)], crc)
+        stored, computed = contents[end : end + TRAILER_BYTES], crc.to_bytes(TRAILER_BYTES, "little")
+        record_type, _, key_bytes, _ = record.header_at(contents, start)
+        if record_type == MARKER and stored == computed:
+            return contents[start + HEADER_BYTES + key_bytes + len(MARKER_VALUE) : end]
+        return stored + computed
+
     def salvage(self) -> Iterator[list[StoredRecord]]:
         """Yields the records of each key, or a marker if it is unreadable."""
         for bucket, table in enumerate(self.buckets):
-            for key, entry in table.items():
+            for key in table:
                 try:
-                    found = [self._record_at(link, key) for link in reversed(links(entry))]
+                    found = self.stored_records(key)
                 except Damaged:
-                    yield [marker(key, self._expiries[bucket].get(key, 0))]
+                    yield [marker(key, self._expiries[bucket].get(key, 0), self.checksums(key))]
                 else:
                     yield [StoredRecord(key, kind, field, len(value), (value,)) for kind, field, value in found]
 

@@ -255,6 +255,14 @@ class RocksDBReader:
             for key, head in view.heads():
                 yield from view.values.records(key, head)
 
+    def stored_records(self, key: bytes) -> list[Record]:
+        head = self._value_head(key)
+        return [] if head is None else list(map(_to_record, self._values.records(key, head)))
+
+    def checksums(self, key: bytes) -> bytes:
+        head = self._head(key)
+        return b"" if head is None else self._values.checksums(key, head)
+
     def salvage(self) -> Iterator[list[StoredRecord]]:
         return salvage(self._database, self._layout)
 

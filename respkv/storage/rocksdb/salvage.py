@@ -34,7 +34,7 @@ def salvage(database: Database, layout: Layout) -> Iterator[list[StoredRecord]]:
         try:
             records = [each._replace(chunks=list(each.chunks)) for each in values.records(key, head)]
         except Damaged:
-            records = [marker(key, head.expire_ms)]
+            records = [marker(key, head.expire_ms, values.checksums(key, head))]
         yield records
     expiries = _expiries(database, {row_key[rows.KEY_AT :] for row_key in lost}) if lost else {}
     for key, expire_ms in sorted(expiries.items()):

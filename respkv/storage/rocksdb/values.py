@@ -7,10 +7,12 @@ from itertools import chain
 
 from respkv.storage import delta
 from respkv.storage.engine import FrozenKey, StoredRecord
-from respkv.storage.record import STRING
+from respkv.storage.errors import Damaged
+from respkv.storage.record import MARKER, MARKER_VALUE, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record
 from respkv.storage.rocksdb import rows
 from respkv.storage.rocksdb.database import Cursor, Database
 from respkv.storage.rocksdb.rows import DELTA_HEADER, Head
+from respkv.storage.unreadable import checksum_of
 
 
 class Values:
@@ -51,6 +53,21 @@ class Values:
         else:
             yield StoredRecord(key, head.type, head.chain.base_expire_ms, head.chain.base_bytes, self.base(head))
             yield from self.deltas(key, head)
+
+    def checksums(self, key: bytes, head: Head) -> bytes:
+        """What a marker for the key says about its records (`respkv.storage.unreadable`); empty if that is unknown."""
+        found = []
+        try:
+            for position, each in enumerate(self.records(key, head)):
+                if each.type == MARKER:
+                    found.append(b"".join(each.chunks)[len(MARKER_VALUE) :])
+                elif position == 0 and head.chain and OVERHEAD_BYTES + len(key) + each.value_bytes >= rows.SHORT_BYTES:
+                    found.append(2 * head.chain.base_crc.to_bytes(TRAILER_BYTES, "little"))
+                else:
+                    found.append(2 * checksum_of(key, Record(each.type, each.field, b"".join(each.chunks))))
+        except Damaged:
+            return b""
+        return b"".join(found)
 
     def contents(self, key: bytes, head: Head) -> Iterable[bytes]:
         """The chunks of a string with its deltas applied or, for another type, of the base and the deltas. Chunks may

@@ -2,29 +2,59 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 
 from tests.sim.cluster import Sim
 from tests.sim.corruption import corrupt_value, has_intact_copy, store, value_of, wait_intact
-from tests.sim.storage import SMALL_FILES, trim_logs
+from tests.sim.storage import SMALL_FILES, edited, trim_logs
 from tests.support.replies import error
 
 KEYS = [f"key:{number}" for number in range(5)]
 
 
 @pytest.fixture
-def sim():
+def sim(request):
     """A cluster in which c is down, and has `KEYS` but will need a snapshot."""
-    with Sim(3, read_cache_bytes=0, engine="bitcask", **SMALL_FILES) as sim:
+    with Sim(3, read_cache_bytes=0, engine=getattr(request, "param", "bitcask"), **SMALL_FILES) as sim:
         store(sim, KEYS)
+        sim.connect("a").pipeline("APPEND key:3 tail", "EXPIRE key:3 9000")
+        sim.wait_caught_up()
         sim.kill("c")
         sim.call("a", "SET missed 1")
         trim_logs(sim)
         yield sim
 
 
-def test_a_replica_catches_up_although_only_it_has_a_key_intact(sim):
+@pytest.mark.parametrize("sim", ["bitcask", "rocksdb"], indirect=True)
+def test_a_lagging_replica_supplies_the_keys_that_have_not_changed(sim):
     corrupt_value(sim, "ab", "key:2")
+    corrupt_value(sim, "ab", "key:3")
+    sim.call("a", "CLUSTER VERIFY START")
+    sim.run(10)
+    sim.start("c")
+    sim.run_until("snapshot_installed", on="c")
+    wait_intact(sim)
+    assert sim.client("b").mget("key:2", "key:3") == [value_of("key:2"), value_of("key:3") + b"tail"]
+    assert sim.call("b", "TTL key:3") > 8000
+
+
+def test_a_leader_that_needs_a_lagging_replica_to_commit_gets_its_key_from_it(sim):
+    with edited(sim, "b") as root:
+        shutil.rmtree(root / "shard-0")
+    corrupt_value(sim, "a", "key:2")
+    sim.restart("a")
+    sim.start("bc")
+    sim.run_until("snapshot_installed", on="c")
+    wait_intact(sim)
+    assert sim.call("a", "GET key:2") == value_of("key:2")
+
+
+def test_a_lagging_replica_does_not_supply_an_outdated_value(sim):
+    sim.call("a", ["SET", "key:2", value_of("newer")])
+    trim_logs(sim)
+    corrupt_value(sim, "ab", "newer")
     sim.start("c")
     sim.run_until("snapshot_installed", on="c")
     assert "the value is corrupt on disk" in error(sim.call("c", "GET key:2"))
@@ -43,7 +73,7 @@ def test_a_replica_catches_up_although_both_others_must_replace_their_files(sim)
     sim.call("b", "CLUSTER VERIFY START")
     sim.run_until("snapshot_installed", on="c")
     wait_intact(sim)
-    assert sim.client("c").mget(KEYS) == list(map(value_of, KEYS))
+    assert sim.client("c").mget(KEYS[:3]) == list(map(value_of, KEYS[:3]))
 
 
 def test_a_key_that_is_intact_on_an_absent_and_a_lagging_replica_is_not_lost(sim):
