@@ -59,7 +59,7 @@ def failed_engine_still_used(replace: Replace) -> None:
     replace(Group, "stop_applying", lambda _self: None)
 
 
-@mutation("a halted follower rejects the entries that it does not store", **_FULL_DISK)
+@mutation("a halted follower rejects the entries that it does not store")
 def halted_follower_rejects(replace: Replace) -> None:
     original = Follower._choose_response
 

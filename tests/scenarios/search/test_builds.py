@@ -10,6 +10,7 @@ import pytest
 from respkv.search.index.core import Index
 from tests.scenarios.search.support import CREATE, RED, SMALL_STEPS, add_red, found, indexes_of, red, stall_indexing
 from tests.sim.cluster import Sim
+from tests.sim.storage import SMALL_FILES, trim_logs
 from tests.support.one_leader import corrupt_on_disk
 
 
@@ -74,10 +75,10 @@ def test_writes_wait_while_too_many_keys_are_pending(sim: Sim) -> None:
 
 
 def test_a_corrupt_document_fails_the_query_until_it_is_replaced() -> None:
-    with Sim(nodes=1, engine="bitcask", read_cache_bytes=0) as sim:
+    with Sim(nodes=1, engine="bitcask", read_cache_bytes=0, **SMALL_FILES) as sim:
         keys = add_red(sim, 3)
         sim.call("a", ["HSET", "doc:0", "filler", b"x" * 9000])
-        sim.run(1)
+        trim_logs(sim)
         corrupt_on_disk(sim.replica("a").engine, b"x" * 9000)
         sim.call("a", CREATE)
         sim.run(1)

@@ -32,6 +32,7 @@ class Node:
         if "n1" in replicas:
             elections = SimpleNamespace(prevotes=None)
             self.group = SimpleNamespace(votes=True, leader=False, readable=False, leader_id="n2", elections=elections)
+            self.group.log = SimpleNamespace(missing=[])
             self.group.is_voter, self.group.configuration = True, Configuration.of(replicas)
         self.leadership = SimpleNamespace(follows_log=self.group is not None)
         self.hint = "n2"

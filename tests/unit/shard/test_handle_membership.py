@@ -34,6 +34,8 @@ class Node(NonReplica):
     def attach(self, *voters: str) -> Any:
         group: Any = SimpleNamespace(
             leader=False,
+            is_apply_paused=False,
+            is_halted=False,
             leader_id="a",
             term=3,
             applied=1,
