@@ -32,6 +32,10 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
         write(fd, data, offset)
 
     sim.wait_caught_up()
+    for replica in sim.world.replicas_of(0):  # so that no key log has yet to list the long key of the cluster map
+        point = replica.engine.sync_point()
+        point.run()
+        replica.engine.synced_to(point)
     messages = sim.record()
     with ExitStack() as stack:
         for disk in (node.disk for node in nodes):
