@@ -85,11 +85,11 @@ def test_two_replicas_that_differ_are_both_suspects(tmp_path: Path) -> None:
 
 
 @pytest.mark.campaign
-def test_a_single_node_has_nothing_to_compare_and_the_command_needs_admin_rights(tmp_path: Path) -> None:
+def test_a_single_node_verifies_its_data_and_the_command_needs_admin_rights(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1, shards=1) as nodes:
         done = nodes.operate("verify")
         assert done.returncode == 0
-        assert "nothing to compare" in done.stdout
+        assert "holds the only replica; it is intact" in done.stdout
         with nodes["n1"].client() as client:
             with pytest.raises(redis.ResponseError, match="subcommand"):
                 client.execute_command("CLUSTER", "VERIFY", "nonsense")
