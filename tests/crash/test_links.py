@@ -87,6 +87,7 @@ def test_nodes_that_were_down_or_wiped_learn_of_a_change_from_their_peers(tmp_pa
         wipe(n2)
         cluster.start()  # n2's configuration still lists n1, n2 and n3
         wait_linked(cluster)
+        wait_refilled(cluster, n2)
         write(n1, "second")
         cluster.assert_replicas_equal()
         assert keys(n2) == {"first", "second"}
