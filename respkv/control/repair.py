@@ -87,7 +87,7 @@ class Repairs(Service):
         match message:
             case ConditionMessage():
                 self._shards[message.shard].peers[sender] = Condition(message.condition)
-            case KeysRequest() if replica is not None and replica.group.votes:
+            case KeysRequest() if replica is not None and not replica.group.is_learner:
                 intact, unreadable = replica.repair.keys.on_request(sender, message.applied, message.keys)
                 self._messenger.send(sender, KeysResponse(message.shard, intact, unreadable))
             case KeysResponse() if replica is not None:

@@ -74,7 +74,7 @@ class Group:
         node: this node's id.
         committed: the newest configuration known to be committed, which is at least as new as any that is applied.
         shard_log: the shard's Raft log.
-        applied: the last index that the state machine has stored; applying resumes after it.
+        applied: the last index that the state machine has stored; applying resumes after it. See `lacks_data`.
         apply: called as `apply(index, term, command)` for each committed entry.
         apply_configuration: called like `apply`, and instead of it, for each committed configuration entry.
         apply_chunked: called as `apply_chunked(index, term, head, body)` for each committed large command, in every
@@ -95,6 +95,8 @@ class Group:
         confirmed: the latest time at which a majority is known to have followed this leader.
         configuration, configuration_index: the configuration in effect and its log index (0 for the initial members).
         is_replicated: false if this replica is the only voter.
+        lacks_data: the state machine has lost entries that are trimmed from the log. The replica applies nothing until
+            a snapshot is installed. It stores entries and votes, because its log is whole.
     """
 
     # Read-only views of the library's state. `readable`: this replica leads and has applied an entry of its term.
@@ -143,6 +145,7 @@ class Group:
         self._configurations.append(shard_log)
         self.configuration_index, self.configuration = self._configurations.latest
         self.is_replicated = self.configuration.voters.keys() != {node}
+        self.lacks_data = max(1, applied) < shard_log.base_index
         self.lease_until = NEVER
         self.confirmed = NEVER
         self._appending: ChunkedAppend | None = None
@@ -154,7 +157,7 @@ class Group:
         self.core = core = PySyncObjAdapter(
             node,
             shard_log,
-            applied,
+            max(applied, shard_log.base_index),
             timing,
             first_election_s,
             clock=clock,
@@ -179,9 +182,15 @@ class Group:
             on_configuration=self.learn_committed,
             wake=wake,
         )
+        self._apply_loop.is_paused = self.lacks_data
         self._use_configuration()
 
     # -- queries
+
+    @property
+    def is_learner(self) -> bool:
+        """Whether this replica is being filled. It may vote meanwhile if it only `lacks_data`."""
+        return not self.votes or self.lacks_data
 
     def matched(self, name: str) -> int:
         """On a leader, returns the highest index known to be durable on the follower on node `name`."""
@@ -376,6 +385,7 @@ class Group:
             self._configurations.truncate(0)
             self.follower.verified = index
         self.core.jump_to(index)
+        self.lacks_data = False
         self.learn_committed(committed)
         self._wake()
 
@@ -397,7 +407,7 @@ class Group:
     def apply_after(self, index: int) -> None:
         """Applies the committed entries after `index` again, where a reopened state machine ends."""
         self.follower.may_apply = True
-        self.core.jump_to(max(1, index))
+        self.core.jump_to(max(index, self.log.base_index))
 
     def start_over(self) -> None:
         """Empties the log after the state machine lost its data. The replica votes again only once it has caught up."""
@@ -408,6 +418,7 @@ class Group:
         if self.core.votes:
             self.log.set_voter_status(VoterStatus.LEARNER)
         self.core.jump_to(1)
+        self.lacks_data = False
         self.follower.start_over()
         self._wake()
 

@@ -7,7 +7,7 @@ had not. Its voter status is stored in the journal, so that it survives a crash,
 | status     | has lost                        | may                                         | until                 |
 | ---------- | ------------------------------- | ------------------------------------------- | --------------------- |
 | `VOTER`    | nothing                         | do everything                               |                       |
-| `LEARNER`  | entries or state machine data   | accept and acknowledge entries or snapshots | it has caught up      |
+| `LEARNER`  | entries                         | accept and acknowledge entries or snapshots | it has caught up      |
 | `STRANGER` | the journal, with term and vote | do nothing                                  | it can bound its term |
 | `NEW`      | nothing or everything           | do nothing                                  | it knows which        |
 
@@ -49,8 +49,9 @@ learner in the inviting leader's term, so it votes only once it holds that entry
 configuration still counts an earlier incarnation of X. Every replica that is created by an invitation starts as a
 stranger, because it cannot tell whether it had an earlier incarnation.
 
-A halted voter reports the status `LEARNER`, although it has lost nothing and still votes. The others then neither
-transfer leadership to it nor count it as healthy, and its leader lets it ask for a snapshot (`respkv.raft.follower`).
+A voter that is halted or lacks only its data reports the status `LEARNER`, although it has lost no Raft state and still
+votes. The others then neither transfer leadership to it nor count it as healthy, and its leader lets it ask for a
+snapshot (`respkv.raft.follower`).
 
 If a majority has lost its state, no safe recovery exists. The shard stays without a leader and logs that it is waiting.
 """
@@ -72,7 +73,7 @@ from respkv.raft.messages import INTRODUCE, INTRODUCED, Introduce, Introduced, I
 log = structlog.get_logger()
 
 ASK_EVERY_S = 0.1
-HALTED_REPORT_EVERY_S = 1.0
+UNFIT_REPORT_EVERY_S = 1.0
 WARN_EVERY_S = 10.0
 _STATUS_FIELD = "standing"  # the name of the voter status in log events
 _NO_LEADER = {
@@ -86,7 +87,7 @@ _NO_LEADER = {
 
 def is_voting(group: Group | None) -> bool:
     """Whether a replica exists, has its data, and is a voter in its configuration, so that it adds redundancy."""
-    return group is not None and group.votes and group.is_voter and not group.log.missing
+    return group is not None and not group.is_learner and group.is_voter and not group.log.missing
 
 
 class Introduction(NamedTuple):
@@ -151,6 +152,11 @@ class VoterRecovery:
         group = self._group
         return group.configuration_index == 0 and group.is_voter and not group.log.missing
 
+    @property
+    def _is_unfit_voter(self) -> bool:
+        group = self._group
+        return group.votes and (group.is_halted or group.lacks_data)
+
     def link_down(self, peer: str) -> None:
         self.reports.pop(peer, None)
 
@@ -164,8 +170,8 @@ class VoterRecovery:
     def tick(self) -> None:
         """Repeats requests, and announces that this replica votes again. Call it every few tens of milliseconds."""
         if self._group.votes:
-            if self._group.is_halted:
-                self._report_halted()
+            if self._is_unfit_voter:
+                self._report_unfit()
             elif self._must_announce and self._group.log.state_durable:
                 self._must_announce = False
                 for peer in self._others:
@@ -186,9 +192,9 @@ class VoterRecovery:
                 fields |= _NO_LEADER
             log.warning("replica_waiting", shard=self._group.shard, **fields)
 
-    def _report_halted(self) -> None:
+    def _report_unfit(self) -> None:
         now = self._group.clock.now()
-        if not self._must_announce or now - self._asked_at >= HALTED_REPORT_EVERY_S:
+        if not self._must_announce or now - self._asked_at >= UNFIT_REPORT_EVERY_S:
             self._must_announce, self._asked_at = True, now
             for peer in self._others:
                 self.introduce(peer)
@@ -198,11 +204,10 @@ class VoterRecovery:
 
         The response carries the peer's term, whether it knows another incarnation, and a leader's last log index.
         """
-        group = self._group
-        is_halted_voter = group.is_halted and group.votes
-        if group.log.state_durable or is_halted_voter:  # the stored status must survive a crash before it is reported
+        group, is_unfit = self._group, self._is_unfit_voter
+        if group.log.state_durable or is_unfit:  # the stored status must survive a crash before it is reported
             self._question += 1
-            status = VoterStatus.LEARNER if is_halted_voter else self.voter_status
+            status = VoterStatus.LEARNER if is_unfit else self.voter_status
             self._send(peer, Introduce(INTRODUCE, group.shard, self._question, self._identity.incarnation, int(status)))
 
     # -- messages

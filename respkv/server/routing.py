@@ -155,7 +155,7 @@ class SlotRouter:
         handle = self.handles[shard.id]
         group = handle.group
         if node == self.node:
-            return group is None or not group.votes or group.is_halted or node not in group.configuration.voters
+            return group is None or group.is_learner or group.is_halted or node not in group.configuration.voters
         if group is None or not handle.leadership.follows_log:  # only voters know the state of the other replicas
             return False
         return node in group.learners or node not in group.configuration.voters

@@ -6,7 +6,7 @@ from hashlib import shake_128
 from pathlib import Path
 
 from tests.sim.cluster import Sim
-from tests.sim.storage import trim_logs
+from tests.sim.storage import edited, trim_logs
 
 VALUE_BYTES = 5000  # RocksDB gives such a value a block of its own
 
@@ -50,6 +50,17 @@ def corrupt(sim: Sim, names: str, content: bytes, at: int = 0) -> None:
 
 def corrupt_value(sim: Sim, names: str, key: str) -> None:
     corrupt(sim, names, value_of(key)[2000:2100])
+
+
+def break_metadata(sim: Sim, names: str) -> None:
+    """Kills these nodes, if they run, and corrupts their data of shard 0 so that it cannot be opened."""
+    for name in names:
+        with edited(sim, name) as root:
+            files = list(root.glob("shard-0/*/CURRENT")) or [min(root.glob("shard-0/*.data"))]
+            with files[0].open("r+b") as file:
+                file.write(b"?")
+            for hint in root.glob("shard-0/*.hint"):
+                hint.unlink()
 
 
 def has_intact_copy(sim: Sim, name: str, key: str) -> bool:

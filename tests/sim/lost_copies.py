@@ -1,6 +1,6 @@
 """Corrupts records on a majority of their replicas, and checks what must hold even then.
 
-Commands may fail with the corruption error, and a shard may stop if a majority of its replicas cannot be opened. No
+Commands may fail with the corruption error, and a shard may stop if its replicas cannot be opened. No
 reply may be wrong, a key that one replica has intact must come back, and no node may delete the last intact copy of a
 record. The *kept keys* are written once, so that their copies can be found by their bytes, also in quarantines.
 """

@@ -188,9 +188,10 @@ class SimNode:
             self.fatal(error)
         except OSError as error:
             is_salvaging = self.journal is None and self.world.corruption.has_hit_journal(self)
-            if not (is_salvaging and self.disk.capacity is not None and is_out_of_space(error)):
+            is_repairing = is_salvaging or any(self.disk.root.glob("shard-*.damaged-*"))
+            if not (is_repairing and self.disk.capacity is not None and is_out_of_space(error)):
                 raise
-            self.world.event_log.record(self.name, "has no space to salvage its journal")
+            self.world.event_log.record(self.name, "has no space to replace corrupt files")
             raise ProcessDied from error
 
     def _open_core(self, joined: ClusterMap | None) -> None:

@@ -6,6 +6,7 @@ from msgspec.structs import replace as replace_fields
 
 from respkv.control.verification.leader import ComparisonLeader
 from respkv.fileio.removal import remove_tree
+from respkv.raft.rejoin import VoterRecovery
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.replica import repair, replacement, store
 from respkv.shard.replica.checksum import ChecksumJob
@@ -31,6 +32,31 @@ def discards_before_replacement(replace: Replace) -> None:
             self._start_over(self._store.delete)
 
     replace(Repair, "maintain", maintain)
+
+
+@mutation("a replica that cannot open its data drops its log")
+def empty_replica_drops_log(replace: Replace) -> None:
+    def report_loss(self: ReplicaStore, loss) -> None:
+        self._journal.logs[self._shard_id].lose()
+
+    replace(ReplicaStore, "_report_loss", report_loss)
+
+
+@mutation("a leader without data does not transfer its leadership")
+def empty_leader_keeps_leading(replace: Replace) -> None:
+    original = Replacement.tick
+    replace(Replacement, "tick", lambda self: None if self.condition is Condition.EMPTY else original(self))
+
+
+@mutation("a replica without data reports itself as a voter")
+def empty_replica_hides_condition(replace: Replace) -> None:
+    replace(VoterRecovery, "_is_unfit_voter", property(lambda self: self._group.votes and self._group.is_halted))
+
+
+@mutation("a leader without data rebuilds it from its own files")
+def empty_replica_rebuilds(replace: Replace) -> None:
+    original = Replacement.require
+    replace(Replacement, "require", lambda self, error, worst: original(self, error, min(worst, Condition.STUCK)))
 
 
 @mutation("a receiver does not verify the files of a snapshot")

@@ -447,4 +447,4 @@ def _serves_stale_reads(handle: ShardHandle) -> bool:
     group = handle.group
     if group is None or not handle.leadership.follows_log:
         return False
-    return group.votes and not group.leader and group.leader_id is not None
+    return not group.is_learner and not group.leader and group.leader_id is not None

@@ -60,7 +60,7 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
     (
         "shard_is_learner",
         "1 if this replica does not vote: it is being repaired, or has not yet contacted the other nodes.",
-        lambda replica: int(not replica.group.votes),
+        lambda replica: int(replica.group.is_learner),
     ),
     (
         "shard_is_halted",

@@ -52,7 +52,7 @@ def _replica_fields(replica: Replica) -> Fields:
     group, locks = replica.group, replica.machine.locks
     engine: Statistics = replica.engine
     fields = {
-        "role": "leader" if group.leader else "follower" if group.votes else "learner",
+        "role": "leader" if group.leader else "learner" if group.is_learner else "follower",
         "term": group.term,
         "leader": group.leader_id or "-",
         "commit": group.commit,

@@ -105,7 +105,7 @@ class _LeaderContact:
 
     def _replica_has_leader(self) -> bool:
         group = self._handle.group
-        if group is None or not group.votes or not self._handle.leadership.follows_log:
+        if group is None or group.is_learner or not self._handle.leadership.follows_log:
             return False
         if group.leader:
             return group.readable
@@ -116,7 +116,7 @@ class _LeaderContact:
         group = self._handle.group
         if group is None or not self._handle.leadership.follows_log:
             return True
-        return not group.votes and group.leader_id is not None
+        return group.is_learner and group.leader_id is not None
 
 
 class Readiness:

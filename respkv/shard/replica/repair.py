@@ -4,13 +4,13 @@
 | ----------------------------------------- | ------------------------------------------------ | ----------------- |
 | a record whose key is known               | votes, and gets that key through the log         | `key_repair`      |
 | data whose keys are unknown               | votes, and replaces its files with a snapshot    | `replacement`     |
-| data that cannot be opened, or is missing | quarantines it, and is refilled as a learner     | `store`           |
+| data that cannot be opened, or is missing | quarantines it, votes, and is refilled           | `store`           |
 | the journal                               | loses what it cannot recover of its Raft state   | `journal_opening` |
 
 No repair deletes files before their replacement has been verified, with the one exception in `discard`. Files that may
-hold the last copy of a record are kept in a quarantine (`quarantine`). `respkv.raft.rejoin` explains why a learner
-loses no acknowledged write. A shard's only replica cannot be refilled; if its data cannot be opened, the node refuses
-to start and reports the file and offset.
+hold the last copy of a record are kept in a quarantine (`quarantine`). `respkv.raft.rejoin` explains why a lost
+journal loses no acknowledged write. A shard's only replica cannot be refilled; if its data cannot be opened, the node
+refuses to start and reports the file and offset.
 """
 
 from __future__ import annotations
@@ -88,6 +88,10 @@ class Repair:
 
     def start(self, found: list[Damaged]) -> None:
         """Repairs the corruption that was `found` while the replica started, and what a restart has interrupted."""
+        if self._store.loss is not None and self._group.lacks_data:
+            self.replacement.require(self._store.loss, Condition.EMPTY)
+        elif self._store.loss is not None:  # the log has all entries
+            self._log_repaired()
         for corruption in found:
             self.on_corruption(corruption)
         for key in self._recorded:
@@ -125,7 +129,7 @@ class Repair:
 
     def hold_data(self, *, is_replacing: bool) -> None:
         """Applies no entries while the replica `is_replacing` its data, which a rebuild reads, or is stuck."""
-        is_paused = is_replacing or self.replacement.condition is Condition.STUCK
+        is_paused = is_replacing or self.replacement.condition >= Condition.STUCK
         if is_paused != self._group.is_apply_paused:
             self._group.pause_applying(is_paused)
             if is_paused:
@@ -139,8 +143,8 @@ class Repair:
 
     def on_replaced(self, unreadable: list[bytes]) -> None:
         """Handles new data, in which the keys `unreadable` have markers."""
-        if self.replacement.is_required and self._group.votes:
-            log.info("replica_repaired", shard=self._group.shard, index=self._group.applied, term=self._group.term)
+        if self.replacement.is_required:
+            self._log_repaired()
         self.replacement.complete()
         self.discard.cancel()
         self.keys.unreadable.clear()
@@ -149,13 +153,20 @@ class Repair:
         for key in unreadable:
             self.keys.add(key)
 
+    def _log_repaired(self) -> None:
+        if self._group.votes:  # a learner logs it when it votes again
+            log.info("replica_repaired", shard=self._group.shard, index=self._group.applied, term=self._group.term)
+
     def maintain(self) -> None:
         """Follows the state of the repairs. Call it about once a second."""
         group, leader = self._group, self._group.leader_id
         self._transfers.corrupt = self.keys.askers | self.replacement.peers.keys()
         self._handle.avoid_plain_reads(self.is_needed)
         if self.is_needed and leader not in (None, group.id) and 0 < self._handle.peer_version(leader) < REPAIR_VERSION:
-            self.discard.require(self.discard.need or Need.QUARANTINE_DATA)
+            if group.lacks_data:
+                self._start_over(self._store.reopen)
+            else:
+                self.discard.require(self.discard.need or Need.QUARANTINE_DATA)
         elif self.discard.need is Need.QUARANTINE_DATA or (not self.is_needed and group.applied >= self._refused_index):
             self.discard.cancel()
         keys = sorted(islice(self.keys.unreadable, RECORDED_KEYS_MAX))

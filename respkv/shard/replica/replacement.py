@@ -35,6 +35,7 @@ class Condition(IntEnum):
     INTACT = 0  # as far as is known, and apart from unreadable keys
     CORRUPT = 1
     STUCK = 2  # the corruption keeps it from applying the next entry
+    EMPTY = 3  # it has only its Raft log. If it leads, it passes that on, and has no files to offer
 
 
 class Replacement:
@@ -94,18 +95,18 @@ class Replacement:
         """On a corrupt leader, returns those of the followers that want a snapshot to which it may offer its files."""
         if self.successor() is not None:
             return set()
-        offers = {name for name in wanted & self.peers.keys() if self._offers[name] < ATTEMPTS_MAX}
+        offers = wanted & self._peers_to_offer()
         self._offers.update(offers)
         return offers
 
     def take_attempt_alone(self) -> bool:
         """On a corrupt leader that has nothing to offer, returns whether it should rebuild its data from itself."""
-        has_peers_left = any(self._offers[name] < ATTEMPTS_MAX for name in self.peers.keys() & self._group.nodes.keys())
+        has_peers_left = bool(self._peers_to_offer() & self._group.nodes.keys())
         if self.successor() is not None or has_peers_left or self._awaits_absent_voter():
             return False
         if self._group.clock.now() < self._retry_at:
             return False
-        if not self._has_tried_alone:
+        if not self._has_tried_alone and self.condition is not Condition.EMPTY:
             self._has_tried_alone = True
             return True
         if not self.has_given_up:
@@ -117,6 +118,12 @@ class Replacement:
         """Allows another attempt after `RETRY_S`, because it was not the corruption that made the last one fail."""
         if self._has_tried_alone:
             self._has_tried_alone, self._retry_at = False, self._group.clock.now() + RETRY_S
+
+    def _peers_to_offer(self) -> set[str]:
+        """The peers that may yet rebuild intact data from their own files and this replica's."""
+        if self.condition is Condition.EMPTY:
+            return set()
+        return {name for name, its in self.peers.items() if its < Condition.EMPTY and self._offers[name] < ATTEMPTS_MAX}
 
     def _awaits_absent_voter(self) -> bool:
         """Whether a snapshot with markers would replace an intact voter's files, although an absent one could lead."""

@@ -401,13 +401,13 @@ class Replica:
     def _has_intact_copy(self, corruption: Damaged) -> bool:
         return self.repair.has_intact_copy(corruption)
 
-    def _start_over(self, open_empty: Callable[[], Engine] | None = None) -> None:
-        """Continues as an empty replica, which the leader will refill. By default the files are quarantined."""
+    def _start_over(self, open_empty: Callable[[], Engine]) -> None:
+        """Continues as a learner without data or log, which the leader will refill."""
         try:
             self._close_files(discard=True)
             self.group.start_over()
             self.voter_recovery.lost()
-            self._use((open_empty or self.store.quarantine)())
+            self._use(open_empty())
             self.repair.on_replaced([])
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
@@ -472,7 +472,7 @@ class Replica:
         """On a corrupt leader, offers its files to the corrupt followers, or else rebuilds them if it has to."""
         replacement = self.repair.replacement
         self.snapshots.begin(replacement.take_offers(wanted), self.engine)
-        is_stuck = replacement.condition is Condition.STUCK
+        is_stuck = replacement.condition >= Condition.STUCK
         is_alone = not self.group.nodes and self.repair.may_mark()  # only a rebuild can then name the lost keys
         if self.snapshots.senders or not (wanted or is_stuck or is_alone):
             return
@@ -490,7 +490,7 @@ class Replica:
     @property
     def _obsolete_index(self) -> int:
         """The highest index at which a snapshot is of no use."""
-        return 0 if self.repair.replacement.is_required else self.group.applied
+        return self.group.log.base_index - 1 if self.repair.replacement.is_required else self.group.applied
 
     def _receive_snapshot(self, peer: str, message: SnapshotMessage) -> None:
         if message.kind == SNAPSHOT_BEGIN:
@@ -512,7 +512,8 @@ class Replica:
         Until it is loaded, the replica keeps its current data and takes part in Raft as it did during the transfer.
         """
         own = None
-        if self.repair.replacement.is_required and self.group.log.term_at(index) == term:
+        has_remains = self.repair.replacement.is_required and not self.group.lacks_data
+        if has_remains and self.group.log.term_at(index) == term:
             self.repair.hold_data(is_replacing=True)
             self.maintenance.stop()
             own = remains_of(self.engine, self.group.log, may_mark=self.repair.may_mark())
@@ -542,7 +543,7 @@ class Replica:
 
     def _is_obsolete(self, loaded: Engine) -> bool:
         if self.repair.replacement.is_required:
-            return loaded.applied < self.engine.applied
+            return loaded.applied < max(self.engine.applied, self.group.log.base_index)
         return self.group.leader or loaded.applied <= self.group.applied
 
     def _discard(self, engine: Engine) -> None:

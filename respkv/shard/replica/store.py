@@ -11,12 +11,12 @@ import structlog
 
 from respkv.config import Config
 from respkv.fileio import checkedfile
-from respkv.fileio.disk import Disk, replace_file
+from respkv.fileio.disk import Disk
 from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, TYPE, SystemRecord, pack, system_key, unpack
 from respkv.raft.chunking import LAST
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
 from respkv.raft.journal import Journal
-from respkv.raft.log import ShardLog, VoterStatus
+from respkv.raft.log import ShardLog
 from respkv.raft.snapshot import INCOMING
 from respkv.shard.protocol.entry import entry_at
 from respkv.shard.replica.errors import CANNOT_REPAIR, StartError
@@ -43,7 +43,6 @@ log = structlog.get_logger()
 
 _CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is the index of its entry
 _UNREADABLE_NAME = "unreadable"
-_LOG_NAME = "raft-log"
 _VERIFIED = "the other replicas have been verified"
 
 
@@ -103,6 +102,7 @@ class ReplicaStore:
         config: the node's configuration. The caller replaces it after CONFIG SET.
         path: the data directory.
         incoming_path: the directory in which a snapshot is received.
+        loss: why the replica started empty, if it did.
         repairs: how often corruption was found that the other replicas have to repair.
         is_only_replica: whether no other voter could refill this replica. The caller keeps it up to date.
         configuration: the Raft configuration in the data, at the time when the engine was opened.
@@ -127,6 +127,7 @@ class ReplicaStore:
         self._incoming_configuration = UNKNOWN
         self._incoming_markers: list[Damaged] = []
         self._installed_markers: list[Damaged] | None = None
+        self.loss: Damaged | None = None
         self.repairs = 0
         self._shard_id = shard
         self.config = config
@@ -137,8 +138,9 @@ class ReplicaStore:
         self._on_damage = on_damage
 
     def open(self) -> Engine:
-        """Opens the data at startup. If it is corrupt, missing or older than the journal, the replica starts empty and
-        may not vote, and the leader refills it.
+        """Opens the data at startup. If it is corrupt, missing or older than the journal, the replica starts empty.
+
+        It keeps its Raft log and its vote in that case, and `loss` says what was wrong.
 
         Raises:
             Damaged, StartError: the data is unusable, and the shard has no other replica.
@@ -146,26 +148,26 @@ class ReplicaStore:
         existed = self.path.exists()
         try:
             engine = self._open_engine()
-            gap = self._reconcile(engine)
-            if gap is None:
-                return engine
-            engine.close()
-            corruption = Damaged(self.path, 0, gap if existed else "it is missing")
-            if self.is_only_replica:
-                raise StartError(f"{corruption}. {CANNOT_REPAIR}")
-        except Damaged as error:
+        except Damaged as corruption:
             if self.is_only_replica:
                 raise
-            corruption = error
-        self.report_corruption(corruption)
-        shard_log = self._journal.logs[self._shard_id]
-        if existed and len(shard_log) > 1:  # the other replicas' copies of an entry may be corrupt
-            replace_file(self.path / _LOG_NAME, b"".join(shard_log.entries_as_records()), disk=self._disk)
-        shard_log.lose()
-        if shard_log.voter_status is VoterStatus.VOTER:
-            shard_log.set_voter_status(VoterStatus.LEARNER)
-        self._journal.flush_and_wait()  # until this is durable, the corrupt files are the only evidence of the loss
-        return self.quarantine() if existed else self._open_engine()
+            self._report_loss(corruption)
+            return self.quarantine()
+        if (gap := self._reconcile(engine)) is None:
+            return engine
+        loss = Damaged(self.path, 0, gap if existed else "it is missing")
+        if self.is_only_replica:
+            engine.close()
+            raise StartError(f"{loss}. {CANNOT_REPAIR}")
+        self._report_loss(loss)
+        if engine.applied <= 1:
+            return engine
+        engine.close()
+        return self.quarantine()
+
+    def _report_loss(self, loss: Damaged) -> None:
+        self.loss = loss
+        self.report_corruption(loss)
 
     def reopen(self) -> Engine:
         """Opens the data again after its engine was closed. Raises Damaged or OSError."""

@@ -7,9 +7,9 @@ from respkv.shard.replica.discard import Need
 from respkv.shard.replica.quarantine import quarantines_of
 from tests.sim.capacity import Capacity
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt_value, has_intact_copy, store, wait_intact
+from tests.sim.corruption import break_metadata, corrupt_value, has_intact_copy, store, wait_intact
 from tests.sim.mutations import finds
-from tests.sim.storage import SMALL_FILES, edited
+from tests.sim.storage import SMALL_FILES
 
 KEYS = [f"key:{number}" for number in range(100)]
 
@@ -32,15 +32,6 @@ def require_space(sim, names):
         repair = sim.replica(name).repair
         repair._refused_index = 1 << 40
         repair.discard.require(Need.DELETE_ALL)
-
-
-def break_header(sim, name):
-    """Makes a node quarantine its data at its next start."""
-    with edited(sim, name) as root, min(root.glob("shard-0/*.data")).open("r+b") as file:
-        file.write(b"?")
-        for hint in root.glob("shard-0/*.hint"):
-            hint.unlink()
-    sim.start(name)
 
 
 def quarantines(sim, name):
@@ -96,10 +87,12 @@ def test_a_comparison_that_began_before_the_need_permits_nothing():
 def test_older_quarantines_stay_until_all_voters_have_been_verified():
     with cluster() as sim:
         store(sim, KEYS[:10])
-        break_header(sim, "c")
+        break_metadata(sim, "c")
+        sim.start("c")
         sim.run_until("replica_repaired", on="c")
         starts = sim.hold(START)
-        break_header(sim, "c")
+        break_metadata(sim, "c")
+        sim.start("c")
         sim.run_until("replica_repaired", on="c")
         sim.run(1)
         sim.kill("b")
@@ -109,13 +102,3 @@ def test_older_quarantines_stay_until_all_voters_have_been_verified():
         assert len(kept) == 2
         sim.rejoin("b")
         sim.run_until(lambda: quarantines(sim, "c") == kept[1:], "the older one is deleted", 120)
-
-
-def test_a_replica_that_cannot_open_its_data_keeps_its_log_in_the_quarantine():
-    with Sim(engine="bitcask") as sim:
-        sim.call("a", "SET key only-in-the-log")
-        sim.wait_caught_up()
-        sim.kill("c", power=True)
-        break_header(sim, "c")
-        (kept,) = quarantines(sim, "c")
-        assert b"only-in-the-log" in (kept / "raft-log").read_bytes()

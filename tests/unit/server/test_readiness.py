@@ -31,7 +31,13 @@ class Node:
         self.group: Any = None
         if "n1" in replicas:
             elections = SimpleNamespace(prevotes=None)
-            self.group = SimpleNamespace(votes=True, leader=False, readable=False, leader_id="n2", elections=elections)
+            self.group = SimpleNamespace(
+                is_learner=False,
+                leader=False,
+                readable=False,
+                leader_id="n2",
+                elections=elections,
+            )
             self.group.log = SimpleNamespace(missing=[])
             self.group.is_voter, self.group.configuration = True, Configuration.of(replicas)
         self.leadership = SimpleNamespace(follows_log=self.group is not None)
@@ -100,7 +106,7 @@ def test_a_node_without_a_vote_asks_the_leader(is_learner: bool) -> None:
     node = Node(("n1" if is_learner else "n4", "n2", "n3"))
     if is_learner:
         assert node.problem_after(0) is None
-        node.group.votes = False
+        node.group.is_learner = True
     assert node.problem_after(GRACE_S) is not None
     node.answer(0)
     assert node.problem_after(GRACE_S / 2) is None
@@ -116,9 +122,9 @@ def test_a_node_that_starts_without_its_data_is_ready_once_it_votes_again() -> N
     node.problem_after(0)
     node.answer(0)
     assert node.problem_after(0) == refilling
-    node.group, group.votes = group, False
+    node.group, group.is_learner = group, True
     assert node.problem_after(0) == refilling
-    group.votes, group.is_voter, group.configuration = True, False, Configuration.of(("n2", "n3"))
+    group.is_learner, group.is_voter, group.configuration = False, False, Configuration.of(("n2", "n3"))
     assert node.problem_after(0) == refilling  # it has the data, but is not promoted yet
     group.is_voter = True
     assert node.problem_after(0) is None

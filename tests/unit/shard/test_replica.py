@@ -118,7 +118,7 @@ def test_a_repair_keeps_settings_and_counters(make_replica: Callable[..., Replic
     replica = make_replica()
     corrupted = replica.machine
     corrupted.settings.slow_s, corrupted.lookups.hits, corrupted.lookups.misses = 0.5, 3, 2
-    replica._start_over()
+    replica._start_over(replica.store.quarantine)
     machine = replica.machine
     assert machine is not corrupted
     assert (machine.settings.slow_s, machine.lookups.hits, machine.lookups.misses) == (0.5, 3, 2)
@@ -237,7 +237,7 @@ def test_a_snapshot_is_discarded_if_the_replica_passes_it_during_the_load(
 
 def test_a_repair_cancels_the_load_of_a_snapshot(config: Config, make_replica: Callable[..., Replica]) -> None:
     receiver = Receiver(config, make_replica, _ignore)
-    receiver.replica._start_over()
+    receiver.replica._start_over(receiver.replica.store.quarantine)
     receiver.run_jobs()
     assert (receiver.replica.engine.applied, receiver.acks[-1], receiver.replica.receiver.busy) == (0, -1, False)
 
