@@ -40,7 +40,7 @@ def leftovers(node: SimNode) -> list[str]:
             found.append(f"{where}: held acknowledgements or votes")
         if group.leader and any(window.bytes or window.sent for window in group.replicator._windows.values()):
             found.append(f"{where}: a window that is not empty")
-        if replica.snapshots.senders or replica.receiver.busy or replica.store.incoming_path.exists():
+        if replica.snapshots.senders or replica.installer.receiver.busy or replica.store.incoming_path.exists():
             found.append(f"{where}: a snapshot transfer")
         if any(Orphans(replica.engine, set()).find()):
             found.append(f"{where}: orphaned pages of collections")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any
 
 import structlog
@@ -22,16 +21,13 @@ from respkv.raft.messages import (
     APPEND,
     INTRODUCE,
     SNAPSHOT_ACK,
-    SNAPSHOT_BEGIN,
     Dismissal,
     GroupMessage,
     Introduce,
     Introduced,
     Invitation,
-    SnapshotMessage,
 )
 from respkv.raft.rejoin import VoterRecovery
-from respkv.raft.snapshot import SnapshotReceiver
 from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
@@ -41,22 +37,22 @@ from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import GarbageCollector
 from respkv.shard.replica.indexing import IndexingTask
+from respkv.shard.replica.installation import Installer
 from respkv.shard.replica.journal_opening import trim_missing_entries
 from respkv.shard.replica.leader_transfer import LeaderTransfers
-from respkv.shard.replica.loading import EngineLoader
 from respkv.shard.replica.maintenance import ReplicaMaintenance
 from respkv.shard.replica.membership import Membership, ShardProgress, prepare_start
 from respkv.shard.replica.repair import Repair
 from respkv.shard.replica.replacement import Condition
 from respkv.shard.replica.snapshots import RateLimit, Snapshots
 from respkv.shard.replica.space import SpaceGuard
-from respkv.shard.replica.store import ReplicaStore, configuration_record, remains_of
+from respkv.shard.replica.store import ReplicaStore, configuration_record
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.engine import Engine
-from respkv.storage.errors import Damaged, EngineUnavailable
+from respkv.storage.errors import Damaged
 from respkv.storage.unreadable import current_copies
-from respkv.system.threads import SLICE_PAUSE_S, Worker
+from respkv.system.threads import Worker
 
 log = structlog.get_logger()
 
@@ -104,9 +100,6 @@ class Replica:
         self._fatal = fatal
         self._clock = clock = handle.clock
         self._leader_change_log = LeaderChangeLog(node, config.cluster_timeout_ms / 1000, clock.now())
-        self._receiving_since = clock.now()  # when the last incoming snapshot began
-        self._offered_index = 0  # of the last incoming snapshot
-        self._loader: EngineLoader | None = None  # set while a received snapshot is being loaded
         self._before_apply: Callable[[int], None] | None = None
         self._early_corruption: list[Damaged] | None = []  # what is found before the replica can repair it
         self._system_listeners: dict[bytes, Callable[[SystemRecord], None]] = {}
@@ -136,10 +129,6 @@ class Replica:
         )
         self.cleanup = GarbageCollector(handle, worker, fatal)
         self.transfers = LeaderTransfers(shard, node, group, handle, self.leader_role)
-        self.receiver = SnapshotReceiver(
-            shard.id, store.incoming_path, disk, send, self._load_snapshot, store.available_bytes, self._on_no_space
-        )
-        self.receiver.drop()  # a partial snapshot left by an earlier process
         self.voter_recovery = VoterRecovery(group, identity, send=send, repaired=handle.wake)
         self.membership = Membership(
             group,
@@ -162,6 +151,19 @@ class Replica:
             start_over=self._start_over,
             worker=worker,
             on_error=on_error,
+        )
+        self.installer = Installer(
+            group,
+            store,
+            self.repair,
+            self.maintenance,
+            self.space,
+            engine=lambda: self.engine,
+            install=self._install,
+            disk=disk,
+            send=send,
+            worker=worker,
+            fatal=fatal,
         )
         found, self._early_corruption = self._early_corruption, None
         self.repair.start(found or [])
@@ -300,17 +302,14 @@ class Replica:
             self.space.on_error(error)
 
     def tick(self) -> None:
-        if self._loader is not None:
-            self.receiver.report_install(is_done=False)
+        self.installer.tick()
         self.machine.tick()
         self.indexing.start()
         self.group.tick()
         self.voter_recovery.tick()
         self.membership.tick()
         self.snapshots.resume()
-        if self.repair.replacement.is_required:
-            self.repair.hold_data(is_replacing=self.receiver.busy)
-            self.repair.replacement.tick()
+        self.repair.replacement.tick()
 
     def receive(self, peer: str, fields: list[Any]) -> None:
         """Handles a Raft or snapshot message from the replica on `peer`.
@@ -335,7 +334,7 @@ class Replica:
         elif message.kind == SNAPSHOT_ACK:
             self.snapshots.acknowledged(peer, message)
         elif self.voter_recovery.voter_status <= VoterStatus.LEARNER:
-            self._receive_snapshot(peer, message)
+            self.installer.receive(peer, message)
 
     def link_up(self, peer: str) -> None:
         self.group.connected(peer)
@@ -346,7 +345,7 @@ class Replica:
         self.handle.link_down(peer)
         self.group.disconnected(peer)
         self.voter_recovery.link_down(peer)
-        self.receiver.drop(peer)
+        self.installer.receiver.drop(peer)
         self.snapshots.drop(peer)
 
     # -- membership
@@ -417,11 +416,7 @@ class Replica:
         self.cleanup.stop()
         self.maintenance.stop()
         self.snapshots.stop()
-        if self._loader is not None:
-            self._loader.cancel()
-            self._loader = None
-            self.receiver.refuse_install("the replica is being closed")
-        self.receiver.drop()
+        self.installer.stop()
         self._close_engine(discard=discard)
 
     def _close_engine(self, *, discard: bool = False) -> None:
@@ -459,7 +454,7 @@ class Replica:
         replacement = self.repair.replacement
         wanted = self.snapshots.supervise(replacement.peers)
         if replacement.corruption is not None:
-            if self.group.leader and self._loader is None:
+            if self.group.leader and not self.installer.is_loading:
                 self._offer_or_rebuild(replacement.corruption, wanted)
         elif wanted and self.repair.prepare_copy():
             if self.maintenance.recently_verified:
@@ -478,84 +473,12 @@ class Replica:
             return
         if replacement.take_attempt_alone():
             log.warning("replica_rebuilding", shard=self.shard.id)
-            self._receiving_since = self._clock.now()
-            self.receiver.reserve()
-            self._load_snapshot(self.engine.applied, self.engine.applied_term)
+            self.installer.rebuild()
         elif is_stuck and replacement.has_given_up and not self.group.nodes:
             self._fatal(corruption)
 
     def _retention_used(self) -> float:
         return self.maintenance.retention_used()
-
-    @property
-    def _obsolete_index(self) -> int:
-        """The highest index at which a snapshot is of no use."""
-        return self.group.log.base_index - 1 if self.repair.replacement.is_required else self.group.applied
-
-    def _receive_snapshot(self, peer: str, message: SnapshotMessage) -> None:
-        if message.kind == SNAPSHOT_BEGIN:
-            self._receiving_since, self._offered_index = self._clock.now(), message.last_index
-        try:
-            self.receiver.receive(peer, message, self._obsolete_index)
-        except OSError as error:
-            self._fatal(error)
-        if self.repair.replacement.is_required:
-            self.repair.hold_data(is_replacing=self.receiver.busy)
-
-    def _on_no_space(self, size_bytes: int) -> None:
-        self.space.on_snapshot_refused()
-        self.repair.on_no_space(self._offered_index, size_bytes)
-
-    def _load_snapshot(self, index: int, term: int) -> bool:
-        """Starts loading the received snapshot in a background thread, and returns True.
-
-        Until it is loaded, the replica keeps its current data and takes part in Raft as it did during the transfer.
-        """
-        own = None
-        has_remains = self.repair.replacement.is_required and not self.group.lacks_data
-        if has_remains and self.group.log.term_at(index) == term:
-            self.repair.hold_data(is_replacing=True)
-            self.maintenance.stop()
-            own = remains_of(self.engine, self.group.log, may_mark=self.repair.may_mark())
-        open_engine = partial(self.store.open_incoming, index, term, own)
-        transfer_s = self._clock.now() - self._receiving_since
-        self._loader = EngineLoader(self._worker, open_engine, self._on_loaded, transfer_s, self._clock)
-        return True
-
-    def _on_loaded(self, result: Engine | BaseException) -> None:
-        """Installs the loaded snapshot, or refuses it if it is unreadable, too large for the disk or obsolete."""
-        self._loader = None
-        try:
-            if isinstance(result, BaseException):
-                if not isinstance(result, Damaged | EngineUnavailable) and not is_out_of_space(result):
-                    raise result
-                self.receiver.refuse_install(str(result))
-                if is_out_of_space(result):
-                    self.repair.replacement.postpone_attempt_alone()
-            elif self._is_obsolete(result):
-                self._discard(result)
-                self.receiver.refuse_install("the replica has caught up from the log")
-            else:
-                self._install(result)
-                self.receiver.report_install(is_done=True)
-        except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
-            self._fatal(error)
-
-    def _is_obsolete(self, loaded: Engine) -> bool:
-        if self.repair.replacement.is_required:
-            return loaded.applied < max(self.engine.applied, self.group.log.base_index)
-        return self.group.leader or loaded.applied <= self.group.applied
-
-    def _discard(self, engine: Engine) -> None:
-        """Closes a storage engine that was never used, and frees its key index in the background."""
-        engine.fail()
-        engine.close()
-
-        def free() -> None:
-            for _ in engine.free_index():
-                self._worker.sleep(SLICE_PAUSE_S)
-
-        self._worker.submit_slow(free, lambda _error: None)
 
     def _install(self, engine: Engine) -> None:
         """Replaces the replica's data with the snapshot that `engine` has loaded."""
@@ -595,9 +518,9 @@ class Replica:
         self._leader_change_log.poll(self.group, self._clock.now())
         self.machine.db.idle.observe()
         self.cleanup.start()
-        self.receiver.drop_if_obsolete(self._obsolete_index)
+        self.installer.drop_if_obsolete()
         self.repair.maintain()
-        if self._loader is None or not self.group.is_apply_paused:  # a rebuild reads the files
+        if not (self.installer.is_loading and self.group.is_apply_paused):  # a rebuild reads the files
             self.maintenance.start()
 
     def place_leader(self, *, follow_clients: bool = True) -> None:

@@ -22,7 +22,7 @@ def test_a_node_killed_while_installing_a_snapshot_still_catches_up():
         trim_logs(sim, "a")
         for seconds in (0.0, 0.002, 0.005):
             sim.start("b")
-            sim.run_until(lambda: sim.replica("b").receiver.busy, "the transfer has begun")
+            sim.run_until(lambda: sim.replica("b").installer.receiver.busy, "the transfer has begun")
             sim.run(seconds)
             sim.kill("b")
         assert not sim.events("snapshot_installed")

@@ -141,7 +141,7 @@ def test_a_snapshot_is_rejected_unless_it_fits_above_the_disk_headroom(
         disk.fail("free_bytes")
     replica: Any = make_replica(disk=disk)
     answers: list[Any] = []
-    replica.receiver._send = lambda peer, message: answers.append((peer, message))
+    replica.installer.receiver._send = lambda peer, message: answers.append((peer, message))
     assert config.disk_headroom_bytes < 300 << 20
     size = (300 << 20) - config.disk_headroom_bytes
     replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 1, 10, 1, [["000001.0.data", size]]))
@@ -173,7 +173,7 @@ class Receiver:
         self.acks: list[int] = []
         self._jobs: list[tuple[Callable[[], None], Callable[[BaseException | None], None]]] = []
         self.replica._worker.submit_slow = lambda *job: self._jobs.append(job)
-        self.replica.receiver._send = lambda _peer, message: self.acks.append(message.chunks)
+        self.replica.installer.receiver._send = lambda _peer, message: self.acks.append(message.chunks)
         self.replica.receive("n2", SnapshotBegin(SNAPSHOT_BEGIN, 0, 5, 2, 200, 2, [[file.name, file.length]]))
         self.replica.receive("n2", SnapshotChunk(SNAPSHOT_CHUNK, 0, 5, 0, 0, 0, sent.read_bytes()))
         self.replica.receive("n2", SnapshotEnd(SNAPSHOT_END, 0, 5, 1))
@@ -197,7 +197,11 @@ class Receiver:
 
     def assert_refused(self, applied: int) -> None:
         replica = self.replica
-        assert (self.acks[-1], replica.store.incoming_path.exists(), replica.receiver.busy) == (-1, False, False)
+        assert (self.acks[-1], replica.store.incoming_path.exists(), replica.installer.receiver.busy) == (
+            -1,
+            False,
+            False,
+        )
         assert (replica.engine.applied, replica.engine.closed, replica.repairs) == (applied, False, 0)
         assert replica.group.log.voter_status is VoterStatus.VOTER
 
@@ -239,7 +243,11 @@ def test_a_repair_cancels_the_load_of_a_snapshot(config: Config, make_replica: C
     receiver = Receiver(config, make_replica, _ignore)
     receiver.replica._start_over(receiver.replica.store.quarantine)
     receiver.run_jobs()
-    assert (receiver.replica.engine.applied, receiver.acks[-1], receiver.replica.receiver.busy) == (0, -1, False)
+    assert (receiver.replica.engine.applied, receiver.acks[-1], receiver.replica.installer.receiver.busy) == (
+        0,
+        -1,
+        False,
+    )
 
 
 @pytest.mark.parametrize("corrupted", [b"first", b"last"])
@@ -284,7 +292,7 @@ def test_maintenance_drops_an_obsolete_incoming_snapshot(
 ) -> None:
     replica = make_replica()
     asked: list[int] = []
-    monkeypatch.setattr(replica.receiver, "drop_if_obsolete", asked.append)
+    monkeypatch.setattr(replica.installer.receiver, "drop_if_obsolete", asked.append)
     monkeypatch.setattr(replica.cleanup, "start", lambda: None)
     monkeypatch.setattr(replica.maintenance, "start", lambda: None)
     replica.start_maintenance()
@@ -393,7 +401,7 @@ def test_the_engine_is_closed_only_after_a_large_write_in_flight_finishes(
     applier = replica.handle.applier._chunked_applier
     monkeypatch.setattr(applier, "_offload", lambda job, _done: job)  # the job ends only when it is waited for
     assert not applier.advance(slices)
-    getattr(replica, ends)()
+    getattr(replica, ends)(*[replica.store.quarantine] * (ends == "_start_over"))
     assert order == ["written", "closed"]
     if ends != "close":
         replica.close()
