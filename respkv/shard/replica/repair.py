@@ -138,7 +138,7 @@ class Repair:
     def has_intact_copy(self, corruption: Damaged) -> bool:
         """On the leader, returns whether a replica that could take over may have the corrupt data intact."""
         if self.replacement.is_required:
-            return self.replacement.successor() is not None
+            return self.replacement.may_be_helped
         return corruption.key is not None and self.keys.has_intact_copy(corruption.key)
 
     def on_replaced(self, unreadable: list[bytes]) -> None:

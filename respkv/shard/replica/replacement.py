@@ -87,6 +87,11 @@ class Replacement:
         ranks = [(self.peers.get(name, Condition.INTACT), -group.matched(name), name) for name in able]
         return min(ranks)[2] if ranks and min(ranks)[0] < self.condition else None
 
+    @property
+    def may_be_helped(self) -> bool:
+        """On a corrupt leader, whether a peer could take over, at once or after a rebuild from both their files."""
+        return self.successor() is not None or bool(self._peers_to_offer() & self._group.nodes.keys())
+
     def tick(self) -> None:
         if self.is_required and self._group.leader and (successor := self.successor()) is not None:
             self._transfers.start_or_retry(successor)
@@ -101,10 +106,7 @@ class Replacement:
 
     def take_attempt_alone(self) -> bool:
         """On a corrupt leader that has nothing to offer, returns whether it should rebuild its data from itself."""
-        has_peers_left = bool(self._peers_to_offer() & self._group.nodes.keys())
-        if self.successor() is not None or has_peers_left or self._awaits_absent_voter():
-            return False
-        if self._group.clock.now() < self._retry_at:
+        if self.may_be_helped or self._awaits_absent_voter() or self._group.clock.now() < self._retry_at:
             return False
         if not self._has_tried_alone and self.condition is not Condition.EMPTY:
             self._has_tried_alone = True

@@ -76,6 +76,7 @@ def test_a_replica_catches_up_although_both_others_must_replace_their_files(sim)
     assert sim.client("c").mget(KEYS[:3]) == list(map(value_of, KEYS[:3]))
 
 
+@pytest.mark.parametrize("sim", ["bitcask", "rocksdb"], indirect=True)
 def test_a_key_that_is_intact_on_an_absent_and_a_lagging_replica_is_not_lost(sim):
     sim.kill("b")
     corrupt_value(sim, "a", "key:2")

@@ -74,6 +74,20 @@ def test_three_replicas_with_a_different_corrupt_value_each_repair_each_other():
         assert_all_values(sim)
 
 
+def test_a_read_waits_while_corrupt_replicas_repair_each_other():
+    with cluster() as sim:
+        store(sim, KEYS)
+        chunks = sim.hold(SNAPSHOT_CHUNK)
+        for name, key in zip("cba", KEYS[3::7], strict=False):
+            corrupt_value(sim, name, key)
+        scan(sim, "abc")
+        sim.run_until("snapshot_receiving")
+        leader = sim.leader()
+        key = KEYS[3 + 7 * "cba".index(leader)]
+        sim.world.at(sim.world.now + 0.3, None, chunks.release)
+        assert sim.call(leader, ["GET", key]) == value_of(key)
+
+
 @finds("rebuild_skips_entries")
 def test_a_stuck_replica_brings_its_data_up_to_date_for_a_rebuild():
     with cluster() as sim:
