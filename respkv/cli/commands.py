@@ -440,6 +440,9 @@ def _recover(
     recreate_lost_shards: Annotated[
         bool, Parameter(negative="", help="Recreate shards without a surviving replica as empty.")
     ] = False,
+    rebuild_corrupt_shards: Annotated[
+        bool, Parameter(negative="", help="Read all data, and rebuild corrupt shards without their unreadable keys.")
+    ] = False,
     yes: Annotated[bool, Parameter(negative="", help="Do not ask for confirmation.")] = False,
     force: Annotated[bool, Parameter(negative="", help="Recover even if a majority still answers.")] = False,
     tls: TlsFlags = NO_TLS,
@@ -450,6 +453,7 @@ def _recover(
         save_summary=None if save_summary is None else resolve_path_argument("--save-summary", save_summary),
         summaries=[resolve_path_argument("--summaries", file) for file in summaries or ()],
         recreate_lost_shards=recreate_lost_shards,
+        rebuild_corrupt_shards=rebuild_corrupt_shards,
         yes=yes,
         force=force,
         tls=tls.options(),

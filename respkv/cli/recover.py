@@ -47,6 +47,7 @@ class Flags:
         save_summary: only write the summary of the local directories to this file.
         summaries: the summary files of all survivors; empty if all survivors' directories are on this machine.
         recreate_lost_shards: let slots start empty if their shard has no surviving replica, instead of refusing.
+        rebuild_corrupt_shards: verify the local replicas, so that the plan rebuilds the corrupt ones that it keeps.
         yes: do not ask for confirmation.
         force: recover even if the other members still have a majority.
         tls: for querying the other members.
@@ -57,6 +58,7 @@ class Flags:
     recreate_lost_shards: bool
     yes: bool
     force: bool = False
+    rebuild_corrupt_shards: bool = False
     tls: TlsOptions = field(default_factory=TlsOptions)
 
 
@@ -76,7 +78,8 @@ def run(paths: Sequence[Path], flags: Flags) -> int:
         try:
             if any(map(_pending_in, configs)):
                 return _resume(configs)
-            local = {directory: _survey(directory, config) for directory, config in configs.items()}
+            verifies = flags.rebuild_corrupt_shards
+            local = {path: _survey(path, config, verifies=verifies) for path, config in configs.items()}
             if flags.save_summary is None:
                 return _recover(local, next(iter(configs.values())), flags)
         except Refused as refusal:
@@ -116,9 +119,9 @@ def _pending_in(directory: Path) -> Pending | None:
         return rewrite.read_pending(directory)
 
 
-def _survey(directory: Path, config: Config) -> Survivor:
+def _survey(directory: Path, config: Config, *, verifies: bool = False) -> Survivor:
     with _reading(directory):
-        return survey(directory, config)
+        return survey(directory, config, verifies=verifies)
 
 
 def _save_summary(survivors: list[Survivor], file: Path) -> None:
@@ -132,7 +135,7 @@ def _recover(local: dict[Path, Survivor], config: Config, flags: Flags) -> int:
     survivors = [each for file in dict.fromkeys(flags.summaries) for each in _read_summary(file)] or [*local.values()]
     plan = make_plan(survivors)
     remaining = {directory: each for directory, each in local.items() if each.cluster != plan.map.cluster}
-    if not remaining or (not flags.summaries and _is_repeated(local, plan)):
+    if not remaining or (not flags.summaries and not plan.rebuilt and _is_repeated(local, plan)):
         say("Already recovered; nothing was changed.")
         return 0
     outdated = _compare_with_summaries(remaining, survivors)
@@ -184,7 +187,8 @@ def _read_summary(file: Path) -> list[Survivor]:
 def _compare_with_summaries(local: dict[Path, Survivor], survivors: Sequence[Survivor]) -> list[str]:
     """Returns a warning for each local directory whose node has run since its summary was saved.
 
-    Raises Refused if a local directory has no summary in `survivors`, or if its slots have changed since.
+    Raises Refused if a local directory has no summary in `survivors`, or if its slots have changed or corruption was
+    found since.
     """
     summaries, warnings = {each.node: each for each in survivors}, []
     for directory, found in local.items():
@@ -193,6 +197,8 @@ def _compare_with_summaries(local: dict[Path, Survivor], survivors: Sequence[Sur
             raise Refused(f"none of the summaries describes {directory}; pass the summaries of all survivors")
         if _slot_epochs(summary) != _slot_epochs(found):
             raise Refused(f"slots have moved in {directory} since its summary was saved; save all summaries again")
+        if found.contents.losses.keys() - summary.contents.losses.keys():
+            raise Refused(f"the summary of {directory} lacks its corruption; save it with --rebuild-corrupt-shards")
         if summary.contents.replicas != found.contents.replicas:
             warnings.append(f"{found.node} has run since its summary was saved; the plan ignores its newer entries")
     return warnings

@@ -2,7 +2,7 @@
 
 Two copies may be at different log indexes. The intact keys of the older one are copied first, and the entries between
 the two are applied to them. A delta without a base is dead, so every key that is present then has its current value.
-The newer copy supplies the keys that are missing, and its key count shows whether all have been found.
+The newer copy supplies the keys that are missing, and its key counts show whether all have been found.
 
 Only two copies are combined at a time, so a rebuild fails if neither of them can list some key.
 """
@@ -57,6 +57,21 @@ def rebuild(path: Path, engine: str, own: Remains, reserve_bytes: int, **options
     directory.install(path, path / directory.CONVERTING, options.get("disk") or Disk())
 
 
+def rebuild_alone(path: Path, amend: Callable[[Engine, Engine], None], **options: Unpack[EngineOptions]) -> None:
+    """Replaces the data in the directory `path` with the keys that it can list, however many are missing.
+
+    `amend` receives the old and the new data before that. Raises like `respkv.storage.conversion.convert`.
+    """
+    engine = directory.engine_of(path)
+    assert engine is not None
+    with open_engine(path, **options) as source, building(path, engine, source, 0, **options) as loader:
+        for records in source.salvage():
+            loader.add_all(records)
+        loader.flush()
+        amend(source, loader.target)
+    directory.install(path, path / directory.CONVERTING, options.get("disk") or Disk())
+
+
 def _add_intact(loader: Loader, copy: Engine, entries: Iterable[Columns]) -> None:
     for records in copy.salvage():
         if not _is_marker(records):
@@ -72,8 +87,9 @@ def _add_missing(loader: Loader, copy: Engine, pause: Callable[[], None], *, may
         if records[0].key not in loader.target and (may_mark or not _is_marker(records)):
             loader.add_all(records)
     loader.flush()
-    everything = range(copy.bucket_count)
-    if missing := copy.key_count(everything) - loader.target.key_count(everything):
+    # By bucket, because a deleted key whose tombstone is corrupt could otherwise make up for a missing one.
+    differences = (copy.bucket_size(each) - loader.target.bucket_size(each) for each in range(copy.bucket_count))
+    if missing := sum(map(abs, differences)):
         raise Damaged(copy.path, 0, f"{missing} keys are not intact in any of the copies")
 
 

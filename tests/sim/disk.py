@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.fault_disk import Image, PowerLossDisk, ProcessDied
@@ -58,6 +60,23 @@ class SimDisk(PowerLossDisk):
         """Returns what a power loss is certain to leave of a file."""
         file = self._names.get(str(path))
         return bytes(file.durable) if file is not None and self._durable_names.get(str(path)) is file else b""
+
+    @contextmanager
+    def sparing(self, pattern):
+        """Exempts the matching directories from a power loss, because RocksDB's writes and syncs are not tracked."""
+        aside = {path: self.root.with_name(f"{self.root.name}-{path.name}") for path in self.root.glob(pattern)}
+        for path, spared in aside.items():
+            path.rename(spared)
+        yield
+        for path in list(self.root.glob(pattern)):
+            shutil.rmtree(path)
+        for path, spared in aside.items():
+            spared.rename(path)
+        self.adopt_files()
+
+    def adopt_files(self):
+        """Makes all files durable as they are, after changes that have bypassed the disk."""
+        self._track({path: path.read_bytes() for path in sorted(self.root.rglob("*")) if path.is_file()})
 
     def on_process_exit(self):
         """Closes the descriptors that the process left open and cancels pending faults."""

@@ -12,10 +12,11 @@ from itertools import combinations
 import msgspec
 from msgspec.structs import replace
 
-from respkv.cluster.map import MEMBERSHIP_VERSION, ClusterMap
+from respkv.cluster.map import MEMBERSHIP_VERSION, REPAIR_VERSION, ClusterMap
 from respkv.cluster.ring import SHARDS_MAX
 from respkv.cluster.topology import Shard, Topology
 from respkv.control.planning.planner import Refused
+from respkv.node.recovery.corrupt_replicas import Loss
 from respkv.node.recovery.slot_owners import Reconciled, SlotPlan, complete_slots, latest_topology, reconcile
 from respkv.node.recovery.slot_state import slots_in
 from respkv.node.recovery.survey import Survivor
@@ -31,6 +32,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
         recreated: the shards that have no surviving replica, and start empty.
         slots: how the shards are made to agree with the slots and slot epochs in `map`.
         passed_over: the node, shard and number of slots of each discarded replica that has slots which start empty.
+        rebuilt: the shards whose kept replica is corrupt, and is rebuilt from its own files.
     """
 
     map: ClusterMap
@@ -38,6 +40,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     recreated: tuple[int, ...] = ()
     slots: SlotPlan = SlotPlan()
     passed_over: tuple[tuple[str, int, int], ...] = ()
+    rebuilt: tuple[int, ...] = ()
 
 
 def newest_map(survivors: Sequence[Survivor]) -> ClusterMap:
@@ -48,7 +51,7 @@ def newest_map(survivors: Sequence[Survivor]) -> ClusterMap:
 def make_plan(survivors: Sequence[Survivor]) -> RecoveryPlan:
     """Returns the plan for these survivors, in whatever order they are given.
 
-    Raises Refused unless they are distinct members of one cluster.
+    Raises Refused unless they are distinct members of one cluster, or if a corrupt replica cannot be rebuilt.
     """
     for one, other in combinations(survivors, 2):
         _check_pair(one, other)
@@ -70,9 +73,15 @@ def make_plan(survivors: Sequence[Survivor]) -> RecoveryPlan:
     if len(kept) > SHARDS_MAX:
         raise Refused(f"the survivors hold more than {SHARDS_MAX} shards; leave out the one with the oldest data")
     topology, slots = _assign(topology, kept, survivors)
+    losses = kept_losses(topology, survivors)
+    if unsafe := [shard for shard, loss in losses.items() if loss.has_system_records]:
+        raise Refused(
+            f"shard {unsafe[0]} cannot be rebuilt: the corruption has hit its internal records; restore a backup"
+        )
+    needed_version = REPAIR_VERSION if losses else MEMBERSHIP_VERSION  # a rebuild writes markers
     cluster_map = ClusterMap(
         revision=before.revision + 1,
-        version=max(before.version, MEMBERSHIP_VERSION, *(each.marked_version for each in survivors)),
+        version=max(before.version, needed_version, *(each.marked_version for each in survivors)),
         cluster=hashlib.sha256(" ".join(each.nonce for each in survivors).encode()).hexdigest()[:24],
         former_clusters=(*before.former_clusters, max(each.cluster for each in survivors)),
         founding=before.founding,
@@ -86,7 +95,18 @@ def make_plan(survivors: Sequence[Survivor]) -> RecoveryPlan:
         recreated=tuple(sorted(kept - held)),
         slots=slots,
         passed_over=_passed_over(topology, slots, survivors),
+        rebuilt=tuple(sorted(losses)),
     )
+
+
+def kept_losses(topology: Topology, survivors: Sequence[Survivor]) -> dict[int, Loss]:
+    """Returns, by shard, what is given up by rebuilding the corrupt replicas that `topology` keeps."""
+    return {
+        shard: loss
+        for each in survivors
+        for shard, loss in each.contents.losses.items()
+        if topology.shards[shard].replicas[:1] == (each.node,)
+    }
 
 
 def known_topologies(survivors: Sequence[Survivor]) -> list[Topology]:
@@ -148,6 +168,8 @@ def _place(shard: int, before: tuple[str, ...], survivors: Sequence[Survivor]) -
     replicas = {each.node: each.contents.replicas[shard] for each in survivors if shard in each.contents.replicas}
     kept = [node for node in before if any(each.node == node for each in survivors)]
     nodes = list(dict.fromkeys((*kept, *replicas))) or [survivors[shard % len(survivors)].node]
+    losses = {each.node: each.contents.losses[shard] for each in survivors if shard in each.contents.losses}
+    nodes.sort(key=lambda node: losses[node].rank if node in losses else ())  # decides between equal logs
     nodes.sort(key=lambda node: (replicas[node].term, replicas[node].index) if node in replicas else (), reverse=True)
     return tuple(nodes[: len(before)])
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from respkv.node.recovery.plan import RecoveryPlan, last_replicas, newest_map
+from respkv.node.recovery.plan import RecoveryPlan, kept_losses, last_replicas, newest_map
 from respkv.node.recovery.slot_state import Ranges, slots_in
 from respkv.node.recovery.survey import ReplicaSummary, Survivor
 from respkv.printable import counted
@@ -23,6 +23,7 @@ def findings(survivors: Sequence[Survivor]) -> list[str]:
             applied = f", applied up to {_time(replica)}" if replica.clock_ms else ""
             state = f", slot epoch {replica.slots.epoch}" if replica.slots.epoch else ""
             state += "" if replica.is_intact else " (incomplete)"
+            state += " (corrupt)" if shard in survivor.contents.losses else ""
             lines.append(f"  shard {shard}: log ends at term {replica.term}, index {replica.index}{applied}{state}")
         lines += [f"  {problem}" for problem in survivor.contents.problems]
         if not survivor.contents.replicas:
@@ -57,6 +58,13 @@ def actions(plan: RecoveryPlan, survivors: Sequence[Survivor]) -> list[str]:
 def warnings(plan: RecoveryPlan, survivors: Sequence[Survivor]) -> list[str]:
     """Returns what may be lost, and the reasons not to carry out the plan."""
     lines, has_majorities = _slot_warnings(plan), not plan.recreated and not any(each.is_fenced for each in survivors)
+    for shard, loss in kept_losses(plan.map.topology, survivors).items():
+        has_majorities = False
+        lines.append(
+            f"shard {shard} is rebuilt from corrupt files, which stay in a quarantine: it gives up"
+            f" {counted(loss.dropped, 'key')} whose names are corrupt, and has {counted(loss.unreadable, 'lost key')}"
+            " that `respkv status` will name"
+        )
     for shard in (each.id for each in plan.map.topology.live_shards):
         if shard in plan.recreated:
             lines.append(

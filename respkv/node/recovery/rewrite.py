@@ -22,6 +22,7 @@ from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk, make_directory
 from respkv.node.identity import manifest, stamps
 from respkv.node.identity.manifest import Manifest, WrongDirectory
+from respkv.node.recovery.corrupt_replicas import rebuild_if_corrupt
 from respkv.node.recovery.plan import RecoveryPlan
 from respkv.node.recovery.slot_state import rewrite_slots
 from respkv.node.recovery.survey import Contents, ReplicaSummary
@@ -120,6 +121,8 @@ def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) ->
             is_voter = replicas[:1] == (node,)
             if not is_voter or shard in plan.recreated:
                 _discard(directory / f"shard-{shard}", shard, journal, identity, disk)
+            if is_voter and shard in plan.rebuilt:
+                rebuild_if_corrupt(directory / f"shard-{shard}", disk)
             if is_voter:
                 configuration = Configuration(voters={node: identity.incarnation}, epoch=plan.map.topology.epoch)
                 replica = None if shard in plan.recreated else contents.replicas[shard]

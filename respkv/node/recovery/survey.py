@@ -12,6 +12,7 @@ from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.node.identity import manifest
 from respkv.node.identity.manifest import Manifest, WrongDirectory
+from respkv.node.recovery.corrupt_replicas import Loss, assess
 from respkv.node.recovery.slot_state import SlotState, SlotSummary, open_data
 from respkv.raft import identity, journal_reader
 from respkv.raft.configuration import UNKNOWN, ConfigurationHistory, Indexed
@@ -49,11 +50,13 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
         replicas: its usable replicas, by shard.
         term: the highest term that it has recorded for any shard.
         problems: a description of each part that is unusable.
+        losses: by shard, what rebuilding its corrupt replica would give up; empty unless the replicas were verified.
     """
 
     replicas: dict[int, ReplicaSummary]
     term: int
     problems: tuple[str, ...] = ()
+    losses: dict[int, Loss] = {}
 
 
 class Survivor(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,8 +85,10 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     marked_version: int = 0
 
 
-def survey(directory: Path, config: Config) -> Survivor:
+def survey(directory: Path, config: Config, *, verifies: bool = False) -> Survivor:
     """Summarizes a locked directory. `config` is needed only for what the directory does not record.
+
+    If it `verifies`, it reads all data to find corrupt replicas.
 
     Raises WrongDirectory if its node or cluster cannot be determined or contradicts `config`, ConfigError if `config`
     is invalid, and StorageError or OSError if its files cannot be read.
@@ -104,7 +109,7 @@ def survey(directory: Path, config: Config) -> Survivor:
         cluster=cluster_map.cluster or (stored.cluster if stored is not None else ""),
         nonce=manifest.new_id(),
         map=cluster_map,
-        contents=read_contents(directory, cluster_map.topology),
+        contents=read_contents(directory, cluster_map.topology, verifies=verifies),
         incarnation=known.incarnation,
         met={key.partition("/")[2]: incarnation for key, incarnation in known.met.items()},
         committed=committed,
@@ -141,7 +146,7 @@ def _map_of(directory: Path, config: Config, node: str, stored: Manifest | None)
     return cluster_map
 
 
-def read_contents(directory: Path, topology: Topology) -> Contents:
+def read_contents(directory: Path, topology: Topology, *, verifies: bool = False) -> Contents:
     """Reads the journal and opens the data of each replica. Raises StorageError and OSError."""
     problems = []
     try:
@@ -165,7 +170,8 @@ def read_contents(directory: Path, topology: Topology) -> Contents:
             replicas[shard] = replica
     terms = [each.term for each in logs.values()] + [each.term for each in tombstones.values()]
     terms += [each.term for each in replicas.values()]
-    return Contents(replicas=replicas, term=max(terms, default=0), problems=tuple(problems))
+    losses = {shard: loss for shard in replicas if verifies and (loss := assess(directory / f"shard-{shard}"))}
+    return Contents(replicas=replicas, term=max(terms, default=0), problems=tuple(problems), losses=losses)
 
 
 def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed, map_epoch: int) -> ReplicaSummary:

@@ -26,7 +26,10 @@ log = structlog.get_logger()
 
 ATTEMPTS_MAX: Final = 3
 RETRY_S: Final = 60.0  # after an attempt that failed for lack of space
-_REMEDY: Final = "keep the data directories of all replicas, start any that is down, and otherwise restore a backup"
+_REMEDY: Final = (
+    "keep the data directories of all replicas, and start any that is down; otherwise stop all nodes and run"
+    " `respkv recover --rebuild-corrupt-shards`, or restore a backup"
+)
 
 
 class Condition(IntEnum):
