@@ -16,8 +16,8 @@ from respkv.storage.columns import read_all
 from respkv.storage.record import BadRecord
 
 EVERYTHING = None
-"""The unit that stands for all records of a replica. The other units are keys, and the indexes of log entries."""
-Unit = bytes | int | None
+"""The unit that stands for all records of a replica. The others are keys, log indexes and groups of buckets."""
+Unit = bytes | int | str | None
 
 _KEYS_FOR_OPENING = (system_key(b"raft-configuration"), INTENT_KEY)
 

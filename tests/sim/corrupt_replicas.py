@@ -56,6 +56,8 @@ class Flip:
 class Corruption:
     """The faults that corrupt files, and their account."""
 
+    suffixes: tuple[str, ...] = (DATA_SUFFIX,)  # of data files
+
     def __init__(self, world: World) -> None:
         self.flips: list[Flip] = []
         self._world = world
@@ -211,7 +213,7 @@ class Corruption:
         world = self._world
 
         def left() -> list[str]:
-            flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(DATA_SUFFIX)]
+            flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(self.suffixes)]
             found = [(flip.node, flip.shard, path) for flip in flips for path in flip.files()]
             files = [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
             files += [f"the journal of {node.name}" for node in world.nodes.values() if _has_corrupt_journal(node)]

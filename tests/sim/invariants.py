@@ -255,7 +255,11 @@ class InvariantChecker:
     def _check_expired(self, replica: SimReplica) -> None:
         """Checks that no key remains that expired long ago by the clock of the leader, which removes them."""
         until_ms = replica.machine.time.now_ms() - EXPIRED_MS
-        if left := [key for key, at_ms in replica.engine.expires.items() if at_ms < until_ms]:
+        if replica.host.has_rocksdb:
+            left = replica.engine.deadlines.due(until_ms - 1, 10)
+        else:  # independent of the index that the leader uses
+            left = [key for key, at_ms in replica.engine.expires.items() if at_ms < until_ms]
+        if left:
             raise Broken(f"shard {replica.shard.id}: {replica.node} still has keys that expired long ago: {left}")
 
     def check_converged(self) -> None:

@@ -35,6 +35,8 @@ class LostCopies(Corruption):
         may_stop: whether the data files of a majority of some shard's replicas were made unopenable.
     """
 
+    kept = KEPT
+
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.may_stop = False
@@ -82,18 +84,30 @@ class LostCopies(Corruption):
     def flip(self, node: SimNode, shard: int | None, path: Path, span: Span) -> None:
         self.check_last_copies()
         super().flip(node, shard, path, span)
-        files = [(each, file) for each, file in self._all_data_files() if not _is_merged(file)]
-        self._surviving = _keys_in([listed_part(file, each.disk.durable_content(file)) for each, file in files])
+        self._surviving = self._keys_in(self._durable_contents())
+
+    def _durable_contents(self) -> list[bytes]:
+        files = [(node, file) for node, file in self._all_data_files() if not _is_merged(file)]
+        return [listed_part(file, node.disk.durable_content(file)) for node, file in files]
+
+    def _keys_in(self, contents: list[bytes]) -> set[bytes]:
+        """Returns the kept keys of which these files have an intact record."""
+        return {key for key, encoded in _RECORDS.items() if any(encoded in content for content in contents)}
 
     def check_last_copies(self) -> None:
-        if deleted := self._surviving - _keys_in([path.read_bytes() for _, path in self._all_data_files()]):
+        if deleted := self._surviving - self._keys_in([path.read_bytes() for _, path in self._all_data_files()]):
             raise Broken(f"the last intact copy of these keys was deleted: {sorted(deleted)}")
 
     def _all_data_files(self) -> list[tuple[SimNode, Path]]:
         """Returns the data files of all replicas and quarantines."""
         nodes = self._world.nodes.values()
         folders = [(node, path) for node in nodes for path in node.disk.root.glob("shard-*") if path.suffix != INCOMING]
-        return [(node, path) for node, folder in folders for path in folder.rglob(f"*{DATA_SUFFIX}")]
+        return [
+            (node, path)
+            for node, folder in folders
+            for path in folder.rglob("*")
+            if path.suffix in self.suffixes and path.is_file()
+        ]
 
     # -- after the faults
 
@@ -112,7 +126,8 @@ class LostCopies(Corruption):
                 raise Broken(f"not repaired {REPAIR_S} s after the last fault: {waiting}")
         files = [path for _, path in self._all_data_files() if QUARANTINE_SUFFIX in str(path)]
         world.event_log.counts["key lost"] += len(lost)
-        world.event_log.counts["key left in a quarantine"] += len(lost & _keys_in(list(map(Path.read_bytes, files))))
+        quarantined = self._keys_in(list(map(Path.read_bytes, files)))
+        world.event_log.counts["key left in a quarantine"] += len(lost & quarantined)
         return sorted(lost)
 
     def _unreadable_keys(self) -> tuple[set[bytes], list[str]]:
@@ -148,11 +163,6 @@ def _is_merged(path: Path) -> bool:
     """Returns whether a merge has replaced a data file. A power failure can undo its deletion."""
     name, _ = Name.parse(path.name)
     return any(Name.parse(other.name)[0].replaces(name) for other in path.parent.glob(f"*{DATA_SUFFIX}"))
-
-
-def _keys_in(contents: list[bytes]) -> set[bytes]:
-    """Returns the kept keys of which these files have an intact record."""
-    return {key for key, encoded in _RECORDS.items() if any(encoded in content for content in contents)}
 
 
 LOST_COPIES = {

@@ -7,6 +7,7 @@ was durable. An error that respkv treats as fatal kills the process. A paused pr
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -33,6 +34,7 @@ from tests.sim.invariants import Broken
 from tests.sim.loop import Loop, SimSyncer, Worker
 from tests.sim.peers import PING_S, SimPeers
 from tests.sim.replica import SimReplica
+from tests.sim.rocksdb_engine import without_flushes
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -78,6 +80,9 @@ class SimNode:
         self.core: NodeCore
         self.loop = Loop(self)
         self.options = dict(world.parameters.options)  # fields of `Config`; a change takes effect at the next start
+        self.has_rocksdb = name in world.parameters.rocksdb_nodes
+        if self.has_rocksdb:
+            self.options["engine"] = "rocksdb"
         self.own_directory: Image | None = None  # the node's real directory while it runs with a wrong one
         self.backup: tuple[str, int, Image] | None = None  # the directory's id, its last node start and its files
         self.was_wiped = False  # the node has lost its disk at some time
@@ -278,17 +283,24 @@ class SimNode:
         for replica in self.replicas.values():
             for sender in replica.snapshots.senders.values():
                 sender.source.close()
-        for cask in self.casks:
-            cask.failed = True
-            if not cask.closed:
-                cask.close()
-        self.casks = []
+        self._close_engines()
         self.disk.on_process_exit()
         self.replicas = {}
         self.journal = None
         if power:
-            self.disk.lose_power(keeps_some=keeps_some)
+            with self.disk.sparing("shard-*") if self.has_rocksdb else nullcontext():
+                self.disk.lose_power(keeps_some=keeps_some)
         self.world.ended(self)
+
+    def _close_engines(self) -> None:
+        with without_flushes(self.disk.root) if self.has_rocksdb else nullcontext():
+            for cask in self.casks:
+                cask.failed = True
+                if self.has_rocksdb:
+                    cask.fail()
+                if not cask.closed:
+                    cask.close()
+        self.casks = []
 
     def pause(self, seconds: float = FOREVER_S, *, freezes_clocks: bool = False) -> None:
         """Stops the process for `seconds` or until `resume`. With `freezes_clocks`, it is paused like a VM."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+import string
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -69,6 +70,8 @@ DEGRADED_FROM = 400_000_000  # the first seed with degraded nodes
 CUT_LINK_FROM = 500_000_000  # the first seed in which a link stays cut
 FULL_DISK_FROM = 600_000_000  # the first seed in which disks fill up
 CORRUPTION_FROM = 700_000_000  # the first seed that corrupts all replicas
+ROCKSDB_FROM = 780_000_000  # the first of 10 million among those seeds that run RocksDB
+LOST_BLOCKS_FROM = 789_000_000  # the first seed with RocksDB in which a block may be corrupt on a majority
 LOST_COPIES_FROM = 790_000_000  # the first of those seeds in which a record may be corrupt on a majority
 
 LARGE_VALUES: dict[str, Any] = {
@@ -139,6 +142,7 @@ class Parameters:
     fills_disks: bool = False  # disks fill up; after the other faults, one stays full until leadership has settled
     corrupts: bool = False  # the files of all nodes are corrupted, but each record stays intact on a majority
     loses_copies: bool = False  # with `corrupts`: some records do not
+    rocksdb_nodes: str = ""  # with `corrupts`: the names of the nodes that run RocksDB
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
     request_s: float = 1.0  # the maximum time between two requests
@@ -271,7 +275,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, inline_sync=True)
     if not bias:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
-        parameters = _with_families(parameters, seed)
+        parameters = _with_rocksdb(_with_families(parameters, seed), seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -457,8 +461,8 @@ def corrupts(seed: int) -> bool:
 
 
 def loses_copies(seed: int) -> bool:
-    """The last 10 million of those seeds corrupt records on a majority, and so do 2 in 37 higher ones."""
-    return seed >= LOST_COPIES_FROM and (seed < CORRUPTION_FROM + CHANGES_FROM or seed % 37 < 2)
+    """The last 11 million of those seeds corrupt records on a majority, and so do 2 in 37 higher ones."""
+    return seed >= LOST_BLOCKS_FROM and (seed < CORRUPTION_FROM + CHANGES_FROM or seed % 37 < 2)
 
 
 def _with_corruption(parameters: Parameters, seed: int) -> Parameters:
@@ -487,6 +491,14 @@ def _with_lost_copies(parameters: Parameters, seed: int) -> Parameters:
     faults = {name: share * sum(parameters.faults.values()) for name, share in LOST_COPIES.items()}
     kinds = tuple(kind for kind in parameters.kinds if kind != "flush")
     return replace(parameters, loses_copies=True, faults=parameters.faults | faults, kinds=kinds)
+
+
+def _with_rocksdb(parameters: Parameters, seed: int) -> Parameters:
+    """Runs RocksDB on all nodes or, in a quarter of the seeds that keep a majority intact, on every second one."""
+    if not ROCKSDB_FROM <= seed < LOST_COPIES_FROM:
+        return parameters
+    is_mixed = seed % 4 == 3 and not parameters.loses_copies
+    return replace(parameters, rocksdb_nodes=string.ascii_letters[:: 2 if is_mixed else 1])
 
 
 def _with_large_cluster(parameters: Parameters) -> Parameters:

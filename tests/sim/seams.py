@@ -36,6 +36,7 @@ from respkv.shard.state.script_calls import Script
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
+from tests.sim import rocksdb_engine
 
 if TYPE_CHECKING:
     from respkv.reply import RespError
@@ -172,6 +173,8 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         *((module, "os", SimOs()) for module in (page_cache, bitcask_module, identity_module, manifest_module)),
         (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ between simulations
     ]
+    if world.parameters.rocksdb_nodes:
+        seams += rocksdb_engine.seams(SimOs())
     if not world.parameters.is_scripted:
         seams += [(Script, "check", lambda self: None), (Script, "call", call)]
     return seams

@@ -25,12 +25,12 @@ from tests.sim.aimed_faults import AimedFaults
 from tests.sim.capacity import remove_limit
 from tests.sim.changes import Operator
 from tests.sim.clients import Client
+from tests.sim.corrupt_blocks import FILLERS
 from tests.sim.faults import inject_fault
 from tests.sim.invariants import Broken
 from tests.sim.leftovers import leftovers
 from tests.sim.legacy_journals import write_legacy_journals
 from tests.sim.linearizable import Operation, check
-from tests.sim.lost_copies import KEPT
 from tests.sim.parameters import Parameters, choose
 from tests.sim.world import World
 
@@ -199,7 +199,9 @@ def _delete(world: World, keys: list[bytes]) -> None:
 def _preload(world: World) -> None:
     commands = world.workload.preload()
     if world.parameters.loses_copies:
-        commands = [[b"SET", key, value] for key, value in KEPT.items()]
+        commands = [[b"SET", key, value] for key, value in world.corruption.kept.items()]
+    if world.parameters.rocksdb_nodes:
+        commands += [[b"SET", key, value] for key, value in FILLERS.items()]
     _send(world, commands)
 
 

@@ -26,8 +26,10 @@ from tests.sim.parameters import (
     DEGRADED_FROM,
     FULL_DISK_FROM,
     LARGE_CLUSTER_FROM,
+    LOST_BLOCKS_FROM,
     LOST_COPIES_FROM,
     MIGRATIONS_FROM,
+    ROCKSDB_FROM,
     choose,
 )
 
@@ -45,6 +47,8 @@ CORRUPTION_SEEDS = {  # by an event that shows what else they do
     "has a full disk": range(CORRUPTION_FROM + 122, CORRUPTION_FROM + 124),
 }
 LOST_COPIES_SEEDS = range(LOST_COPIES_FROM + 7, LOST_COPIES_FROM + 11)
+ROCKSDB_SEEDS = range(ROCKSDB_FROM + 3, ROCKSDB_FROM + 6)
+LOST_BLOCKS_SEEDS = range(LOST_BLOCKS_FROM + 3, LOST_BLOCKS_FROM + 6)
 MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
@@ -139,6 +143,30 @@ def test_replies_are_right_and_last_copies_are_kept_with_fewer_intact_copies() -
     assert result.returncode == 0, result.stdout + result.stderr
     for event in ("corrupt copies", "key_unavailable", "keys_rewritten", "damaged_files_kept"):
         assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_nothing_is_lost_while_each_block_of_rocksdb_is_intact_on_a_majority() -> None:
+    result = simulate("seeds", str(ROCKSDB_SEEDS.start), str(ROCKSDB_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"):
+        assert event in last_line(result)
+
+
+@pytest.mark.timeout(600)
+def test_replies_are_right_and_last_copies_are_kept_with_blocks_corrupt_on_a_majority() -> None:
+    result = simulate("seeds", str(LOST_BLOCKS_SEEDS.start), str(LOST_BLOCKS_SEEDS.stop))
+    assert result.returncode == 0, result.stdout + result.stderr
+    for event in ("corrupt copies", "damaged_files_kept"):
+        assert event in last_line(result)
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("first", [ROCKSDB_FROM, LOST_BLOCKS_FROM])
+def test_many_seeds_with_corrupt_rocksdb_files_violate_no_invariant(first: int) -> None:
+    result = simulate("seeds", str(first), str(first + 30))
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.timeout(600)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from tests.sim.aimed_faults import MIGRATION_STEPS, RECOVERY_STEPS, ROUND_STEPS
+from tests.sim.corrupt_blocks import BlockCorruption, LostBlocks
 from tests.sim.corrupt_replicas import Corruption
 from tests.sim.disk import ProcessDied
 from tests.sim.event_log import EventLog
@@ -92,7 +93,10 @@ class World:
         self.logs: list[dict[str, Any]] = []
         self.invariants = InvariantChecker(self)
         self.slot_ownership = SlotOwnership(self)
-        self.corruption = LostCopies(self) if parameters.loses_copies else Corruption(self)
+        on_a_minority, on_a_majority = (
+            (BlockCorruption, LostBlocks) if parameters.rocksdb_nodes else (Corruption, LostCopies)
+        )
+        self.corruption = on_a_majority(self) if parameters.loses_copies else on_a_minority(self)
         self.history = History()
         self.watched_execs: list[WatchedExec] = []
         self.abandoned_pops: list[

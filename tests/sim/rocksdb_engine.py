@@ -1,0 +1,65 @@
+"""Adapts RocksDB, which has its own threads and bypasses the simulated disk, to seeded runs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from respkv.storage.rocksdb import database, files, maintenance
+from respkv.storage.rocksdb.database import Database
+
+LEVEL_ZERO_FILES_MAX = 6  # as shipped
+
+
+class InlineThread:
+    """Replaces `threading.Thread` with one that has ended when `start` returns."""
+
+    def __init__(self, target: Callable[..., None], args: tuple[Any, ...], **_options: Any) -> None:
+        self.start = lambda: target(*args)
+        self.is_alive = lambda: False
+        self.join = lambda: None
+
+
+def seams(seeded_os: Any) -> list[tuple[Any, str, Any]]:
+    """Returns the patches with which compactions happen at moments that depend only on the seed."""
+
+    def init(self: Database, path: Path, *, compacts: bool = True, **options: Any) -> None:
+        self.compacts = compacts
+        initialize(self, path, compacts=False, **options)
+
+    def flush(self: Database, *, wait: bool = True) -> None:
+        flush_memtable(self)
+        if self.compacts and sum(file.level == 0 for file in self.table_files()) >= LEVEL_ZERO_FILES_MAX:
+            self.compact(None, None)
+
+    def options(*args: Any) -> Any:
+        made = make_options(*args)
+        made.set_avoid_unnecessary_blocking_io(False)  # deletes obsolete files in the calling thread
+        return made
+
+    initialize, flush_memtable, make_options = Database.__init__, Database.flush, database._options
+    return [
+        (Database, "__init__", init),
+        (Database, "flush", flush),
+        (Database, "enable_compactions", lambda self: setattr(self, "compacts", True)),
+        (database, "_options", options),
+        (maintenance, "threading", SimpleNamespace(Thread=InlineThread)),
+        (files, "os", seeded_os),
+    ]
+
+
+@contextmanager
+def without_flushes(root: Path) -> Iterator[None]:
+    """Undoes the flushes of the databases below `root` that the block closes, since a killed process makes none."""
+    stores = [current.parent for current in root.rglob("CURRENT")]
+    sizes = {file: file.stat().st_size for store in stores for file in files.database_files(store)}
+    yield
+    for file in (file for store in stores for file in files.database_files(store)):
+        if file not in sizes:
+            file.unlink()
+        elif file.stat().st_size > sizes[file]:
+            os.truncate(file, sizes[file])
