@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -55,10 +54,7 @@ def require_synced(database: Database, store: Path, synced: int) -> None:
 
 @contextmanager
 def _read_only(path: Path) -> Iterator[Database | None]:
-    """Opens the database of the data directory `path`; None if it has not been created yet.
-
-    Even a read-only `Rdict` writes a configuration file, so it is given a temporary directory of symbolic links.
-    """
+    """Opens the database of the data directory `path`; None if it has not been created yet."""
     if files.is_new(path):
         yield None
         return
@@ -66,12 +62,9 @@ def _read_only(path: Path) -> Iterator[Database | None]:
     if not synced and not (store / "CURRENT").exists():
         yield None
         return
-    with tempfile.TemporaryDirectory(prefix="respkv-check-") as links:
-        for file in files.database_files(store):
-            Path(links, file.name).symlink_to(file.absolute())
-        with closing(Database(Path(links), read_only=True, reported_path=store)) as database:
-            require_synced(database, store, synced)
-            yield database
+    with files.linked(store) as links, closing(Database(links, read_only=True, reported_path=store)) as database:
+        require_synced(database, store, synced)
+        yield database
 
 
 def _check_keys(database: Database, layout: Layout, progress: Callable[[int, int], None]) -> None:

@@ -99,7 +99,8 @@ class Database:
     """An open RocksDB database in the directory `path`, without a write-ahead log: writes are durable after `flush`.
 
     `get`, `keys`, `cursor` and `corruption` pass corruption to `on_damage`. The other methods only raise it, and may
-    run in any thread. Errors name files as if they were in `reported_path`, if that is given.
+    run in any thread. Errors name files as if they were in `reported_path`, if that is given. With
+    `open_files_max`, table files are opened when they are first read, and not all at once.
 
     Raises `Damaged` if a file is missing, truncated or corrupt, `Locked`, or `OSError`.
     """
@@ -113,6 +114,7 @@ class Database:
         create: bool = False,
         compacts: bool = True,
         read_only: bool = False,
+        open_files_max: int | None = None,
         reported_path: Path | None = None,
         on_damage: OnDamage = ignore_damage,
     ) -> None:
@@ -122,6 +124,10 @@ class Database:
         self._cache = rocksdict.Cache(cache_bytes)
         self._options = _options(self._cache, file_bytes, create)
         self._options.set_disable_auto_compactions(not compacts)
+        if open_files_max is not None:
+            self._options.set_max_open_files(open_files_max)
+            self._options.set_table_cache_num_shard_bits(0)  # each shard of that cache would keep a file open
+            self._options.set_skip_stats_update_on_db_open(True)
         self._access = rocksdict.AccessType.read_only(False) if read_only else rocksdict.AccessType.read_write()
         self._reported_path = reported_path
         self.closed = True
@@ -139,6 +145,10 @@ class Database:
         options.disable_wal = True
         self._db.set_write_options(options)
         self.closed = False
+
+    @property
+    def reported_path(self) -> Path:
+        return self._reported_path or self.path
 
     def enable_compactions(self) -> None:
         """Starts the automatic compactions of a database that was opened without `compacts`."""
@@ -200,7 +210,7 @@ class Database:
 
     def read_manifest(self) -> RocksManifest | None:
         """Reads the current MANIFEST; None if it cannot be read. Raises `Damaged` if a record has an invalid type."""
-        return RocksManifest.read(self.path, self._reported_path or self.path)
+        return RocksManifest.read(self.path, self.reported_path)
 
     def verify_manifest(self) -> None:
         """Verifies the checksums in RocksDB's MANIFEST file, which it otherwise reads only when opening."""
@@ -255,7 +265,7 @@ class Database:
 
     def corruption(self, reason: str) -> StorageError:
         """Reports and returns the error for rows that contradict each other."""
-        return self.report(Damaged(self._reported_path or self.path, 0, reason))
+        return self.report(Damaged(self.reported_path, 0, reason))
 
     def report(self, error: StorageError) -> StorageError:
         """Passes `error` to `on_damage` if it is corruption of an open database, and returns it."""
@@ -283,7 +293,7 @@ class Database:
         return OSError(code or errno.EIO, text, str(self.path))
 
     def _damaged(self, text: str) -> Damaged:
-        directory = self._reported_path or self.path
+        directory = self.reported_path
         name, offset = _FILE_NAME.search(text), _OFFSET.search(text)
         reason = text.replace(f"{self.path}/", "").replace(str(self.path), str(directory)).replace("Corruption: ", "")
         return Damaged(directory / name[0] if name else directory, int(offset[1]) if offset else 0, reason)

@@ -16,6 +16,9 @@ RocksDB deletes the files that it does not know in its directory, which must not
 from __future__ import annotations
 
 import os
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -63,6 +66,15 @@ def make_store(path: Path, disk: Disk) -> Path:
 def database_files(path: Path) -> list[Path]:
     """The files in the directory `path` that RocksDB needs to open a database. It recreates its other files."""
     return [file for pattern in _DATABASE_PATTERNS for file in path.glob(pattern)]
+
+
+@contextmanager
+def linked(store: Path) -> Iterator[Path]:
+    """Provides a temporary directory of symbolic links to a database, because even a read-only `Rdict` writes files."""
+    with tempfile.TemporaryDirectory(prefix="respkv-check-") as links:
+        for file in database_files(store):
+            Path(links, file.name).symlink_to(file.absolute())
+        yield Path(links)
 
 
 def is_new(path: Path) -> bool:

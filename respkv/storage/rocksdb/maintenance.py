@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from functools import partial
 from itertools import pairwise
 from typing import Final
@@ -12,10 +15,13 @@ from respkv.storage.errors import Damaged
 from respkv.storage.record import MARKER
 from respkv.storage.rocksdb import rows
 from respkv.storage.rocksdb.database import Database, TableFile
+from respkv.storage.rocksdb.files import linked
 
 _WAIT_S: Final = 0.02
 _VERIFY_SLICE_BYTES: Final = 512 << 10
 _FILES_PER_SLICE: Final = 8
+_OPEN_FILES_MAX: Final = 20  # RocksDB's minimum, of which it uses half for table files
+_NOT_CORRUPTION: Final = (errno.ENOENT, errno.EMFILE, errno.ENFILE)
 _ROW_COST_BYTES: Final = 200  # the bytes that take as long to read as stepping to the next row
 _MARKER_HEAD: Final = rows.encode(rows.Head(MARKER, 0, 0, 0, b""))[:3]  # the array header and the type
 
@@ -77,6 +83,7 @@ def verify(database: Database, on_marker: Callable[[bytes], object] = lambda _ke
     while start is not None:
         yield
         start = _verify_slice(database, start, on_marker)
+    yield from _verify_openable(database)
 
 
 def _verify_sizes(database: Database) -> None:
@@ -109,9 +116,31 @@ def _verify_listed(database: Database) -> Iterator[None]:
             yield
 
 
+def _verify_openable(database: Database) -> Iterator[None]:
+    """Reports and raises `Damaged` if a footer or other metadata of a live SST file is corrupt.
+
+    RocksDB reads these only when it opens the file, so this opens each one again, in a second, read-only database.
+    Otherwise they could decay on all replicas, and then keep them from restarting. An error of the operating system
+    ends this step: a compaction may have deleted the file, or the node may lack descriptors or temporary space.
+    """
+    open_again = partial(Database, read_only=True, open_files_max=_OPEN_FILES_MAX, reported_path=database.reported_path)
+    with suppress(OSError), linked(database.path) as links:
+        try:
+            with closing(open_again(links)) as reader:
+                for file in reader.table_files():
+                    yield
+                    reader.keys(file.first, rows.END, 1)
+                    reader.get_all([file.first + b"\0", file.last[:-1]])  # see `_verify_slice`
+        except Damaged as corruption:
+            if not any(os.strerror(code) in corruption.reason for code in _NOT_CORRUPTION):
+                database.report(corruption)
+                raise
+
+
 def _verify_slice(database: Database, start: bytes, on_marker: Callable[[bytes], object]) -> bytes | None:
     """Reads some rows from `start` on, and returns where to continue; None at the end."""
     cost = 0
+    database.get(start)  # an absent row, whose lookup reads a part of each file's filter, unlike a cursor
     with database.cursor(rows.END) as cursor:
         for row_key, value in cursor.rows(start):
             if value.startswith(_MARKER_HEAD) and row_key.startswith(rows.HEADS):

@@ -39,7 +39,7 @@ CLEARS_PER_MEMTABLE: Final = 64
 """After each clear, the next read indexes all range tombstones in the memtable again, so their number is limited."""
 _FILE_BYTES_MIN: Final = 1 << 20
 _FILE_BYTES_MAX: Final = 64 << 20
-_OTHER_FILES: Final = 16  # the MANIFEST, logs, locks, and the files of flushes
+_OTHER_FILES: Final = 32  # the MANIFEST, logs, locks, and the files of flushes and of a verification
 _ROW_OVERHEAD_BYTES: Final = 40  # roughly what a head or an index row takes on disk, beyond the key's records
 _ENTRY_OVERHEAD_BYTES: Final = 48
 _IDLE_CALLS: Final = 10  # calls of `maintain` without a write, after which the database counts as idle

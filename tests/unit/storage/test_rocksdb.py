@@ -90,6 +90,42 @@ def test_verification_notices_a_manifest_that_was_truncated_while_open(tmp_path:
         assert [corruption.file for corruption in reported] == [manifest]
 
 
+def is_corrupt(path: Path) -> bool:
+    try:
+        with open_rocksdb(path) as engine:
+            run(engine.verify())
+            engine.get(b"0absent")
+    except Damaged:
+        return True
+    return False
+
+
+def test_verification_of_an_open_database_notices_every_byte_that_a_restart_would(tmp_path: Path) -> None:
+    """The end of a table file has its filter, index, properties and footer, which RocksDB reads when it opens it."""
+    table = next(written_store(tmp_path / "open").glob("*.sst"))
+    intact, noticed = table.read_bytes(), 0
+    with open_rocksdb(tmp_path / "open") as engine:
+        for at in range(len(intact) - 1, max(0, len(intact) - 1500), -41):
+            table.write_bytes(intact[:at] + bytes([intact[at] ^ 4]) + intact[at + 1 :])
+            if is_corrupt(shutil.copytree(tmp_path / "open", tmp_path / str(at))):
+                noticed += 1
+                with pytest.raises(Damaged) as raised:
+                    run(engine.verify())
+                assert table.parent in (raised.value.file, raised.value.file.parent)
+    assert noticed > 20
+
+
+def test_verification_accepts_files_that_are_compacted_meanwhile(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        for number in range(3):
+            put(engine, b"0key %d" % number)
+            engine.sync_point().run()
+        for number, _ in enumerate(engine.verify()):
+            put(engine, b"1key %d" % number)
+            engine.sync_point().run()
+            engine._database.compact(None, None)
+
+
 def test_verification_accepts_the_manifest_during_flushes_and_compactions(tmp_path: Path) -> None:
     with open_rocksdb(tmp_path) as engine:
         for number in range(15):  # enough for automatic compactions, and for the MANIFEST to be replaced
