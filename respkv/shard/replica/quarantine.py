@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -62,25 +63,53 @@ def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
 
 def quarantine_directory(path: Path, disk: Disk, clock: Clock) -> None:
     """Turns the directory `path` into a quarantine. Raises OSError."""
+    quarantine = set_aside(path, disk, clock)
+    log.warning("damaged_files_kept", path=str(quarantine), bytes=size_of(quarantine))
+
+
+def set_aside(path: Path, disk: Disk, clock: Clock) -> Path:
+    """Like `quarantine_directory`, but logs nothing, for files that are about to be deleted. Returns the quarantine."""
     quarantine = _new_path(path, clock)
     disk.rename(path, quarantine)
     disk.sync_dir(path.parent)
-    log.warning("damaged_files_kept", path=str(quarantine), bytes=size_of(quarantine))
+    return quarantine
 
 
 def quarantine_files(path: Path, files: Iterable[Path], disk: Disk, clock: Clock) -> None:
-    """Keeps `files`, which are below the directory `path`, in a new quarantine, and leaves them in place too.
+    """Keeps `files`, which are below the directory `path`, in a quarantine, and leaves them in place too.
 
-    They are linked if the file system allows it, and copied otherwise. Raises OSError.
+    They are linked if the file system allows it, and copied otherwise. A repair that fails and is repeated must not
+    fill the disk, so the newest quarantine is reused if it has these files, and an incomplete one is deleted. Raises
+    OSError.
     """
-    quarantine = _new_path(path, clock)
-    kept = {file: quarantine / file.relative_to(path) for file in files}
-    for file, copy in kept.items():
-        make_directory(copy.parent, disk)
-        disk.link(file, copy)
-    for parent in sorted({copy.parent for copy in kept.values()}):
+    names = [file.relative_to(path) for file in files]
+    newest = quarantines_of(path)[-1:]
+    if newest and all(_is_same(path / name, newest[0] / name) for name in names):
+        quarantine = newest[0]
+    else:
+        quarantine = _new_path(path, clock)
+        _link_all(path, quarantine, names, disk)
+    for parent in sorted({(quarantine / name).parent for name in names}):
         disk.sync_dir(parent)
     log.warning("damaged_files_kept", path=str(quarantine), bytes=size_of(quarantine))
+
+
+def _is_same(file: Path, kept: Path) -> bool:
+    try:
+        return file.samefile(kept) or filecmp.cmp(file, kept, shallow=False)
+    except OSError:
+        return False
+
+
+def _link_all(path: Path, quarantine: Path, names: list[Path], disk: Disk) -> None:
+    try:
+        for name in names:
+            make_directory((quarantine / name).parent, disk)
+            disk.link(path / name, quarantine / name)
+    except OSError:
+        with suppress(OSError):
+            delete_directory(quarantine, disk)
+        raise
 
 
 def quarantines_of(path: Path) -> list[Path]:

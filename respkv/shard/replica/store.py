@@ -25,6 +25,7 @@ from respkv.shard.replica.quarantine import (
     quarantine_directory,
     quarantine_files,
     quarantines_of,
+    set_aside,
     size_of,
 )
 from respkv.storage.batch import Batch, Columns
@@ -44,6 +45,7 @@ log = structlog.get_logger()
 _CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is the index of its entry
 _UNREADABLE_NAME = "unreadable"
 _VERIFIED = "the other replicas have been verified"
+_NO_SPACE = f"a snapshot fits only in their place, and {_VERIFIED}"
 
 
 def configuration_record(engine: Reader, index: int, command: bytes) -> Columns:
@@ -179,9 +181,10 @@ class ReplicaStore:
         return self._open_engine()
 
     def delete(self) -> Engine:
-        """Deletes the data directory and opens an empty one. Until the files are gone, they are a quarantine."""
-        quarantine_directory(self.path, self._disk, self._clock)
-        self.delete_quarantines(quarantines_of(self.path))  # the disk may have no space for a new engine before that
+        """Deletes the data and its quarantines, and opens an empty directory. A crash leaves the rest quarantined."""
+        self.delete_quarantines(quarantines_of(self.path))
+        log.warning("replica_files_removed", path=str(self.path), bytes=size_of(self.path), reason=_NO_SPACE)
+        delete_directory(set_aside(self.path, self._disk, self._clock), self._disk)  # a new engine may need the space
         return self._open_engine()
 
     def delete_quarantines(self, paths: list[Path], pause: Callable[[], None] = lambda: None) -> None:

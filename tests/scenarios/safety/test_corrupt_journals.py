@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from random import Random
 
 import pytest
@@ -13,6 +15,7 @@ from respkv.raft.log import VoterStatus
 from respkv.raft.messages import APPEND, INTRODUCED
 from respkv.raft.segment import ENTRY, FRAME, MISSING, RESTORED, STATE, JournalCorrupt, intact_frames
 from respkv.shard.replica.errors import StartError
+from respkv.shard.replica.quarantine import quarantines_of
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
@@ -137,6 +140,27 @@ def test_a_single_node_starts_if_its_data_files_include_the_corrupt_entries():
         assert_written(sim, range(5))
         wait_repaired(sim)
         assert list(sim["a"].disk.root.glob("journal.damaged-*/*.journal"))
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_salvage_that_is_repeated_for_lack_of_space_leaves_one_quarantine(monkeypatch, has_links):
+    def refuse(*_paths):
+        raise OSError(errno.EOPNOTSUPP, "no hard links")
+
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse)
+    with Sim(1) as sim:
+        write(sim, range(5))
+        sim.kill("a")
+        corrupt(sim, "a", 2)
+        with sim["a"].disk.fail("create", errno.ENOSPC, when=lambda call: call.path.parent.name == "journal"):
+            for _ in range(3):
+                with pytest.raises(OSError, match="No space"):
+                    sim.start("a")
+                sim.kill("a")
+        sim.start("a")
+        assert_written(sim, range(5))
+        assert len(quarantines_of(journal_of(sim, "a"))) == 1
 
 
 @finds("journal_not_salvaged")

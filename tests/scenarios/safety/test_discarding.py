@@ -44,7 +44,8 @@ def test_a_follower_makes_room_for_a_snapshot_in_place_of_its_files():
         fall_behind(sim)
         sim.run_until("snapshot_installed", on="c")
         wait_intact(sim)
-        assert (len(sim.events("damaged_files_removed", on="c")), quarantines(sim, "c")) == (1, [])
+        assert (len(sim.events("replica_files_removed", on="c")), quarantines(sim, "c")) == (1, [])
+        assert not sim.events("damaged_files_kept") + sim.events("damaged_files_removed")
 
 
 @finds("discards_unverified")
@@ -66,7 +67,7 @@ def test_two_followers_do_not_rely_on_each_other():
         store(sim, KEYS[:10])
         require_space(sim, "bc")
         sim.run(10)
-        assert not sim.events("damaged_files_removed")
+        assert not sim.events("replica_files_removed")
 
 
 @finds("discards_after_old_comparison")
