@@ -224,7 +224,7 @@ class ShardHandle:
         return self.leader_role
 
     def has_intact_copy(self, corruption: Damaged) -> bool:
-        """Whether another replica may serve a command that has hit `corruption`, so that the command should wait."""
+        """Whether another replica or the log may have the corrupt data intact, so that a command should wait."""
         if self.leads and self._has_intact_copy is not None:
             return self._has_intact_copy(corruption)
         return self.leadership.is_replicated

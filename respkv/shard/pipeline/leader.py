@@ -127,7 +127,7 @@ class LeaderRole:
         self._rewrite: Callable[[], Columns | None] | None = None
         self._led_in = -1  # the term in which this node leads, or -1
         self._acknowledged = 0  # the last entry that was acknowledged but is not yet applied
-        self._needs_corrupt_record = False  # the next commands need a record that is corrupt here; leadership must move
+        self._needs_corrupt_record = False  # the next commands need a record that is corrupt here
         self.is_suspended = False
         """Whether an execution is suspended, because it is slow or waits for another shard. `pump` resumes it."""
         self.is_slow = False
@@ -556,8 +556,8 @@ class LeaderRole:
     def _on_corruption(self, batches: list[ClientBatch], hit: CommandHitCorruption) -> None:
         """Handles a command that has read a corrupt record from the disk.
 
-        The batches are requeued until leadership has moved to a replica that has the record intact. If there is none,
-        the command fails, and the other commands run again.
+        The batches are requeued until the record is repaired from the log, or leadership has moved to a replica that
+        has it intact. If neither can happen, the command fails, and the other commands run again.
         """
         if self._has_intact_copy(hit.corruption):
             self._needs_corrupt_record = True

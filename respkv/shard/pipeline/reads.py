@@ -253,7 +253,7 @@ class Reads:
         self._wake()
 
     def _on_corruption(self, read: Read, corruption: Damaged) -> None:
-        """Requeues a read of corrupt data until an intact replica leads, or fails it if there is none."""
+        """Requeues a read of corrupt data until the data is repaired or an intact replica leads, or else fails it."""
         if self._has_intact_copy(corruption):
             self.waiting.append(read)
         else:

@@ -3,8 +3,10 @@
 1. A replica asks the other members about its unreadable keys. Each reads them, and responds which it has intact.
 2. The leader proposes the records of those that it has again. That entry changes no value, and repairs every replica.
 3. A leader with unreadable keys of its own then transfers leadership to a replica that has one of them intact.
-4. If no available replica has the key, the leader searches its log for the records. If they have been trimmed, the
-   commands that need the key fail. A lost key stays so until it is overwritten or deleted.
+4. If no available replica has the key, the leader searches its log for the records, and proposes them again.
+
+Commands that need the key wait meanwhile. They fail if the log has been trimmed too. A lost key stays so until it is
+overwritten or deleted.
 
 `respkv.control.repair` carries the requests and responses.
 """
@@ -55,6 +57,7 @@ class _Unreadable:
     holders: set[str] = field(default_factory=set)  # the nodes that have it intact
     lacking: set[str] = field(default_factory=set)  # the nodes on which it is unreadable too
     is_searched: bool = False  # this replica's log has been searched for its records
+    is_rewriting: bool = False  # an entry with the records from the log has been proposed
 
 
 class KeyRepair:
@@ -99,6 +102,18 @@ class KeyRepair:
         known = self.unreadable.get(key)
         return any(known is None or name not in known.lacking for name in self._transfers.able_successors())
 
+    def is_worth_waiting_for(self, key: bytes) -> bool:
+        """On the leader, returns whether a command should wait, because a replica or the log may supply `key` now."""
+        if self.has_intact_copy(key):
+            return True
+        if (known := self.unreadable.get(key)) is None:
+            return False
+        self._follow_leader()
+        self._search_log_if_due(key, known)
+        if not known.is_searched:  # a client waits for it, so the next search takes it first
+            self.unreadable.move_to_end(key, last=False)
+        return not known.is_searched or known.is_rewriting or key in self._from_log
+
     def may_be_repaired(self, key: bytes) -> bool:
         """On the leader, returns whether another replica or the log may yet supply the unreadable `key`.
 
@@ -140,11 +155,7 @@ class KeyRepair:
             self._handle.leader_role.rewrite(self._take_records)
         if not self.unreadable:
             return []
-        if (self._group.leader_id, self._group.term) != self._leader:  # a new leader must learn of the keys at once
-            self._leader, self._leader_since = (self._group.leader_id, self._group.term), self._now()
-            for known in self.unreadable.values():
-                known.asked_at, known.is_searched = NEVER, False
-            self._from_log.clear()
+        self._follow_leader()
         keys = [key for key in self._next_keys() if self._is_still_unreadable(key)]
         if self._group.readable or self._needs_snapshot_to_commit:
             self._lead(keys)
@@ -177,6 +188,14 @@ class KeyRepair:
             self.unreadable[key].holders.discard(peer)
             self.unreadable[key].lacking.add(peer)
 
+    def _follow_leader(self) -> None:
+        """Starts over in a new term: its leader must learn of the keys at once, and a proposed entry may be gone."""
+        if (self._group.leader_id, self._group.term) != self._leader:
+            self._leader, self._leader_since = (self._group.leader_id, self._group.term), self._now()
+            for known in self.unreadable.values():
+                known.asked_at, known.is_searched, known.is_rewriting = NEVER, False, False
+            self._from_log.clear()
+
     def _next_keys(self) -> list[bytes]:
         """Returns the keys of the next step. Successive calls cycle through all unreadable keys."""
         keys, size_bytes = [], 0
@@ -194,7 +213,7 @@ class KeyRepair:
         known, version, now = self.unreadable[key], self._version(key), self._now()
         if version == known.version and now - known.read_at < RECHECK_S:
             return True
-        known.version, known.read_at = version, now
+        known.version, known.read_at, known.is_rewriting = version, now, False
         if not is_readable(self._engine(), key):
             return True
         del self.unreadable[key]
@@ -246,11 +265,11 @@ class KeyRepair:
                 self._transfers.start_or_retry(max(able, key=group.matched))
             return
         for key in keys:
-            known = self.unreadable[key]
-            if not known.is_searched and now >= self._search_at and not self.has_intact_copy(key):
-                self._search_log(key, known)
+            self._search_log_if_due(key, self.unreadable[key])
 
-    def _search_log(self, key: bytes, known: _Unreadable) -> None:
+    def _search_log_if_due(self, key: bytes, known: _Unreadable) -> None:
+        if known.is_searched or self._now() < self._search_at or self.has_intact_copy(key):
+            return
         began_at, known.is_searched = self._now(), True
         if records_in_log(self._group.log, self._group.applied, key):
             self._from_log.add(key)
@@ -278,4 +297,7 @@ class KeyRepair:
         try:
             return records_of(self._engine(), key)
         except Damaged:
-            return records_in_log(self._group.log, self._group.applied, key) if is_in_log else []
+            records = records_in_log(self._group.log, self._group.applied, key) if is_in_log else []
+        if records and (known := self.unreadable.get(key)) is not None:
+            known.version, known.read_at, known.is_rewriting = self._version(key), self._now(), True
+        return records

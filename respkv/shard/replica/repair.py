@@ -136,10 +136,10 @@ class Repair:
                 self._handle.stop_following_log()
 
     def has_intact_copy(self, corruption: Damaged) -> bool:
-        """On the leader, returns whether a replica that could take over may have the corrupt data intact."""
+        """On the leader, returns whether the log, or a replica that could take over, may have the data intact."""
         if self.replacement.is_required:
             return self.replacement.may_be_helped
-        return corruption.key is not None and self.keys.has_intact_copy(corruption.key)
+        return corruption.key is not None and self.keys.is_worth_waiting_for(corruption.key)
 
     def on_replaced(self, unreadable: list[bytes]) -> None:
         """Handles new data, in which the keys `unreadable` have markers."""

@@ -111,8 +111,9 @@ def test_a_single_node_starts_with_a_corrupt_record_in_its_last_write():
         sim.kill("a")
         corrupt_value(sim, "a", KEYS[-1])
         sim.start("a")
-        assert sim.client("a").mget(KEYS[:-1]) == list(map(value_of, KEYS[:-1]))
-        assert LOST in error(sim.call("a", ["GET", KEYS[-1]]))
+        assert sim.client("a").mget(KEYS) == list(map(value_of, KEYS))  # the journal still has that write
+        assert sim.events("replica_damaged")
+        assert not sim.events("torn_tail_cut")
 
 
 @finds("repair_drops_tombstones")
@@ -171,14 +172,51 @@ def test_a_restart_does_not_interrupt_a_repair():
         wait_intact(sim)
 
 
+def corrupt_everywhere_but_in_the_log(sim):
+    sim.call("a", ["SET", "key", value_of("key")])
+    sim.call("a", "APPEND key tail")
+    sim.wait_caught_up()
+    corrupt_value(sim, sim.running, "key")
+    return value_of("key") + b"tail"
+
+
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_key_that_is_corrupt_everywhere_is_taken_from_the_log(nodes):
-    with Sim(nodes, read_cache_bytes=0, engine="bitcask") as sim:
-        sim.call("a", ["SET", "key", value_of("key")])
-        sim.call("a", "APPEND key tail")
-        sim.wait_caught_up()
-        corrupt_value(sim, sim.running, "key")
-        sim.run_until(lambda: sim.call("a", "GET key") == value_of("key") + b"tail")
+@pytest.mark.parametrize("command", ["GET key", "GETDEL key", "RENAME key b"])
+def test_commands_wait_while_a_key_that_is_corrupt_everywhere_is_taken_from_the_log(nodes, command):
+    with Sim(nodes, shards=2, read_cache_bytes=0, engine="bitcask") as sim:
+        assert sim.shard_of("key") != sim.shard_of("b")
+        value = corrupt_everywhere_but_in_the_log(sim)
+        reply = sim.call(sim.running[-1], command)
+        assert (sim.call("a", "GET b") if reply == b"OK" else reply) == value
+        wait_intact(sim)
+
+
+def test_a_command_waits_until_the_entry_with_the_records_from_the_log_is_committed():
+    with Sim(3, read_cache_bytes=0, engine="bitcask") as sim:
+        value = corrupt_everywhere_but_in_the_log(sim)
+        reader = sim.send("a", "GET key")
+        sim.run_until("keys_rewritten")
+        acknowledgements = sim.hold(ACK)
+        later = sim.send("a", "GET key")
+        sim.run(0.2)
+        acknowledgements.release()
+        assert (reader.reply(), later.reply()) == (value, value)
+
+
+def test_the_log_is_searched_again_in_a_new_term():
+    with Sim(3, read_cache_bytes=0, engine="bitcask") as sim:
+        value = corrupt_everywhere_but_in_the_log(sim)
+        sim.kill("bc")
+        sim.send("a", "SET uncommitted 1")  # the repair has to wait for this entry
+        sim.run(0.05)
+        sim.send("a", "GET key")
+        sim.run_until(lambda: not sim.replica("a").group.leader)
+        assert sim.events("replica_damaged", on="a")
+        assert not sim.events("keys_rewritten")
+        sim.start("b")
+        assert sim.leader() == "a"
+        assert sim.call("a", "GET key") == value
+        sim.rejoin("c")
         wait_intact(sim)
 
 
