@@ -80,6 +80,13 @@ class FileHead(NamedTuple):
         """Decodes a header that may be corrupt or incomplete."""
         return cls(*_FILE_HEAD.unpack_from(bytes(data[:FILE_HEAD_BYTES]).ljust(FILE_HEAD_BYTES, b"\0"))[1:])
 
+    @classmethod
+    def recover_salt(cls, data: bytes) -> int:
+        """Returns the salt in a corrupt header. If one byte of it has changed, the checksum shows which."""
+        stored = cls.decode_unverified(data)
+        salts = (stored.salt ^ (change << shift) for shift in range(0, 64, 8) for change in range(1, 256))
+        return next((salt for salt in salts if stored._replace(salt=salt).encode()[60:] == data[60:64]), stored.salt)
+
     @property
     def seed(self) -> int:
         """The initial value for the checksums of this file's frame headers."""

@@ -35,7 +35,7 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage import record
 from respkv.storage.bitcask import hint
-from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, DataFile, Name, list_directory
+from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, KEY_LOG_SUFFIX, DataFile, Name, list_directory
 from respkv.storage.bitcask.formats import refuse_newer
 from respkv.storage.bitcask.frame import (
     FILE_HEAD_BYTES,
@@ -149,22 +149,48 @@ class Recovery:
                 raise
 
     def _derive_head(self, names: list[Name], fd: int, contents: Contents) -> FileHead | None:
-        """Returns the header of the first of `names`, in which it is corrupt, if its hint or key log confirms it.
+        """Returns the header of the first of `names`, in which it is corrupt. Returns None if it is unknown, or may be
+        torn instead. `base_index` is not confirmed.
 
-        Either also proves that the header was durable. `base_index` is not confirmed.
+        A hint or key log confirms the header and proves that it was durable. The first frame only confirms it.
         """
         name, path = names[0], self._path / f"{names[0]}{DATA_SUFFIX}"
-        stored = FileHead.decode_unverified(contents[0:FILE_HEAD_BYTES])
-        salts = [self.salt or stored.salt]
-        for other in names[1:2]:
-            with self._open_headless(other) as (_, later):
-                salts.append(FileHead.decode_unverified(later[0:FILE_HEAD_BYTES]).salt)
-        for salt in salts:
-            head = FileHead(salt, name.first_id, name.last_id, stored.base_index if self.files else 0, name.generation)
+        base_index = FileHead.decode_unverified(contents[0:FILE_HEAD_BYTES]).base_index if self.files else 0
+        for salt in self._possible_salts(names, contents[0:FILE_HEAD_BYTES]):
+            head = FileHead(salt, name.first_id, name.last_id, base_index, name.generation)
             file = DataFile(path, name, head, 0, fd, len(contents), self._disk)
-            if _has_key_log(file) or hint.read(file.hint_path, file) is not None:
+            if _has_key_log(file.key_log_path, file.seed) or hint.read(file.hint_path, file) is not None:
+                return head
+            first = decode_head(contents, head.seed, FILE_HEAD_BYTES, len(contents))
+            if first is not None and self._was_durable(file, first, names[1:]):
                 return head
         return None
+
+    def _possible_salts(self, names: list[Name], corrupt_head: bytes) -> Iterator[int]:
+        if self.salt is not None:
+            yield self.salt
+            return
+        yield FileHead.recover_salt(corrupt_head)
+        for other in names[1:]:
+            with self._open_headless(other) as (_, contents):
+                salt = FileHead.decode_unverified(contents[0:FILE_HEAD_BYTES]).salt
+            yield salt
+
+    def _was_durable(self, file: DataFile, first: Frame, later: list[Name]) -> bool:
+        """Whether there is evidence that the header of `file`, whose first frame is `first`, was once durable."""
+        if not self.files or file.name.generation:  # such a file is synced before it gets its name
+            return True
+        contents = file.contents()
+        return (
+            _ends_in_seal(contents, file.seed)
+            or any(self._has_key_list(name) for name in later)
+            or any(each.synced_index > first.index for each in _headers_in(file.fd, contents, file.seed, first.offset))
+        )
+
+    def _has_key_list(self, name: Name) -> bool:
+        """Whether a file that is not open has a hint or a key log, which are written only after a sync."""
+        has_hint = (self._path / f"{name}{HINT_SUFFIX}").exists()
+        return has_hint or _has_key_log(self._path / f"{name}{KEY_LOG_SUFFIX}", self._seed_without_head(name))
 
     def _check_missing_head(self, path: Path, fd: int, contents: Contents, names: list[Name]) -> None:
         """Raises `Damaged` for the invalid header of the file at `path`, unless a crash before its first sync can
@@ -303,11 +329,13 @@ class Recovery:
             has_seal = _ends_in_seal(other.contents(), other.seed)
             if other.name.generation or has_seal or hint.read(other.hint_path, other) is not None:
                 return f"a later file, {other.path.name}, is sealed"
-            if _has_key_log(other):
+            if _has_key_log(other.key_log_path, other.seed):
                 return f"a later file, {other.path.name}, had been synced"
         for name in self._headless:
             if (self._path / f"{name}{HINT_SUFFIX}").exists() or self._ends_in_seal_without_head(name):
                 return f"a later file, {name}{DATA_SUFFIX}, is sealed"
+            if self._has_key_list(name):
+                return f"a later file, {name}{DATA_SUFFIX}, had been synced"
         if not file.sealed and _ends_in_seal(file.contents(), file.seed):
             return "the file is sealed"
         if file.key_log is not None and file.key_log.end > file.length:
@@ -411,9 +439,9 @@ class Recovery:
             self._disk.write(file.fd, contents[at : min(at + _COPY_BYTES, file.length)], at)
 
 
-def _has_key_log(file: DataFile) -> bool:
-    key_log = KeyLog(file.seed)
-    key_log.load(file.key_log_path)
+def _has_key_log(path: Path, seed: int) -> bool:
+    key_log = KeyLog(seed)
+    key_log.load(path)
     return key_log.end > 0
 
 
