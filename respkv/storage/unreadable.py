@@ -70,10 +70,20 @@ def current_copies(old: Engine, new: Engine, keys: Iterable[bytes]) -> dict[byte
         with suppress(Damaged):
             records, expected = old.stored_records(key), new.checksums(key)
             pairs = list(_CANDIDATES.iter_unpack(expected))
-            matches = (checksum_of(key, each) in pair for each, pair in zip(records, pairs, strict=True))
+            matches = (_is_match(checksum_of(key, each), *pair) for each, pair in zip(records, pairs, strict=True))
             if records and len(records) == len(pairs) and all(matches):
                 copies[key] = records
     return copies
+
+
+def _is_match(checksum: bytes, stored: bytes, computed: bytes) -> bool:
+    """Returns whether `checksum` is that of the record for which a marker has the candidates `stored` and `computed`.
+
+    Corruption can turn a value into an earlier one, as one bit turns a counter's 5 into 4. The stored bytes therefore
+    count only if the fault is evidently in the stored checksum: a change to any other byte alters nearly all of it.
+    """
+    differing_bytes = sum(first != second for first, second in zip(stored, computed, strict=True))
+    return checksum == stored or (checksum == computed and differing_bytes == 1)
 
 
 def replace(engine: Engine, records: Mapping[bytes, list[Record]]) -> None:
