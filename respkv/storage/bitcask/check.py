@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from respkv.fileio.disk import Disk
 from respkv.fileio.finding import Finding
@@ -28,6 +29,16 @@ from respkv.storage.bitcask.recovery import Recovery, is_zero
 from respkv.storage.columns import read_all
 from respkv.storage.directory import BITCASK, require_engine, shared_lock
 from respkv.storage.errors import Damaged, UnknownGroup
+
+_REPAIRABLE: Final = "; the node repairs this by itself, unless a live record is corrupt on every replica"
+_NO_HEAD: Final = "no file header"
+_TORN_FRAME: Final = "incomplete frame"
+_TORN_RECORD: Final = "incomplete record"
+_AS_CORRUPTION: Final = {  # how to describe the same bytes if they were durable
+    _NO_HEAD: "the file header is corrupt",
+    _TORN_FRAME: "a frame header is corrupt",
+    _TORN_RECORD: "a record is corrupt",
+}
 
 
 def check(
@@ -57,7 +68,7 @@ def check(
     refuse_newer(path)
     require_engine(path, BITCASK)
     with shared_lock(path):
-        findings = _classify_torn_tails(path, _check(path, seen))
+        findings = _classify(path, _check(path, seen))
         if not any(finding.is_damage for finding in findings):
             with suppress(UnknownGroup):
                 findings += _check_chains(path, _OrphanTrackingKeydir(buckets, bucket_of, hidden, groups))
@@ -75,28 +86,46 @@ class _ReadOnlyDisk(Disk):
     def unlink(self, path: Path) -> None: ...
 
 
-def _classify_torn_tails(path: Path, findings: list[Finding]) -> list[Finding]:
-    """Reclassifies incomplete frames as corruption if recovery would refuse them instead of truncating them."""
-    if not any(finding.kind == "torn" for finding in findings):
+def _classify(path: Path, findings: list[Finding]) -> list[Finding]:
+    """Makes the findings agree with what a node would do: truncate a torn tail, repair a file, or refuse the data."""
+    if not any(finding.kind in ("torn", "damage") for finding in findings):
         return findings
+    recovery = _dry_recovery(path)
     try:
-        last_index(path)
+        with recovery.dry_run():
+            corrupt = {file.path for file in recovery.files if file.corrupt}
+            hinted = {file.path for file in recovery.files if file.hinted}  # recovery does not read their records
     except Damaged as corruption:
         certain = [finding for finding in findings if finding.kind != "torn"]
         if any(finding.is_damage for finding in certain):
             return findings
         return [*certain, Finding(corruption.file, corruption.offset, "damage", corruption.reason)]
-    return findings
+    return [
+        _finding(each.file, each.offset, each.detail, is_torn=False, outcome=_REPAIRABLE)
+        if each.file in corrupt or (each.file in hinted and each.is_damage)
+        else each
+        for each in findings
+    ]
+
+
+def _finding(file: Path, offset: int, detail: str, *, is_torn: bool, outcome: str = "") -> Finding:
+    if is_torn:
+        return Finding(file, offset, "torn", detail)
+    return Finding(file, offset, "damage", _AS_CORRUPTION.get(detail, detail) + outcome)
+
+
+def _dry_recovery(path: Path) -> Recovery:
+    return Recovery(path, Keydir(1, None, groups=[range(1)]), 1024, _ReadOnlyDisk(), repairs_files=True)
 
 
 def last_index(path: Path) -> int:
     """Returns the log index of the last frame that recovery would keep, or 0 if there is no data.
 
-    Raises `Damaged` if the log is corrupt.
+    Raises `Damaged` if the log is so corrupt that a node could not open it.
     """
     if not path.is_dir():
         return 0
-    with Recovery(path, Keydir(1, None, groups=[range(1)]), 1024, _ReadOnlyDisk()).dry_run() as index:
+    with _dry_recovery(path).dry_run() as index:
         return index
 
 
@@ -157,24 +186,26 @@ def _check(path: Path, seen: Callable[[Path], None]) -> list[Finding]:
     except Damaged as corruption:
         return [Finding(corruption.file, corruption.offset, "damage", corruption.reason)]
     findings += [Finding(leftover, 0, "leftover", "will be removed") for leftover in listing.leftovers]
-    index = 0
+    index: int | None = 0  # None after a corrupt file, whose last index is unknown
     salt: int | None = None
     for position, name in enumerate(listing.names):
         newest = name == listing.names[-1]
         file, head_findings = _open(path, name, newest)
         findings += head_findings
+        base_index, index = index, None
         if file is None:
             continue
         try:
             if salt is not None and file.head.salt != salt:
                 findings.append(Finding(file.path, 8, "damage", "the file belongs to another directory"))
             salt = file.head.salt
-            if file.head.base_index != index:
-                detail = f"starts after index {file.head.base_index}, not after {index}"
+            if base_index not in (None, file.head.base_index):
+                detail = f"starts after index {file.head.base_index}, not after {base_index}"
                 findings.append(Finding(file.path, 32, "damage" if file.sealed else "torn", detail))
             next_base_index = None if newest else _base_index(path, listing.names[position + 1])
-            findings += _check_content(file, next_base_index, name in listing.hints)
-            index = file.index
+            in_content = _check_content(file, next_base_index, name in listing.hints)
+            findings += in_content
+            index = None if any(each.is_damage for each in in_content) else file.index
         except Damaged as corruption:
             findings.append(Finding(corruption.file, corruption.offset, "damage", corruption.reason))
         finally:
@@ -194,8 +225,8 @@ def _open(path: Path, name: Name, newest: bool) -> tuple[DataFile | None, list[F
         return None, [Finding(file_path, 0, "damage", corruption.reason)]
     if head is None or (head.first_id, head.last_id, head.generation) != name:
         os.close(fd)
-        detail = "no file header" if head is None else "the header belongs to another file"
-        return None, [Finding(file_path, 0, "torn" if head is None and newest else "damage", detail)]
+        detail = _NO_HEAD if head is None else "the header belongs to another file"
+        return None, [_finding(file_path, 0, detail, is_torn=head is None and newest)]
     return DataFile(file_path, name, head, 0, fd, size, Disk()), []
 
 
@@ -241,10 +272,13 @@ def _check_content(file: DataFile, next_base_index: int | None, has_hint: bool) 
         if loaded is not None and not loaded.equals(expected):
             findings.append(Finding(file.hint_path, 0, "damage", "does not match its data file"))
         return findings
+    start, detail = (offset, _TORN_FRAME) if bad_record is None else (bad_record, _TORN_RECORD)
+    is_empty = is_zero(file.fd, contents, offset)
     if loaded is not None or file.name.generation:
-        findings.append(Finding(file.path, bad_record or offset, "damage", "a sealed file is incomplete"))
-    elif not is_zero(file.fd, contents, offset):
-        start = offset if bad_record is None else bad_record
-        torn = next_base_index is None or next_base_index == file.index
-        findings.append(Finding(file.path, start, "torn" if torn else "damage", "incomplete frame"))
+        is_short = is_empty or (loaded is not None and file.size < loaded.data_bytes)
+        findings.append(
+            _finding(file.path, start, "a sealed file is incomplete" if is_short else detail, is_torn=False)
+        )
+    elif not is_empty:
+        findings.append(_finding(file.path, start, detail, is_torn=next_base_index in (None, file.index)))
     return findings

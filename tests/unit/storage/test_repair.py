@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from respkv.storage import Bitcask, Damaged, check
+from respkv.storage.unreadable import current_copies, mark
 from tests.support.casks import abandon, contents, keep_up
 from tests.support.fault_disk import FaultDisk
 
@@ -37,11 +38,11 @@ def write_files(path):
     return written
 
 
-def flipped_copy(original, path, name, at):
+def flipped_copy(original, path, name, at, bit=None):
     shutil.rmtree(path, ignore_errors=True)
     shutil.copytree(original, path)
     data = bytearray((path / name).read_bytes())
-    data[at] ^= 1 << at % 7
+    data[at] ^= 1 << (at % 7 if bit is None else bit)
     (path / name).write_bytes(data)
 
 
@@ -93,3 +94,101 @@ def test_a_corrupt_key_log_costs_nothing(tmp_path):
         cask = opened(tmp_path / "copy")
         assert (cask.corrupt_files, contents(cask)) == ([], state), at
         cask.close()
+
+
+def assert_repaired_without_loss(path, state):
+    found = []
+    cask = opened(path, found.append)
+    assert (repair(cask, found, state), cask.corrupt_files, contents(cask)) == (set(), [], state)
+    cask.close()
+    assert check(path) == []
+
+
+@pytest.mark.parametrize("at", [0, 9, 16, 60], ids=["magic", "salt", "id", "crc"])
+@pytest.mark.parametrize("position", [0, 1, 2], ids=["hinted", "sealed", "active"])
+def test_a_file_header_is_rebuilt_although_the_list_of_its_keys_is_corrupt_too(tmp_path, position, at):
+    state, sizes = write_files(tmp_path / "original")
+    cask = opened(tmp_path / "original")
+    for _ in range(3):  # the later frames of the active file then show that its first one was synced
+        cask.commit(cask.batch(), cask.applied + 1, 1, cask.clock_ms)
+        cask.flush()
+    abandon(cask)
+    name, path = list(sizes)[position], tmp_path / "copy"
+    flipped_copy(tmp_path / "original", path, name, at)
+    for key_list in path.glob(name.replace("data", "*hint")):
+        key_list.write_bytes(b"?" + key_list.read_bytes()[2:])
+    assert_repaired_without_loss(path, state)
+
+
+def write_one_file(path, value=b"value"):
+    cask = opened(path)
+    batch = cask.batch()
+    batch.put(b"key", value)
+    cask.commit(batch, 1, 1, 1)
+    cask.flush()
+    written = contents(cask)
+    abandon(cask)
+    return written
+
+
+@pytest.mark.parametrize("at", range(8, 16))
+def test_the_salt_of_the_only_file_is_recovered(tmp_path, at):
+    state = write_one_file(tmp_path / "original")
+    flipped_copy(tmp_path / "original", tmp_path / "copy", "000001.0.data", at)
+    assert_repaired_without_loss(tmp_path / "copy", state)
+
+
+@pytest.mark.parametrize(
+    ("position", "at", "reason"),
+    [
+        (0, 0, "the file header is corrupt"),
+        (0, 70, "a frame header is corrupt"),
+        (0, 200, "a record is corrupt"),
+        (1, 200, "a record is corrupt"),
+        (2, 0, "the file header is corrupt"),
+        (2, -1, "a record is corrupt"),
+    ],
+)
+def test_check_reports_one_corrupt_byte_once_and_says_that_it_will_be_repaired(tmp_path, position, at, reason):
+    _, sizes = write_files(tmp_path / "original")
+    name = list(sizes)[position]
+    flipped_copy(tmp_path / "original", tmp_path / "copy", name, at % sizes[name])
+    [finding] = [each for each in check(tmp_path / "copy") if each.kind != "hint"]
+    assert (finding.file.name, finding.kind) == (name, "damage")
+    assert finding.detail.startswith(f"{reason}; the node repairs this")
+
+
+def test_check_promises_no_repair_if_the_keys_of_a_corrupt_record_are_unknown(tmp_path):
+    write_files(tmp_path / "original")
+    flipped_copy(tmp_path / "original", tmp_path / "copy", "000001.0.data", 200)
+    (tmp_path / "copy/000001.0.hint").unlink()
+    assert [each.detail for each in check(tmp_path / "copy")] == ["a record is corrupt"]
+
+
+def test_a_marker_accepts_the_current_value_and_no_earlier_one(tmp_path):
+    """One bit turns the counter's 5 into the 4 of a replica that lags."""
+    write_one_file(tmp_path / "current", b"5")
+    write_one_file(tmp_path / "lagging", b"4")
+    with opened(tmp_path / "current") as current, opened(tmp_path / "lagging") as lagging:
+        end = current.files[0].length
+        for at in range(end - current.stored_bytes(b"key"), end):
+            flipped_copy(tmp_path / "current", tmp_path / "copy", "000001.0.data", at, bit=0)
+            with opened(tmp_path / "copy") as marked:
+                mark(marked, [b"key"])
+                assert current_copies(lagging, marked, [b"key"]) == {}, at
+                assert current_copies(current, marked, [b"key"]) == {b"key": [current.get(b"key")]}, at
+
+
+def test_a_later_key_log_shows_that_a_file_without_a_header_is_no_torn_tail(tmp_path):
+    cask = opened(tmp_path)
+    while len(cask.files) < 3:  # with a single sync, so that no frame shows that another is durable
+        batch = cask.batch()
+        batch.put(b"key:%d" % cask.applied, bytes(300))
+        cask.commit(batch, cask.applied + 1, 1, 1)
+    cask.flush()
+    second = cask.files[1]
+    abandon(cask)
+    second.path.write_bytes(bytes(second.size))
+    second.key_log_path.unlink()
+    with pytest.raises(Damaged, match=r"000003\.0\.data, had been synced"):
+        opened(tmp_path)
