@@ -10,6 +10,7 @@ import pytest
 import redis
 
 from tests.sim.corruption import value_of
+from tests.support.alterations import flip_bit_in
 from tests.support.cluster import environment, running_cluster, wait_until
 
 OPTIONS = {"JOURNAL_KEEP_BYTES": "0", "JOURNAL_SEGMENT_BYTES": "64kb", "READ_CACHE_BYTES": "0"}
@@ -24,16 +25,6 @@ def archiver(path, node):
             yield
         finally:
             process.kill()
-
-
-def corrupt(node, content):
-    files = [file for file in node.directory.rglob("*") if file.suffix in (".data", ".sst") and file.is_file()]
-    found = [(file, at) for file in files if (at := file.read_bytes().find(content)) >= 0]
-    assert found
-    for file, at in found:
-        with file.open("r+b") as opened:
-            opened.seek(at)
-            opened.write(bytes([content[0] ^ 1]))
 
 
 @pytest.mark.parametrize(("nodes", "engine"), [(1, "bitcask"), (3, "rocksdb")])
@@ -54,7 +45,7 @@ def test_a_lost_key_is_named_and_restored_from_the_archive(tmp_path, nodes, engi
 
         wait_until(lambda: all(map(is_trimmed, cluster.running)), "no log has the value")
         for each in cluster.running:
-            corrupt(each, value_of("key:5")[2000:2100])
+            flip_bit_in(each.directory, value_of("key:5")[2000:2100])
 
         assert node.operate("verify").returncode == 3
         wait_until(lambda: '"key:5" in database 3' in node.operate("status").stdout, "status names the key")

@@ -21,6 +21,8 @@ from tests.crash.runbook_steps import (
     followed_in,
 )
 from tests.released.version import Version
+from tests.sim.corruption import value_of
+from tests.support.alterations import flip_bit_in
 from tests.support.cluster import wait_until
 from tests.support.machines import SECRET, Machine, require, run_isolated
 from tests.support.runbooks import NEW_SECRET, RUNBOOK_PAGES, UNIT, Site, executed_sections, sections, steps
@@ -214,6 +216,41 @@ def undo_a_flushall(directory: Path) -> None:
     site.follow("Check the archive")
 
 
+def restore_a_lost_key(directory: Path) -> None:
+    site, value = Site(directory), value_of("cart:7") + b"\n"  # the pipeline must remove only redis-cli's newline
+    node = site["n1"]
+    settings = "requirepass = '$PASSWORD'\nbind = '$HOST'\njournal-keep-bytes = 0\njournal-segment-bytes = '64kb'"
+    site.run("n1", f'echo "{settings}" > /etc/respkv/respkv.toml; systemctl start respkv')
+    node.write_keys()
+
+    def in_database_3(*args: str | bytes) -> object:
+        with node.connect() as client:
+            client.call("SELECT", "3")
+            return client.call(*args)
+
+    def is_trimmed() -> bool:
+        node.write_keys()
+        return not any(value in file.read_bytes() for file in node.root.glob("var/lib/respkv/journal/*.journal"))
+
+    in_database_3("MSET", "cart:7", value, "cart:8", "old")
+    site.follow("Backup")
+    in_database_3("SET", "cart:8", "new")
+    wait_until(is_trimmed, "the journal no longer has the value")
+    site.run("n1", "systemctl stop respkv")
+    flip_bit_in(node.root / "var/lib/private", value[2000:2100])
+    site.run("n1", "systemctl start respkv; until respkv health --url $HOST:6379; do sleep 1; done")
+    with pytest.raises(ClientError, match="corrupt on disk"):
+        in_database_3("GET", "cart:7")
+    output = site.run("any", "respkv status --url 10.0.0.1:6379 || echo exit status $?")
+    assert ('1 lost key ("cart:7" in database 3)' in output, output.endswith("exit status 1\n")) == (True, True)
+
+    site.follow("Lost keys")
+    assert in_database_3("MGET", "cart:7", "cart:8") == [value, b"new"]
+    assert "lost key" not in site.run("any", "respkv status --url 10.0.0.1:6379")
+    site.run("any", "respkv verify --url 10.0.0.1:6379")
+    node.check_keys()
+
+
 def running_version(site: Site) -> str:
     return site.run("n3", "redis-cli -h $HOST INFO server | grep respkv_version").strip().partition(":")[2]
 
@@ -266,6 +303,12 @@ def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
 def test_undo_a_flushall(tmp_path: Path) -> None:
     require("bash")
     run_isolated(undo_a_flushall, tmp_path)
+
+
+@pytest.mark.slow
+def test_restore_a_lost_key(tmp_path: Path) -> None:
+    require("bash", "redis-cli")
+    run_isolated(restore_a_lost_key, tmp_path)
 
 
 @pytest.mark.campaign

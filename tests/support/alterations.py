@@ -64,3 +64,14 @@ ALTERATIONS: dict[str, tuple[Callable[[Any], bytes], Edit]] = {
     "database 3": (lambda _: prefix_of(3) + b"other", replacing(b"value", b"wrong")),
     "script": (find_in(RECORDS_BUCKET, b"'script'"), replacing(b"'script'", b"'change'")),
 }
+
+
+def flip_bit_in(directory: Path, content: bytes) -> None:
+    """Corrupts `content` in each data file below `directory` that holds it. The node may be running."""
+    files = [file for file in directory.rglob("*") if file.suffix in (".data", ".sst") and file.is_file()]
+    found = [(file, at) for file in files if (at := file.read_bytes().find(content)) >= 0]
+    assert found
+    for file, at in found:
+        with file.open("r+b") as opened:
+            opened.seek(at)
+            opened.write(bytes([content[0] ^ 1]))
