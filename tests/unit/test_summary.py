@@ -77,6 +77,18 @@ def test_a_degraded_node_makes_the_cluster_unhealthy_and_rejected_writes_are_nam
     assert summary.warnings[0].startswith("writes to shard 0 are rejected")
 
 
+@pytest.mark.parametrize(("fields", "exit_status"), [({}, 0), ({"corrupt": "1"}, 1), ({"unreadable_keys": "1"}, 1)])
+def test_status_fails_for_a_corrupt_replica_without_lost_keys(
+    fields: dict[str, str], exit_status: int, shown: Any
+) -> None:
+    view = status(THREE, [shard(0, "n1 n2 n3")])
+    nodes = [responding("n1", view, "leader"), responding("n2", view, "follower"), responding("n3", view, "follower")]
+    nodes[1].shards[0] |= {"corrupt": "0", "unreadable_keys": "0", "lost_keys": "0"} | fields
+    text = " ".join(shown("status", nodes).split())
+    assert ("the replica of shard 0 on n2 is corrupt" in text, "lost key" in text) == (bool(fields), False)
+    assert main(["status"]) == exit_status
+
+
 def test_an_earlier_release_that_rejects_writes_counts_as_degraded() -> None:
     node = responding("n1", None, "leader")
     assert summarize([node]).healthy
