@@ -58,7 +58,7 @@ def break_metadata(sim: Sim, names: str) -> None:
         with edited(sim, name) as root:
             files = list(root.glob("shard-0/*/CURRENT")) or [min(root.glob("shard-0/*.data"))]
             with files[0].open("r+b") as file:
-                file.write(b"?")
+                file.write(b"?" * 112)  # an intact first frame would let Bitcask rebuild the file header
             for hint in root.glob("shard-0/*.hint"):
                 hint.unlink()
 
