@@ -9,6 +9,10 @@ class DestinationError(Exception):
     """The destination is unreachable, is full or refuses the request. The message is one line that names it."""
 
 
+class Refused(DestinationError):
+    """The request cannot succeed if it is repeated: it is denied, invalid or unsupported, or the bucket is missing."""
+
+
 class Missing(DestinationError):
     """The object does not exist."""
 
