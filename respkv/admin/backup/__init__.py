@@ -15,5 +15,5 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 | --- | --- |
 | The format | `objects`, `listing`, and `destination` with `directory`, `s3` and `opening` |
 | Writing | `archiver`, which runs `nodes`, `sequencer`, `bases` and `upkeep` |
-| Reading | `catalog`, `points`, `replay`, `restoring`, `target`, `verifying`, `times` |
+| Reading | `catalog`, `timelines`, `points`, `replay`, `restoring`, `target`, `verifying`, `times` |
 """

@@ -91,10 +91,24 @@ class Flush(msgspec.Struct, frozen=True):
     databases: tuple[int, ...] | None
 
 
+class Retention(msgspec.Struct, frozen=True):
+    """An archiver's retention period. If it has replaced a longer one, nothing expires before the time `from_us`."""
+
+    period_us: int
+    former_period_us: int = 0
+    from_us: int = 0
+
+
 class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
     """The header of a log object. No entry that matters before `until_us` is in a later object.
 
-    `base` is the `first_log` of the timeline's newest base copy, so that the loss of its index is noticed; 0 if none.
+    Attributes:
+        base: the `first_log` of the timeline's newest base copy, so that the loss of its index is noticed; 0 if none.
+        stored_us: the archiver's time of day.
+        heartbeat_us: the archiver stores the next object within this time if the cluster answers; 0 if it has stopped.
+        continues: the earlier timelines that this one continues, with the number of the last log object of each.
+
+    Version 0.3.0 does not write the fields that may be None.
     """
 
     history: str
@@ -102,6 +116,10 @@ class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
     cursors: dict[int, Cursor]
     flushes: tuple[Flush, ...] = ()
     base: int = 0
+    stored_us: int | None = None
+    heartbeat_us: int | None = None
+    continues: dict[int, int] | None = None
+    retention: Retention | None = None
 
 
 class LogEntry(msgspec.Struct, array_like=True, gc=False):
