@@ -24,10 +24,22 @@ ACCESS_KEY = "respkv-test-key"
 SECRET_KEY = "respkv-test-secret"
 
 
+def client_variables(port: int) -> dict[str, str]:
+    """Returns the environment of a client. It has static keys, so that no client looks for other credentials."""
+    return {
+        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+        "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
+        "AWS_REGION": "us-east-1",
+        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
+        "AWS_ENDPOINT_URL_S3": f"http://127.0.0.1:{port}",  # it overrides the other, so none may be inherited
+        "AWS_EC2_METADATA_DISABLED": "true",
+    }
+
+
 class SeaweedFS:
     """One server process with the bucket `BUCKET`. Its data and its log, `weed.log`, are in `directory`.
 
-    `variables` is the environment of a client. It has static keys, so that no client looks for other credentials.
+    `variables` is the environment of a client.
     """
 
     def __init__(self, directory: Path):
@@ -39,14 +51,7 @@ class SeaweedFS:
         self._ports = dict(zip(("master", "volume", "filer", "s3"), range(first, first + 4), strict=True))
         self._process = None
         self.port = self._ports["s3"]
-        self.variables = {
-            "AWS_ACCESS_KEY_ID": ACCESS_KEY,
-            "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
-            "AWS_REGION": "us-east-1",
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}",
-            "AWS_ENDPOINT_URL_S3": f"http://127.0.0.1:{self.port}",  # it overrides the other, so none may be inherited
-            "AWS_EC2_METADATA_DISABLED": "true",
-        }
+        self.variables = client_variables(self.port)
 
     def __enter__(self):
         self._directory.mkdir(parents=True, exist_ok=True)
