@@ -8,7 +8,7 @@ import pytest
 
 from respkv.control.repair import KeysRequest
 from respkv.peers.capabilities import Capabilities
-from respkv.raft.messages import ACK, SNAPSHOT_BEGIN
+from respkv.raft.messages import ACK, APPEND, SNAPSHOT_BEGIN
 from respkv.storage.unreadable import is_readable
 from tests.sim.cluster import Sim
 from tests.sim.corruption import corrupt, corrupt_value, files_with, settle, shard_field, store, value_of, wait_intact
@@ -206,12 +206,14 @@ def test_a_command_waits_until_the_entry_with_the_records_from_the_log_is_commit
 def test_the_log_is_searched_again_in_a_new_term():
     with Sim(3, read_cache_bytes=0, engine="bitcask") as sim:
         value = corrupt_everywhere_but_in_the_log(sim)
-        sim.kill("bc")
+        entries = sim.hold(APPEND)
         sim.send("a", "SET uncommitted 1")  # the repair has to wait for this entry
         sim.run(0.05)
-        sim.send("a", "GET key")
+        sim.act("a", lambda: is_readable(sim.replica("a").engine, b"key"))
+        sim.run_until(lambda: sim.replica("a").repair.keys.unreadable[b"key"].is_searched)
+        sim.kill("bc")
+        entries.discard()
         sim.run_until(lambda: not sim.replica("a").group.leader)
-        assert sim.events("replica_damaged", on="a")
         assert not sim.events("keys_rewritten")
         sim.start("b")
         assert sim.leader() == "a"
