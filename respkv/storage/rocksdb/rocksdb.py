@@ -22,7 +22,7 @@ from typing import Final, Self
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.storage import directory
 from respkv.storage.engine import PendingSync, Snapshot
-from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
+from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, ignore_damage
 from respkv.storage.record import CLEAR_FIELD, Columns, LargeRecord, pieces_of
 from respkv.storage.rocksdb import files, maintenance, rows, snapshot
 from respkv.storage.rocksdb.check import require_synced
@@ -52,6 +52,7 @@ class RocksDB(RocksDBReader):
     file and fails every compaction.
 
     Opening a database writes new files. On a full disk it is opened only for reading, and writes raise that `OSError`.
+    The same holds while a frozen view or a reader keeps the engine alive that a full disk has made the caller close.
 
     Raises `Locked`, `WrongEngine`, `NewerFormat`, `Damaged` or `OSError`.
     """
@@ -131,6 +132,9 @@ class RocksDB(RocksDBReader):
         )
         try:
             return open_database(create=not self._recorded_synced)
+        except Locked:  # by a cursor of this process, because it holds the directory's lock
+            self._fail_with(OSError(errno.ENOSPC, "the database cannot be reopened until a read has ended", str(store)))
+            return open_database(read_only=True)
         except OSError as error:
             if not is_out_of_space(error) or not (store / "CURRENT").exists():
                 raise

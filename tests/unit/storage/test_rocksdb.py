@@ -16,7 +16,7 @@ import pytest
 import rocksdict
 
 from respkv.fileio import checkedfile
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.storage.batch import Batch
 from respkv.storage.errors import Damaged, Failed, NewerFormat
 from respkv.storage.opening import check_directory, open_engine, refuse_newer, unsupported_settings
@@ -361,6 +361,23 @@ def test_a_database_on_a_full_disk_opens_for_reading(tmp_path: Path, monkeypatch
             put(engine, b"0second")
     with open_rocksdb(tmp_path) as engine:
         put(engine, b"0second")
+
+
+def test_a_database_that_a_frozen_view_keeps_alive_opens_for_reading(tmp_path: Path) -> None:
+    """A replica reopens its engine when a full disk has space again, whatever is still reading the old one."""
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0first")
+        view = engine.freeze(ALL)
+    with open_rocksdb(tmp_path) as engine:
+        assert b"0first" in engine
+        with pytest.raises(OSError, match="until a read has ended") as raised:
+            put(engine, b"0second")
+        assert is_out_of_space(raised.value)
+        assert [each.key for each in view] == [b"0first"]
+        view.close()
+    with open_rocksdb(tmp_path) as engine:
+        put(engine, b"0second")
+        assert engine.key_count(ALL) == 2
 
 
 def test_estimates_in_a_large_bucket_are_close(tmp_path: Path) -> None:
