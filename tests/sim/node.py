@@ -34,7 +34,7 @@ from tests.sim.invariants import Broken
 from tests.sim.loop import Loop, SimSyncer, Worker
 from tests.sim.peers import PING_S, SimPeers
 from tests.sim.replica import SimReplica
-from tests.sim.rocksdb_engine import without_flushes
+from tests.sim.rocksdb_engine import as_if_killed
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -293,7 +293,7 @@ class SimNode:
         self.world.ended(self)
 
     def _close_engines(self) -> None:
-        with without_flushes(self.disk.root) if self.has_rocksdb else nullcontext():
+        with as_if_killed(self.disk.root) if self.has_rocksdb else nullcontext():
             for cask in self.casks:
                 cask.failed = True
                 if self.has_rocksdb:

@@ -8,11 +8,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakSet
 
 from respkv.storage.rocksdb import database, files, maintenance
-from respkv.storage.rocksdb.database import Database
+from respkv.storage.rocksdb.database import Cursor, Database
 
 LEVEL_ZERO_FILES_MAX = 6  # as shipped
+
+_cursors: WeakSet[Cursor] = WeakSet()
 
 
 class InlineThread:
@@ -36,15 +39,22 @@ def seams(seeded_os: Any) -> list[tuple[Any, str, Any]]:
         if self.compacts and sum(file.level == 0 for file in self.table_files()) >= LEVEL_ZERO_FILES_MAX:
             self.compact(None, None)
 
+    def cursor(self: Database, *args: Any, **options: Any) -> Cursor:
+        opened = open_cursor(self, *args, **options)
+        _cursors.add(opened)
+        return opened
+
     def options(*args: Any) -> Any:
         made = make_options(*args)
         made.set_avoid_unnecessary_blocking_io(False)  # deletes obsolete files in the calling thread
         return made
 
-    initialize, flush_memtable, make_options = Database.__init__, Database.flush, database._options
+    initialize, flush_memtable, open_cursor = Database.__init__, Database.flush, Database.cursor
+    make_options = database._options
     return [
         (Database, "__init__", init),
         (Database, "flush", flush),
+        (Database, "cursor", cursor),
         (Database, "enable_compactions", lambda self: setattr(self, "compacts", True)),
         (database, "_options", options),
         (maintenance, "threading", SimpleNamespace(Thread=InlineThread)),
@@ -53,10 +63,12 @@ def seams(seeded_os: Any) -> list[tuple[Any, str, Any]]:
 
 
 @contextmanager
-def without_flushes(root: Path) -> Iterator[None]:
-    """Undoes the flushes of the databases below `root` that the block closes, since a killed process makes none."""
+def as_if_killed(root: Path) -> Iterator[None]:
+    """For a block that closes the databases below `root`: closes their cursors too, and undoes their final flushes."""
     stores = [current.parent for current in root.rglob("CURRENT")]
     sizes = {file: file.stat().st_size for store in stores for file in files.database_files(store)}
+    for cursor in [each for each in _cursors if each._database.path.is_relative_to(root)]:
+        cursor.close()
     yield
     for file in (file for store in stores for file in files.database_files(store)):
         if file not in sizes:
