@@ -10,11 +10,14 @@ from pathlib import Path
 
 import msgspec
 
+from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.keyspace.collections.missing_pages import missing_pages
 from respkv.keyspace.system import LAYOUT, PAGES_BUCKET, RECORDS_BUCKET
 from respkv.node.recovery.slot_state import open_data
 from respkv.shard.replica.quarantine import quarantine_files
+from respkv.shard.replica.repair import RECORDED_KEYS_MAX
+from respkv.shard.replica.store import UNREADABLE_NAME
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 from respkv.storage.rebuilding import rebuild_alone
@@ -64,16 +67,29 @@ def rebuild_if_corrupt(path: Path, disk: Disk) -> None:
         if _is_intact(engine):
             return
     quarantine_files(path, [file for file in path.rglob("*") if file.is_file()], disk, SYSTEM_CLOCK)
-    rebuild_alone(path, _mark_missing_pages, **LAYOUT, disk=disk)
+
+    def complete(old: Engine, new: Engine) -> None:
+        _mark_missing_pages(old, new)
+        checkedfile.write(path / UNREADABLE_NAME, _marked_keys(new), disk)  # so that the node reports them at once
+
+    rebuild_alone(path, complete, **LAYOUT, disk=disk)
 
 
 def _is_intact(engine: Engine) -> bool:
     try:
-        for job in filter(None, engine.verify()):
-            job()
+        _marked_keys(engine)
     except Damaged:
         return False
     return True
+
+
+def _marked_keys(engine: Engine) -> list[bytes]:
+    """Verifies all data, and returns the keys that have markers, as many as a replica records. Raises Damaged."""
+    found: list[Damaged] = []
+    engine.on_damage = found.append
+    for job in filter(None, engine.verify()):
+        job()
+    return sorted({each.key for each in found if each.key is not None})[:RECORDED_KEYS_MAX]
 
 
 def _mark_missing_pages(old: Engine, new: Engine) -> None:

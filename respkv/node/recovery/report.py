@@ -62,7 +62,7 @@ def warnings(plan: RecoveryPlan, survivors: Sequence[Survivor]) -> list[str]:
         has_majorities = False
         lines.append(
             f"shard {shard} is rebuilt from corrupt files, which stay in a quarantine: it gives up"
-            f" {counted(loss.dropped, 'key')} whose names are corrupt, and has {counted(loss.unreadable, 'lost key')}"
+            f" {counted(loss.dropped, 'key')} without a readable name, and has {counted(loss.unreadable, 'lost key')}"
             " that `respkv status` will name"
         )
     for shard in (each.id for each in plan.map.topology.live_shards):

@@ -43,7 +43,7 @@ log = structlog.get_logger()
 
 
 _CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is the index of its entry
-_UNREADABLE_NAME = "unreadable"
+UNREADABLE_NAME = "unreadable"
 _VERIFIED = "the other replicas have been verified"
 _NO_SPACE = f"a snapshot fits only in their place, and {_VERIFIED}"
 
@@ -266,15 +266,15 @@ class ReplicaStore:
 
     def read_unreadable(self) -> list[bytes]:
         """Returns the keys that `write_unreadable` has last recorded."""
-        return checkedfile.read(self.path / _UNREADABLE_NAME, list[bytes]) or []
+        return checkedfile.read(self.path / UNREADABLE_NAME, list[bytes]) or []
 
     def write_unreadable(self, keys: list[bytes]) -> None:
         """Records unreadable keys, so that their repair continues after a restart without a read of all files."""
         with suppress(OSError):  # they are found again when they are read
             if keys:
-                checkedfile.write(self.path / _UNREADABLE_NAME, keys, self._disk)
+                checkedfile.write(self.path / UNREADABLE_NAME, keys, self._disk)
             else:
-                self._disk.unlink(self.path / _UNREADABLE_NAME)
+                self._disk.unlink(self.path / UNREADABLE_NAME)
 
     def available_bytes(self) -> int:
         """The disk space that an incoming snapshot may use."""

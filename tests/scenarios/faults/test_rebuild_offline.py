@@ -13,7 +13,7 @@ from respkv.storage import directory
 from respkv.storage.engine import hash_of
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt, files_with, settle, value_of, wait_intact
+from tests.sim.corruption import corrupt, files_with, settle, shard_field, store, value_of, wait_intact
 from tests.sim.storage import SMALL_FILES, forget_history
 from tests.support.replies import error
 
@@ -74,6 +74,7 @@ def test_a_stopped_shard_returns_with_all_other_keys(nodes, capsys):
         dropped, unreadable = reported_loss(output)
         assert check.run(sim["a"].disk.root) == 0
         restart(sim)
+        sim.run_until(lambda: shard_field(sim, "a", "lost_keys") == unreadable)
         replies = {key: sim.call("a", ["GET", key]) for key in DATA.keys() - {NAME}}
         lost = [key for key, reply in replies.items() if reply != DATA[key]]
         assert all("corrupt on disk" in error(replies[key]) for key in lost)
@@ -143,13 +144,15 @@ def test_a_collection_with_a_dropped_page_becomes_a_lost_key():
     with cluster(1) as sim:
         client = sim.client("a")
         client.rpush("list", *(value_of(str(number))[:20] for number in range(2000)))
-        client.mset(DATA)
         settle(sim)
+        store(sim, [f"key:{number}" for number in range(30)])  # or the journal's files could supply the pages
         pages = [key for key in sim.replica("a").engine.keys_in(PAGES_BUCKET) if any(key[-4:])]
         corrupt_hash(sim, pages[len(pages) // 2])
         assert run_recover(sim) == 0
         restart(sim)
-        assert "corrupt on disk" in error(sim.call("a", "LRANGE list 0 -1"))
+        replies = [sim.call("a", ["LINDEX", "list", at]) for at in range(0, 2000, 4)]
+        assert any("corrupt on disk" in str(reply) for reply in replies)
+        assert sim.events("replica_rebuilding") == []
         assert not sim.replica("a").repair.replacement.is_required
         assert sim.call("a", "DEL list") == 1
         wait_intact(sim)
