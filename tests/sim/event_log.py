@@ -25,9 +25,13 @@ _KINDS = {
 
 
 class EventLog:
-    """Records events, and formats them only on demand."""
+    """Records events, and formats them only on demand.
 
-    def __init__(self, now: Callable[[], float]) -> None:
+    RocksDB writes times and random ids into its files. With that engine, the hash omits the content of messages.
+    """
+
+    def __init__(self, now: Callable[[], float], *, hashes_payloads: bool = True) -> None:
+        self._hashes_payloads = hashes_payloads
         self.trace = 0
         self.events = 0
         self.counts: Counter[str] = Counter()
@@ -44,6 +48,7 @@ class EventLog:
 
     def delivered(self, source: str, target: str, message: Any, payload: bytes) -> None:
         self._add(target, "<- " + source, message)
+        payload = payload if self._hashes_payloads else b""
         self.trace = crc32(payload, crc32(f"{self._now():.9f} {source}{target}".encode(), self.trace))
 
     def _add(self, node: str, what: str, detail: Any) -> None:

@@ -89,7 +89,7 @@ class World:
         self.slot_tables: dict[object, list[tuple[int, ...]]] = {}
         self.damaged: SimNode | None = None  # the node that has lost its data, until the cluster has recovered
         self.shrink_requested_at = -1  # the revision at the last request for fewer than three replicas
-        self.event_log = EventLog(lambda: self.now)
+        self.event_log = EventLog(lambda: self.now, hashes_payloads=not parameters.rocksdb_nodes)
         self.logs: list[dict[str, Any]] = []
         self.invariants = InvariantChecker(self)
         self.slot_ownership = SlotOwnership(self)
