@@ -36,7 +36,13 @@ def test_durations(text, seconds):
     assert parse_duration_us(text) == seconds * SECOND
 
 
-@pytest.mark.parametrize("text", ["", "7", "d", "-1s", "1h30", "1M", "1 month", "1e3s", "infs", "9" * 20 + "s"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("", "7", "d", "-1s", "1h30", "1e3s", "infs", "9" * 20 + "s", "1,5h", "1.2.3s", "1 2h"),
+        *("3M", "3mo", "1 month", "1y", "P3M", "1m15d", "1m 2w", "1h1h"),
+    ],
+)
 def test_a_malformed_duration_is_refused(text):
     with pytest.raises(ValueError, match="is not a duration"):
         parse_duration_us(text)
@@ -57,6 +63,13 @@ def test_a_malformed_duration_is_refused(text):
         ("2030-07-31 14:05:09", "2030-07-31 12:05:09"),
         ("2030-01-31", "2030-01-30 23:00:00"),
         ("2030-10-27T02:30+01:00", "2030-10-27 01:30:00"),
+        ("2030-01-31 UTC", "2030-01-31 00:00:00"),
+        ("2030-01-31 9:05", "2030-01-31 08:05:00"),
+        ("2030-01-31T14", "2030-01-31 13:00:00"),
+        ("2030-01-31_14:05:09,5", "2030-01-31 13:05:09.5"),
+        ("2030-01-31 14:05:00-05", "2030-01-31 19:05:00"),
+        ("2030-01-31T14:05:00.123456789Z", "2030-01-31 14:05:00.123456"),
+        ("20300131T140509Z", "2030-01-31 14:05:09"),
         ("14:05", "2030-01-31 13:05:00"),
         ("14:10:01", "2030-01-30 13:10:01"),
         ("13:05 UTC", "2030-01-31 13:05:00"),
@@ -76,6 +89,11 @@ def test_times(text, expected):
     ("text", "problem"),
     [
         *((text, "is not a time") for text in ("", "10m", "yesterday", "25:00", "2030-02-30", "2030-01-31 14:05 CET")),
+        *((f"2030-01-31 {text}", "is not a time") for text in ("14.05", "14,5", "14:05.30", "14.05.30", "14h05")),
+        *((f"2030-01-31_{text}", "is not a time") for text in ("14-05", "14-05-30", "14-0530", "14:05-10", "1405-10")),
+        *((f"2030-01-31{text}", "is not a time") for text in ("+01:00", "-05:00", " +01:00", "-14", "114:05", "T")),
+        *((f"14:05:00{text}", "is not a time") for text in (":30", "+01:75", "+20", "+01:00:30", " UTC+2", " PM")),
+        *((text, "is not a time") for text in ("2030-W05", "UTC", "+01:00", "14:05-10", "31.01.2030", "01/02/2030")),
         ("9999-12-31T23:59-12:00", "is not a time"),
         ("0001-01-01", "is not a time"),
         ("1405", "is not a Unix time"),
@@ -107,6 +125,12 @@ def test_a_time_of_day_is_refused_when_the_clocks_have_just_changed(now, problem
 def test_printed_times_and_json_numbers_are_exact():
     for time_us in range(NOW - 500, NOW + 500):
         assert parse_time_us(format_time(time_us), 0) == parse_time_us(repr(time_us / 1e6), 0) == time_us
+
+
+@pytest.mark.parametrize("age_s", [-2, 0, 605, 90000])
+def test_a_time_is_accepted_with_its_printed_age(age_s):
+    assert parse_time_us(format_with_age(NOW, NOW + age_s * SECOND), 0) == NOW
+    assert parse_duration_us(format_duration(abs(age_s) * SECOND)) == abs(age_s) * SECOND
 
 
 def test_formats():
