@@ -87,7 +87,7 @@ def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
     exit_on_signals()
     try:
         archive, catalog, point = _choose(request)
-        with creating(path, warn, replaces=replaces, is_private=request.scope.with_users) as output:
+        with creating(path, warn, replaces=replaces, is_private=True) as output:
             contents = _write(Restore(archive, catalog, point, request.scope, warn), SyncedWriter(output))
     except _FAILURES as error:
         return _failed(error)

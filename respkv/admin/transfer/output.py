@@ -22,12 +22,12 @@ _GZIP_LEVEL: Final = 6  # the default of the gzip program
 def creating(path: Path, warn: Callable[[str], None], *, replaces: bool, is_private: bool) -> Iterator[BinaryIO]:
     """Yields a stream whose content becomes the file `path` if the block succeeds. Raises OSError.
 
-    A name that ends in `.gz` selects gzip. With `replaces`, an existing file is replaced and its mode is kept. Only the
-    owner can read a file that `is_private`.
+    A name that ends in `.gz` selects gzip. Only the owner can read a new file. With `replaces`, an existing file is
+    replaced, and its mode is kept unless the content `is_private`.
     """
     final = path.resolve()  # a symbolic link keeps pointing to the backup
     with naming(path):
-        mode = stat.S_IMODE(final.stat().st_mode) if final.exists() else 0o666
+        mode = stat.S_IMODE(final.stat().st_mode) if final.exists() else 0o600
         partial, fd = _create_partial(final, mode & (0o600 if is_private else 0o666), warn)
         try:
             with open(fd, "wb") as output:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.backup import SyncedWriter
+from respkv.admin.transfer.output import creating
 from respkv.cli import transfer
 from respkv.config import ConfigError
 from tests.support.cluster import ROOT
@@ -65,6 +67,16 @@ def test_only_replace_overwrites_a_file_and_it_keeps_its_mode_and_links(tmp_path
         transfer.run_export(tmp_path, "unused", replaces=True)
     assert transfer.run_export(link, "unused", replaces=True) == 0
     assert (file.read_bytes(), file.stat().st_mode & 0o777, link.is_symlink()) == (CONTENT, 0o600, True)
+
+
+def test_only_the_owner_can_read_a_new_file_and_its_temporary_file(tmp_path: Path) -> None:
+    umask = os.umask(0)
+    try:
+        with creating(tmp_path / "dump.rdb", print, replaces=False, is_private=False):
+            modes = [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()]
+    finally:
+        os.umask(umask)
+    assert modes == [path.stat().st_mode & 0o777 for path in tmp_path.iterdir()] == [0o600]
 
 
 def test_a_file_that_appears_during_the_export_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
