@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import http.server
 import os
 import stat
 import subprocess
@@ -12,16 +11,20 @@ import threading
 import traceback
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 
-from respkv.admin.backup.destination import DestinationError, Exists, Missing
+from respkv.admin.backup.destination import DestinationError, Exists, Missing, Refused
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.opening import open_destination
+from respkv.admin.backup.s3 import S3Destination
 from respkv.system import platform
+from tests.support import s3_mock
+from tests.support.cluster import free_ports
 from tests.support.fault_disk import FaultDisk
-from tests.support.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedFS
+from tests.support.s3_mock import Error, S3Mock
+from tests.support.seaweedfs import ACCESS_KEY, BUCKET, SECRET_KEY, SeaweedFS
 
 LARGE = bytes(range(256)) * (32 << 12)  # 32 MiB
 
@@ -50,11 +53,24 @@ def server(shared_server, monkeypatch):
     return shared_server
 
 
-@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.campaign)])
+@pytest.fixture
+def store(monkeypatch):
+    with S3Mock() as mock:
+        for name, value in mock.variables.items():
+            monkeypatch.setenv(name, value)
+        yield mock
+
+
+def bucket(prefix="p", retry_s=10.0):
+    return S3Destination(BUCKET, prefix, retry_s=retry_s)
+
+
+@pytest.fixture(params=["directory", "mock", pytest.param("s3", marks=pytest.mark.campaign)])
 def location(request, tmp_path):
     if request.param == "directory":
         return str(tmp_path / "an archive")
-    return request.getfixturevalue("server").url(f"{uuid.uuid4().hex}/an archive")
+    server = request.getfixturevalue("store" if request.param == "mock" else "server")
+    return server.url(f"{uuid.uuid4().hex}/an archive")
 
 
 @pytest.fixture
@@ -62,23 +78,23 @@ def destination(location):
     return open_destination(location, creates=True)
 
 
-def failure(call, *arguments):
+def failure(call, *arguments, kind=DestinationError):
     """Returns the message of a call that must fail for another reason than a missing or an existing object."""
     with pytest.raises(DestinationError) as raised:
         call(*arguments)
-    assert raised.type is DestinationError
+    assert raised.type is kind
     assert "\n" not in str(raised.value)
     assert SECRET_KEY not in "".join(traceback.format_exception(raised.value))
     return str(raised.value)
 
 
-def failures(destination):
+def failures(destination, kind=DestinationError):
     """Calls every method at once, and returns the messages."""
     calls = [(destination.create, "a/new", data) for data in (b"", LARGE)]
     calls += [(destination.read, "a/b"), (destination.read, "a/b", 1), (destination.delete, "a/c")]
     calls += [(destination.sizes,)]
     with ThreadPoolExecutor(len(calls)) as pool:
-        messages = list(pool.map(lambda call: failure(*call), calls))
+        messages = list(pool.map(lambda call: failure(*call, kind=kind), calls))
     assert all(str(destination) in message for message in messages)
     return messages
 
@@ -86,7 +102,7 @@ def failures(destination):
 # -- every destination
 
 
-@pytest.mark.parametrize("data", [b"", b"abcdef", pytest.param(LARGE, marks=pytest.mark.slow)], ids=len)
+@pytest.mark.parametrize("data", [b"a", b"abcdef", pytest.param(LARGE, marks=pytest.mark.slow)], ids=len)
 def test_an_object_is_read_whole_or_up_to_a_limit(destination, location, data):
     destination.create("a/b/c", data)
     reopened = open_destination(location + "/")
@@ -96,6 +112,11 @@ def test_an_object_is_read_whole_or_up_to_a_limit(destination, location, data):
         read = reopened.read("a/b/c", limit)
         assert type(read) is bytes
         assert read == data[:limit]
+
+
+def test_an_empty_object_is_read(destination):
+    destination.create("a", b"")
+    assert destination.read("a") == destination.read("a", 10) == b""
 
 
 def test_an_object_is_never_replaced(destination):
@@ -161,7 +182,7 @@ def test_creating_deleting_and_listing_do_not_disturb_each_other(destination):
 
 @pytest.mark.slow
 def test_a_listing_has_more_objects_than_one_page_of_s3(destination):
-    sizes = {f"log/{number:04}": number % 7 for number in range(1100)}
+    sizes = {f"log/{number:04}": 1 + number % 7 for number in range(1100)}
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: destination.create(name, bytes(sizes[name])), sizes))
     assert destination.sizes() == sizes
@@ -188,6 +209,37 @@ def test_a_malformed_destination_is_refused(text, reason):
     with pytest.raises(ValueError, match=reason) as raised:
         open_destination(text)
     assert "hunter2" not in str(raised.value)
+
+
+REMOTE = ["backup@nas:/srv", "192.0.2.1:/export", "nas:backup", "nas:/backup", "[2001:db8::1]:/a", "backup@nas/srv"]
+REMOTE += ["key:hunter2@nas/a", r"\\nas\share", "192.0.2.1/export", "nas.local/backup", "bucket.s3.amazonaws.com/p"]
+REMOTE += ["s3//bucket/p", "s3;//bucket/p", "s3/bucket", " s3://bucket", "'s3://bucket'", "arn:aws:s3:::bucket"]
+
+
+@pytest.mark.parametrize("text", REMOTE)
+def test_a_name_of_another_machine_does_not_become_a_directory(tmp_path, monkeypatch, text):
+    monkeypatch.chdir(tmp_path)
+    for creates in (True, False):
+        with pytest.raises(ValueError, match=r"another machine.* put \./ before it") as raised:
+            open_destination(text, creates=creates)
+        assert "hunter2" not in str(raised.value)
+    assert not list(tmp_path.iterdir())
+
+    open_destination(f"./{text}", creates=True).create("archive", b"label")
+    assert open_destination(text).read("archive") == b"label"
+    with pytest.raises(ValueError, match="another machine"):
+        open_destination(text, creates=True)
+
+
+def test_a_share_with_forward_slashes_does_not_become_a_directory(tmp_path):
+    with pytest.raises(ValueError, match=r"another machine.* a single /"):
+        open_destination(f"/{tmp_path}/share", creates=True)
+
+
+@pytest.mark.parametrize("text", ["backup", "backup.old/a", "a/14:05", "a/b@c", "s3-copy", "v1.2", "a/example.com"])
+def test_an_ordinary_relative_path_is_a_directory(tmp_path, monkeypatch, text):
+    monkeypatch.chdir(tmp_path)
+    assert str(open_destination(text, creates=True)) == str(tmp_path / text)
 
 
 # -- directories
@@ -256,6 +308,37 @@ def test_empty_directories_are_removed_and_lost_and_found_is_ignored(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["lost+found"]
 
 
+def test_foreign_files_do_not_disturb_a_listing(tmp_path):
+    destination = open_destination(str(tmp_path))
+    destination.create("000001/log/1", b"x")
+    for directory in (tmp_path, tmp_path / "000001/log"):
+        (directory / os.fsdecode(b"\xff\n")).touch()
+        (directory / "loop").symlink_to("loop")
+        (directory / "up").symlink_to(".")
+        (directory / "dangling").symlink_to("nothing")
+        (directory / "private").mkdir(0)
+        os.mkfifo(directory / "pipe")
+    assert {name: size for name, size in destination.sizes().items() if size} == {"000001/log/1": 1}
+
+
+def test_a_directory_of_the_archive_may_be_a_link_but_not_an_unreadable_one(tmp_path):
+    open_destination(str(tmp_path / "other disk"), creates=True).create("log/1", b"x")
+    destination = open_destination(str(tmp_path / "a"), creates=True)
+    (tmp_path / "a/000001").symlink_to(tmp_path / "other disk")
+    assert destination.sizes() == {"000001/log/1": 1}
+    (tmp_path / "a/000002").symlink_to("000002")
+    assert "symbolic links" in failure(destination.sizes)
+
+
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EPERM, errno.EROFS])
+def test_a_directory_that_may_not_be_changed_refuses(tmp_path, number):
+    disk = FaultDisk()
+    disk.fail("create unlink", number)
+    destination = DirectoryDestination(tmp_path, disk=disk)
+    assert os.strerror(number) in failure(destination.create, "a", b"x", kind=Refused)
+    assert os.strerror(number) in failure(destination.delete, "a", kind=Refused)
+
+
 def test_hard_links_replace_a_missing_exclusive_rename(tmp_path, monkeypatch):
     monkeypatch.setattr(platform, "_libc", object)
     destination = open_destination(str(tmp_path))
@@ -293,81 +376,173 @@ def test_a_bad_aws_variable_is_named_before_any_request(monkeypatch, variables, 
             monkeypatch.delenv(f"AWS_{name}")
         else:
             monkeypatch.setenv(f"AWS_{name}", value)
-    assert reason in failure(open_destination, "s3://bucket")
+    assert reason in failure(open_destination, "s3://bucket", kind=Refused)
 
 
-@contextmanager
-def fake_store(monkeypatch, answer):
-    """Yields a destination whose server answers each request with the status and body of `answer(request)`."""
-
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def respond(self):
-            self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            status, body = answer(self)
-            with suppress(OSError):
-                self.send_response(status)
-                self.send_header("ETag", '"1"')
-                self.send_header("Content-Length", str(len(body)))
-                self.end_headers()
-                self.wfile.write(body)
-
-        do_GET = do_HEAD = do_PUT = do_DELETE = respond  # noqa: N815
-
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as fake:
-        threading.Thread(target=fake.serve_forever, args=(0.01,)).start()
-        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{fake.server_port}")
-        try:
-            yield open_destination("s3://bucket/prefix")
-        finally:
-            fake.shutdown()
+@pytest.mark.parametrize("fault", s3_mock.TRANSIENT, ids=lambda fault: getattr(fault, "code", fault))
+def test_every_request_survives_a_transient_fault(store, fault):
+    destination = bucket()
+    assert destination.sizes() == {}
+    for call, arguments, expected in [
+        (destination.create, ("a", b"data"), None),
+        (destination.create, ("large", LARGE[: 1 << 20]), None),
+        (destination.read, ("a",), b"data"),
+        (destination.read, ("a", 2), b"da"),
+        (destination.delete, ("large",), None),
+        (destination.sizes, (), {"a": 4}),
+    ]:
+        store.fail_next(fault, fault, fault)
+        assert call(*arguments) == expected
+    assert store.objects == {"p/a": b"data"}
+    assert {request.method for request in store.requests} <= {"PUT", "HEAD", "GET", "DELETE", "LIST"}
 
 
-def test_a_store_that_ignores_the_condition_is_refused(monkeypatch):
-    with fake_store(monkeypatch, lambda _: (200, b"")) as destination:
-        assert "ignores If-None-Match" in failure(destination.create, "a", b"")
+@pytest.mark.parametrize("fault", [s3_mock.LOST_RESPONSE, s3_mock.SLOW_DOWN, s3_mock.CONFLICT], ids=str)
+def test_a_repeated_upload_does_not_take_another_writers_object_for_its_own(store, fault):
+    store.objects["p/a"] = b"theirs"
+    store.fail_next(fault)
+    with pytest.raises(Exists):
+        bucket().create("a", b"ours")
+    assert store.objects == {"p/a": b"theirs"}
 
 
-@pytest.mark.slow
-def test_an_error_does_not_repeat_the_response(monkeypatch):
-    body = f"<Error><Code>ExpiredToken</Code>\n<Token-0>{SECRET_KEY}</Token-0></Error>".encode()
-    with fake_store(monkeypatch, lambda _: (400, body)) as destination:
-        assert all("400 Bad Request (ExpiredToken): renew" in message for message in failures(destination))
+def test_retries_end_with_the_explanation_of_the_store(store):
+    store.fault = lambda _: s3_mock.SLOW_DOWN
+    explanation = "503 Service Unavailable (SlowDown: Please reduce your request rate.)"
+    assert all(explanation in message for message in failures(bucket(retry_s=0.2)))
+
+
+def test_an_endpoint_that_never_answered_gets_a_part_of_the_retry_time(store, monkeypatch):
+    store.fail_next(*[s3_mock.RESET] * 10)
+    assert "no answer from http://127.0.0.1" in failure(bucket(retry_s=4).sizes)
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"http://127.0.0.1:{free_ports(1)}")
+    assert "Connection refused" in failure(bucket(retry_s=4).sizes)
+
+
+def test_a_store_that_has_answered_gets_the_whole_retry_time(store):
+    destination = bucket()
+    destination.sizes()
+    store.fail_next(*[s3_mock.RESET] * 8)
+    assert destination.sizes() == {}
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [
+        (Error(403, "AccessDenied", "An explicit\ndeny in <policy>"), "(AccessDenied: An explicit deny in <policy>)"),
+        (Error(404, "NoSuchBucket"), "(NoSuchBucket): create the bucket"),
+        (Error(400, "KMS.DisabledException", "The key is disabled."), "(KMS.DisabledException: The key is disabled.)"),
+        (Error(405, ""), "answered 405 Method Not Allowed"),
+        (Error(301, "PermanentRedirect"), "check AWS_REGION"),
+    ],
+)
+def test_a_request_that_cannot_succeed_is_refused_at_once(store, error, reason):
+    store.fault = lambda _: error
+    messages = failures(bucket(), Refused)
+    assert all(reason in message for message in messages), messages
+    assert sum(request.method != "HEAD" for request in store.requests) == len(messages)
+
+
+def test_an_error_repeats_no_credentials(store):
+    token = "Ab0+/" * 40
+    explanation = f"{ACCESS_KEY} {SECRET_KEY} {token} /a?X-Amz-Signature=hunter2 \x1b[2J is bad"
+    store.fault = lambda _: Error(400, "ExpiredToken", explanation, "<Token-0>hunter2</Token-0>")
+    for message in failures(bucket(), Refused):
+        assert "(ExpiredToken: *** *** *** /a*** [2J is bad): renew" in message
+        assert "hunter2" not in message
+
+
+def test_a_store_without_conditional_writes_is_refused(store):
+    store.fault = lambda request: request.headers.__delitem__("If-None-Match")
+    assert "ignores If-None-Match" in failure(bucket().create, "a", b"", kind=Refused)
+    assert not store.objects
+    store.fault = lambda _: Error(501, "NotImplemented")
+    assert "must support conditional writes" in failure(bucket().create, "a", b"", kind=Refused)
+
+
+def test_a_bucket_with_object_lock_gets_checksums(store):
+    required = Error(400, "InvalidRequest", "Content-MD5 OR x-amz-checksum- HTTP header is required")
+    store.fault = lambda request: None if "x-amz-checksum-sha256" in request.headers else required
+    bucket().create("a", b"data")
+    assert not store.faults
+
+
+@pytest.mark.parametrize(
+    "error", [Error(400, "InvalidArgument", "Unsupported header 'x-amz-checksum-sha256'"), Error(501, "NotImplemented")]
+)
+def test_a_store_that_rejects_checksums_gets_none(store, error):
+    store.fault = lambda request: error if "x-amz-checksum-sha256" in request.headers else None
+    destination = bucket()
+    destination.create("a", b"1")
+    destination.create("b", b"2")
+    assert (store.objects, len(store.faults)) == ({"p/a": b"1", "p/b": b"2"}, 1)
+
+
+@pytest.mark.parametrize("prefix", ["", "a b/c+é"])
+@pytest.mark.parametrize(
+    "foreign", ["/x", "log//x", "log/2//x", "log/./x", "z/..", "log/2\x01", "\0", "log/2/", "log/9/"]
+)
+def test_a_foreign_key_does_not_disturb_a_listing(store, prefix, foreign):
+    store.page_size = 2
+    own = {f"log/{number}": number for number in range(1, 6)}
+    folder = f"{prefix}/" if prefix else ""
+    store.objects = {folder + name: bytes(size) for name, size in (own | {foreign: 0}).items()}
+    destination = bucket(prefix)
+    assert destination.sizes() == destination.sizes() == own
+
+
+@pytest.mark.parametrize("foreign", [{}, {"p//x": b""}], ids=["plain", "foreign key"])
+def test_a_long_listing_continues_after_each_failure(store, foreign):
+    own = {f"{number:04}": 1 for number in range(9500)}
+    store.objects = {f"p/{name}": b"x" for name in own} | foreign
+    faults = iter(s3_mock.TRANSIENT * 2)
+    store.fault = lambda _: None if len(store.requests) % 3 else next(faults)
+    assert bucket().sizes() == own
+    assert len(store.requests) < 20
+
+
+@pytest.mark.campaign
+def test_a_server_accepts_the_signature_of_a_listing_with_foreign_keys(server):
+    destination = bucket(f"{uuid.uuid4().hex}/a b")
+    own = {f"log/{number:04}": 1 for number in range(1100)}
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda name: destination.create(name, b"x"), own))
+    destination._has_malformed_keys = True  # SeaweedFS would normalize such a key
+    assert destination.sizes() == own
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_slow_upload_continues_only_while_the_store_answers_probes(monkeypatch, hangs):
+def test_a_slow_upload_continues_only_while_the_store_answers_probes(store, hangs):
     uploading, ended = threading.Event(), threading.Event()
 
-    def answer(request):
-        if request.command == "PUT" and not uploading.is_set():
+    def delay(request):
+        if request.method == "PUT" and not uploading.is_set():
             uploading.set()
             ended.wait(None if hangs else 35)
-            return 200, b""
-        if hangs and uploading.is_set():
+        elif hangs and uploading.is_set():
             ended.wait()
-        return 412 if request.command == "PUT" else 404, b""
 
-    with fake_store(monkeypatch, answer) as destination:
-        try:
-            if hangs:
-                assert "timed out" in failure(destination.create, "a", LARGE)
-            else:
-                destination.create("a", LARGE)
-        finally:
-            ended.set()
+    store.fault = delay
+    try:
+        if hangs:
+            assert "timed out" in failure(bucket(retry_s=0).create, "a", LARGE)
+        else:
+            bucket(retry_s=0).create("a", LARGE)
+    finally:
+        ended.set()
 
 
 @pytest.mark.campaign
 def test_a_wrong_key_is_reported(server, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY + "-wrong")
-    assert all("check AWS_SECRET_ACCESS_KEY" in message for message in failures(open_destination(server.url("a"))))
+    assert all("check AWS_SECRET_ACCESS_KEY" in message for message in failures(bucket(), Refused))
 
 
 @pytest.mark.campaign
 @pytest.mark.usefixtures("server")
 def test_a_missing_bucket_is_not_a_missing_object():
-    messages = failures(open_destination("s3://no-such-bucket/a", creates=True))
+    messages = failures(open_destination("s3://no-such-bucket/a", creates=True), Refused)
     assert all("the bucket" in message for message in messages), messages
 
 
@@ -376,7 +551,7 @@ def test_a_missing_bucket_is_not_a_missing_object():
     ("fault", "repair", "reason"), [("stop", "start", "refused"), ("pause", "resume", "timed out")]
 )
 def test_an_unavailable_server_is_reported_and_is_used_again_when_it_returns(server, fault, repair, reason):
-    destination = open_destination(server.url(fault))
+    destination = bucket(fault, retry_s=1)
     destination.create("a/b", b"before")
     getattr(server, fault)()
     try:

@@ -13,7 +13,7 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 
 | Part | Modules |
 | --- | --- |
-| The format | `objects`, `listing`, and `destination` with `directory`, `s3` and `opening` |
+| The format | `objects`, `listing`, and `destination` with `directory`, `opening`, `s3` and `s3_*` |
 | Writing | `archiver`, which runs `nodes`, `sequencer`, `bases` and `upkeep` |
 | Reading | `catalog`, `timelines`, `points`, `replay`, `restoring`, `target`, `verifying`, `times` |
 """

@@ -38,7 +38,7 @@ class Destination(Protocol):
         """Returns an object, or at most its first `limit` bytes. Raises `Missing` and `Unreadable`."""
 
     def sizes(self) -> dict[str, int]:
-        """Returns the size of every object, by name."""
+        """Returns the size of every object, by name. It may omit those that are empty or not part of an archive."""
 
     def delete(self, name: str) -> None:
         """Deletes an object, if it exists."""

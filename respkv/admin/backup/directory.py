@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import secrets
 import time
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from respkv.admin.backup.destination import DestinationError, Exists, Missing, Unreadable
+from respkv.admin.backup.destination import DestinationError, Exists, Missing, Refused, Unreadable
 from respkv.fileio.disk import Disk
 from respkv.system import platform
 
@@ -22,6 +23,8 @@ _TEMPORARY_PREFIX: Final = ".respkv-tmp-"
 _ABANDONED_AFTER_S: Final = 3600
 _PUBLISH_ATTEMPTS: Final = 100
 _DAMAGE: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
+_REFUSALS: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
+_ARCHIVE_DIRECTORY: Final = re.compile(r"[0-9]{6}(?:/log|/base(?:/[0-9]{12})?)?")
 
 
 class DirectoryDestination:
@@ -39,7 +42,7 @@ class DirectoryDestination:
                         directory.mkdir(0o700, exist_ok=True)
                         self._disk.sync_dir(directory.parent)
             except OSError as error:
-                raise DestinationError(f"cannot create {self}: {error.strerror}") from error
+                raise _translated(error, f"cannot create {self}") from error
         with self._attempting("open the directory"):
             pass
 
@@ -99,7 +102,7 @@ class DirectoryDestination:
             self._check_root()
             yield
         except OSError as error:
-            raise DestinationError(f"{self}: cannot {action}: {error.strerror}") from error
+            raise _translated(error, f"{self}: cannot {action}") from error
 
     def _check_root(self) -> None:
         if not self._root.is_dir():
@@ -137,14 +140,19 @@ class DirectoryDestination:
     def _walk(self, prefix: str) -> Iterator[tuple[str, int]]:
         with suppress(FileNotFoundError, NotADirectoryError), os.scandir(self._root / prefix) as entries:
             for entry in entries:
-                # NFS renames a deleted file to .nfsXXXX while it is open.
-                if entry.name == "lost+found" or entry.name.startswith((_TEMPORARY_PREFIX, ".nfs")):
+                # Hidden names are temporary files, deleted files that NFS keeps open, and snapshots of file servers.
+                if entry.name == "lost+found" or entry.name.startswith("."):
                     continue
-                if entry.is_dir():
-                    yield from self._walk(f"{prefix}{entry.name}/")
+                name = prefix + entry.name
+                if _ARCHIVE_DIRECTORY.fullmatch(name):  # an error here must not pass for missing objects
+                    yield from self._walk(f"{name}/")
+                elif entry.is_dir(follow_symlinks=False):
+                    with suppress(OSError):
+                        yield from self._walk(f"{name}/")
                 else:
-                    with suppress(FileNotFoundError):
-                        yield prefix + entry.name, entry.stat().st_size
+                    with suppress(OSError if entry.is_symlink() else FileNotFoundError):
+                        if entry.is_file():
+                            yield name, entry.stat().st_size
 
     def _sweep(self) -> None:
         """Periodically removes the temporary files of killed writers. A recent file may belong to a live writer."""
@@ -155,3 +163,7 @@ class DirectoryDestination:
             with suppress(OSError):
                 if time.time() - path.stat().st_mtime > _ABANDONED_AFTER_S:
                     self._disk.unlink(path)
+
+
+def _translated(error: OSError, problem: str) -> DestinationError:
+    return (Refused if error.errno in _REFUSALS else DestinationError)(f"{problem}: {error.strerror}")

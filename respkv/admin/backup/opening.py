@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Final
 
 from respkv.admin.backup.destination import Destination, DestinationError
 from respkv.admin.backup.directory import DirectoryDestination
+from respkv.admin.backup.objects import LABEL
 
-_URL: Final = re.compile(r"([a-z][a-z0-9+.-]*):/|(s3):", re.IGNORECASE)
+_URL: Final = re.compile(r"([a-z][a-z0-9+.-]*)://|(s3):", re.IGNORECASE)
+_REMOTE: Final = re.compile(
+    r"""
+    [^/]*[:@]                                       # nas:backup, user@nas/srv
+    | \\ | //[^/]                                   # a Windows share
+    | \w+;?// | s3[/\\]                             # a mistyped URL
+    | (?: [0-9]+(?:\.[0-9]+){3} | [\w.-]+\.(?:com|net|org|io|local|lan|internal) ) (?:/|$)  # a URL without a scheme
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _USAGE: Final = "give a directory or s3://BUCKET/PREFIX"
 
@@ -26,6 +37,13 @@ def open_destination(text: str, *, creates: bool = False) -> Destination:
         if (scheme := (url[1] or url[2]).lower()) != "s3":
             raise ValueError(f"{scheme}:// is not supported as a destination: {_USAGE}")
         return _open_s3(*_parse_s3(text))
+    # An archive that is in such a directory stays readable, but its owner must learn that it is not remote.
+    if _REMOTE.match(text) and (creates or not os.path.isfile(f"{text}/{LABEL}")):  # noqa: PTH113 - never raises
+        local = "begin it with a single /" if text.startswith("/") else "put ./ before it"
+        raise ValueError(
+            "the destination looks like another machine or a URL: write s3://BUCKET/PREFIX, or mount the remote file "
+            f"system and give that directory; if a local directory has this name, {local}"
+        )
     try:
         root = Path(text).expanduser()
     except RuntimeError:
