@@ -50,7 +50,7 @@ def describe_periods(periods: list[Period]) -> Iterator[str]:
         bases = f"{len(period.bases)} base cop{'y' if len(period.bases) == 1 else 'ies'}"
         yield f"  timeline {period.timeline}{history}: {_span(period.from_us, period.until_us)}"
         yield (
-            f"    {bases} ({human_bytes(_base_bytes(period))}), "
+            f"    {bases} ({human_bytes(period.base_bytes)}), "
             f"{counted(len(period.logs), 'log object')} ({human_bytes(_log_bytes(period))})"
         )
 
@@ -59,12 +59,8 @@ def _span(from_us: int, until_us: int) -> str:
     return f"{format_time(from_us)} to {format_time(until_us)} ({format_duration(until_us - from_us)})"
 
 
-def _base_bytes(period: Period) -> int:
-    return sum(sum(base.folder.sizes.values()) for base in period.bases)
-
-
 def _log_bytes(period: Period) -> int:
-    return sum(log.size for log, _ in period.logs)
+    return sum(log.size for log in period.log_objects)
 
 
 def _gaps(periods: list[Period]) -> Iterator[tuple[int, int]]:
@@ -109,7 +105,7 @@ def _as_data(catalog: Catalog, periods: list[Period], now_us: int) -> dict[str, 
                 "from": period.from_us / 1e6,
                 "until": period.until_us / 1e6,
                 "base_copies": len(period.bases),
-                "base_bytes": _base_bytes(period),
+                "base_bytes": period.base_bytes,
                 "log_objects": len(period.logs),
                 "log_bytes": _log_bytes(period),
             }

@@ -132,7 +132,7 @@ def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
     """Reads the catalog, and chooses and prints the point."""
     archive = Archive(destination_of(request.destination))
     with progress(f"reading {archive.destination}"):
-        catalog = Catalog.read(archive)
+        catalog = Catalog(archive)
     try:
         if request.before_flush:
             point = _before_flush(catalog, request)
@@ -154,8 +154,6 @@ def _before_flush(catalog: Catalog, request: Request) -> Point:
         say(f"the newest flush was at {when}")
     else:
         say(f"the newest {burst.flush_count} flushes were within a second of each other; the first was at {when}")
-    if count := burst.earlier_count:
-        say(f"the archive has {count} earlier flush{'es' * (count > 1)}; see `respkv backup list`, and use --at")
     return burst.point
 
 

@@ -31,7 +31,7 @@ from tests.bench.applications import (
     choose_cpu_rows,
     choose_workloads,
 )
-from tests.bench.backup import BackupBench
+from tests.bench.backup import BackupBench, choosing_table
 from tests.bench.collections import KINDS
 from tests.bench.driver import DriverError, Load, find_driver
 from tests.bench.peers import REPOSITORY
@@ -408,7 +408,7 @@ def measure_scaling(
 @app.command(name="backup")
 def measure_backup(
     *,
-    only: Literal["log", "restore", "memory"] | None = None,
+    only: Literal["log", "restore", "memory", "choosing"] | None = None,
     nodes: Literal[1, 3] = 1,
     rounds: PositiveInt = 4,
     seconds: PositiveFloat = 2.0,
@@ -443,6 +443,8 @@ def measure_backup(
                 printed.append(bench.restore_table(keys))
             if only in (None, "memory"):
                 printed.append(bench.memory_table(mib))
+            if only in (None, "choosing"):
+                printed.append(choosing_table())
         except (PeerError, ServerError, DriverError) as error:
             bench.problems.add(f"the benchmark stopped: {error}")
     return _print_tables(printed, facts, bench.problems)

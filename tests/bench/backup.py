@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import count, pairwise
@@ -17,8 +17,10 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+from respkv.admin.backup import points
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.destination import DestinationError
+from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.opening import open_destination
 from respkv.admin.backup.replay import Replay
@@ -31,6 +33,7 @@ from tests.bench.runs import Bench
 from tests.bench.sharding import format_spread, format_verdict, hash_tags, markdown, ratios
 from tests.bench.wire import HOST, ask
 from tests.support.cluster import environment
+from tests.support.synthetic_archive import DAY_S, END_US, SECOND, synthetic_archive
 
 SLOWDOWN_MAX = 0.10
 REPLAY_RATIO_MIN = 5.0
@@ -40,6 +43,7 @@ LARGE_VALUE_BYTES = 1000
 FOLLOWED_RATE = 5000.0  # SETs per second while the memory is measured
 WAIT_S = 900.0
 MIB = 1 << 20
+LATENCY_S = 0.03  # of a request to S3
 _RESPKV = (sys.executable, "-m", "respkv")
 
 
@@ -289,6 +293,28 @@ class BackupBench:
         return markdown(title, [*columns, f"At most {GROWTH_MIB_MAX} MiB more"], rows)
 
 
+def choosing_table(latency_s: float = LATENCY_S) -> str:
+    """Measures the choice of a point in the synthetic archives of a busy day and week."""
+    choices: dict[str, Callable[[Archive], object]] = {
+        "The listing alone": Listing.of,
+        "The newest point": lambda archive: points.newest_point(Catalog(archive), None, print),
+        "`--at` 12 hours ago": lambda archive: points.point_at(Catalog(archive), END_US - DAY_S * SECOND // 2, None),
+        "The flush of an hour ago": lambda archive: points.before_flush(Catalog(archive), None, None, 0, print),
+        "All headers, as `list` does": Catalog.read,
+    }
+    rows = {title: [title] for title in choices}
+    for days in (1, 7):
+        destination = synthetic_archive(days)
+        destination.latency_s = latency_s
+        for title, choose in choices.items():
+            destination.requests.clear()
+            began = time.monotonic()
+            choose(Archive(destination))
+            rows[title] += [f"{len(destination.requests):,}", f"{time.monotonic() - began:.2f}"]
+    columns = ["Choice", "A day: requests", "Seconds", "A week: requests", "Seconds"]
+    return markdown(f"Choosing a point, with {1000 * latency_s:g} ms per request", columns, list(rows.values()))
+
+
 def _url(target: Target) -> str:
     return f"redis://{HOST}:{target.port}"
 
@@ -306,5 +332,5 @@ def _cost_cells(found: _Rounds) -> list[str]:
 
 
 def _archiver_cells(found: _Rounds, archiver: _Archiver) -> list[str]:
-    log_bytes = sum(log.size for log, _ in archiver.period().logs)
+    log_bytes = sum(log.size for log in archiver.period().log_objects)
     return [f"{median(found.archiver_cpu):.2f}", f"{archiver.lag_s():.1f}", f"{log_bytes / found.writes:.0f}"]

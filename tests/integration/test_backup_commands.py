@@ -457,7 +457,7 @@ def test_verify_tolerates_deletions(copy):
 @one_engine
 def test_the_trial_restore_tolerates_the_deletion_of_its_base_copy(copy):
     outdated = Catalog.read(archive_at(copy))
-    del outdated.bases[1:]
+    del outdated.listing.bases[1:]
     apply_retention(copy)
     assert trial_restore(archive_at(copy), outdated, Mock(), Mock())[1].key_count == 24
 
@@ -526,7 +526,7 @@ def test_undo_a_flushall_while_the_archiver_runs(cli, url, target, tmp_path):
         assert "--keep-existing" in cli("restore", path, "--before-flush", "--url", url, status=1)
         wait_until(lambda: time.time() * 1000 > expire_ms, "the key has expired")
         output = cli("restore", path, "--before-flush", "--url", url, "--keep-existing")
-        for part in ("newest 2 flushes", "1 earlier flush;", "1 key copied, 1 existing key kept", "2 keys left out"):
+        for part in ("newest 2 flushes", "1 key copied, 1 existing key kept", "2 keys left out"):
             assert part in output
         assert target.mget("old", "both", "brief") == [b"1", b"2", None]
         cli("backup", "verify", path)

@@ -43,12 +43,7 @@ class Replay:
         self._base = base = period.base_for(time_us)
         self._shards = set(base.contents.shards)
         self._next_log = 0  # the number of the first log object that has not been fetched
-        self._logs: list[LogObject] = []
-        for log, header in period.logs:
-            if log.last >= base.folder.first_log:
-                self._logs.append(log)
-                if header.until_us >= time_us:
-                    break
+        self._logs = period.logs_for(base, time_us)
         self.total = base.contents.stored_bytes + 2 * sum(log.size for log in self._logs)
 
     def fetch(self) -> None:

@@ -126,12 +126,11 @@ class Restore:
         """Finds a way to the same point that does not need the object. Raises `NotRestorable`."""
         (period, time_us), is_new = self._point, bad.name not in self._catalog.bad
         self._catalog.bad[bad.name] = bad
-        periods = self._catalog.periods()
-        remaining = [each for each in periods if each.timeline == period.timeline and time_us in each]
-        if not remaining or not is_new:
-            raise NotRestorable(f"{format_time(time_us)} cannot be restored, because {bad}", periods)
+        remaining = self._catalog.period_with(period.timeline, time_us)
+        if remaining is None or not is_new:
+            raise NotRestorable(f"{format_time(time_us)} cannot be restored, because {bad}", self._catalog.periods())
         self._warn(f"{bad}; the same point is restored without it")
-        self._point = Point(remaining[-1], time_us)
+        self._point = Point(remaining, time_us)
 
     def _begin(self, output: Output, first_shard: Machine) -> Writer:
         if self._scope.with_users:

@@ -40,10 +40,10 @@ def newest(archive, timeline=None):
 
 
 def flush(archive, database=None, timeline=None, now_s=0):
-    """Returns the point, the numbers of flushes in the series and before it, and the warnings."""
+    """Returns the point, the number of flushes in the series, and the warnings."""
     warnings = []
     found = before_flush(Catalog.read(archive), database, timeline, now_s * SECOND, warnings.append)
-    return found.point.time_us / SECOND, found.flush_count, found.earlier_count, *warnings
+    return found.point.time_us / SECOND, found.flush_count, *warnings
 
 
 def test_the_newest_point_is_the_last_written_even_if_the_clock_went_back(archive):
@@ -90,12 +90,12 @@ def test_a_time_needs_exactly_one_timeline(archive):
 
 def test_flushes_within_a_second_of_each_other_count_as_one(archive):
     write_timeline(archive, 1, 10, 30, [(12, None), (20, None), (20.9, None), (21.8, None)])
-    assert flush(archive) == (20, 3, 1)
+    assert flush(archive) == (20, 3)
 
 
 def test_only_flushes_of_the_selected_database_count(archive):
     write_timeline(archive, 1, 10, 30, [(12, None), (15, (1, 2)), (20, (3,))])
-    assert [flush(archive, database) for database in (None, 0, 2)] == [(20, 1, 2), (12, 1, 0), (15, 1, 1)]
+    assert [flush(archive, database) for database in (None, 0, 2)] == [(20, 1), (12, 1), (15, 1)]
 
 
 def test_without_a_flush_nothing_is_chosen(archive):
@@ -110,14 +110,14 @@ def test_an_older_flush_does_not_stand_in_for_one_that_cannot_be_preceded(archiv
     write_timeline(archive, 2, 40, 50, [(time_s, None) for time_s in times])
     with pytest.raises(NotRestorable, match=r"the newest flush, at .* is outside"):
         flush(archive)
-    assert flush(archive, timeline=1) == (15, 1, 0)
+    assert flush(archive, timeline=1) == (15, 1)
 
 
 def test_a_warning_says_that_a_later_flush_may_be_unknown(archive):
     write_timeline(archive, 1, 10, 30, [(15, None)])
-    assert "the log ends at 1970-01-01 00:00:30.000000 UTC, so it may lack" in flush(archive, now_s=34)[3]
+    assert "the log ends at 1970-01-01 00:00:30.000000 UTC, so it may lack" in flush(archive, now_s=34)[2]
     write_timeline(archive, 2, 40, 50)
-    assert "the log has a gap at 1970-01-01 00:00:30.000000 UTC" in flush(archive)[3]
+    assert "the log has a gap at 1970-01-01 00:00:30.000000 UTC" in flush(archive)[2]
 
 
 def test_list_shows_gaps_histories_and_the_newest_of_many_flushes(archive, tmp_path, capsys):
