@@ -6,6 +6,7 @@ replica then differs from the others at the same index, so it must become its sh
 
 from __future__ import annotations
 
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -77,19 +78,16 @@ def rebuild_if_corrupt(path: Path, disk: Disk) -> None:
 
 def _is_intact(engine: Engine) -> bool:
     try:
-        _marked_keys(engine)
+        for job in filter(None, engine.verify()):
+            job()
     except Damaged:
         return False
     return True
 
 
 def _marked_keys(engine: Engine) -> list[bytes]:
-    """Verifies all data, and returns the keys that have markers, as many as a replica records. Raises Damaged."""
-    found: list[Damaged] = []
-    engine.on_damage = found.append
-    for job in filter(None, engine.verify()):
-        job()
-    return sorted({each.key for each in found if each.key is not None})[:RECORDED_KEYS_MAX]
+    """Returns the keys that have markers, as many as a replica records."""
+    return sorted(islice((each.key for each in engine.export() if each.type == MARKER), RECORDED_KEYS_MAX))
 
 
 def _mark_missing_pages(old: Engine, new: Engine) -> None:
