@@ -9,8 +9,10 @@ from typing import Any, Final
 
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.destination import DestinationError
+from respkv.admin.backup.flushes import flushes_of
 from respkv.admin.backup.objects import Archive, ArchiveError, Flush
-from respkv.admin.backup.points import flushes_of
+from respkv.admin.backup.points import describe_without_base, later_without_base, newest_periods
+from respkv.admin.backup.timelines import Timeline
 from respkv.admin.backup.times import format_duration, format_time, format_with_age
 from respkv.cli.backup import destination_of
 from respkv.cli.output import print_error, say
@@ -23,16 +25,18 @@ _FLUSHES_SHOWN: Final = 20
 def run(destination: str, *, as_json: bool) -> int:
     try:
         catalog = Catalog.read(Archive(destination_of(destination)))
+        periods = catalog.periods()
+        without_base = later_without_base(catalog, periods[-1]) if periods else []
     except (ArchiveError, DestinationError) as error:
         print_error(error)
         return 1
-    periods, now_us = catalog.periods(), time.time_ns() // 1000
+    now_us = time.time_ns() // 1000
     if as_json:
-        print(json.dumps(_as_data(catalog, periods, now_us), indent=2))
+        print(json.dumps(_as_data(catalog, periods, without_base, now_us), indent=2))
     else:
         say(*describe_periods(periods), *_describe_gaps(periods), *_describe_flushes(catalog, periods))
         if periods:
-            say(f"newest point: {format_with_age(periods[-1].until_us, now_us)}")
+            say(*_describe_newest(periods, now_us), *map(describe_without_base, without_base))
         report_bad_objects(catalog)
     return int(bool(catalog.bad) or not periods)
 
@@ -53,6 +57,20 @@ def describe_periods(periods: list[Period]) -> Iterator[str]:
             f"    {bases} ({human_bytes(period.base_bytes)}), "
             f"{counted(len(period.logs), 'log object')} ({human_bytes(_log_bytes(period))})"
         )
+        earlier = sorted({other.timeline for other in periods if other.timeline < period.timeline})
+        for verb, is_continued in (("continues", True), ("does not continue", False)):
+            if numbers := [str(number) for number in earlier if (number in period.continues) == is_continued]:
+                yield f"    {verb} timeline{'s' * (len(numbers) > 1)} {', '.join(numbers)}"
+
+
+def _describe_newest(periods: list[Period], now_us: int) -> list[str]:
+    newest = newest_periods(periods)
+    if len(newest) == 1:
+        return [f"newest point: {format_with_age(newest[0].until_us, now_us)}"]
+    return [
+        "the newest point is ambiguous, so a restore needs --timeline:",
+        *(f"  timeline {period.timeline} ends at {format_with_age(period.until_us, now_us)}" for period in newest),
+    ]
 
 
 def _span(from_us: int, until_us: int) -> str:
@@ -96,12 +114,14 @@ def _describe_flushes(catalog: Catalog, periods: list[Period]) -> Iterator[str]:
         yield f"  {format_time(flush.time_us)}  {', '.join(parts)}"
 
 
-def _as_data(catalog: Catalog, periods: list[Period], now_us: int) -> dict[str, Any]:
+def _as_data(catalog: Catalog, periods: list[Period], without_base: list[Timeline], now_us: int) -> dict[str, Any]:
+    newest = newest_periods(periods)
     return {
         "periods": [
             {
                 "timeline": period.timeline,
                 "history": period.history,
+                "continues": period.continues,
                 "from": period.from_us / 1e6,
                 "until": period.until_us / 1e6,
                 "base_copies": len(period.bases),
@@ -121,6 +141,10 @@ def _as_data(catalog: Catalog, periods: list[Period], now_us: int) -> dict[str, 
             }
             for timeline, flush in flushes_of(catalog)
         ],
-        "newest_age_seconds": (now_us - periods[-1].until_us) / 1e6 if periods else None,
+        "newest_age_seconds": (now_us - newest[0].until_us) / 1e6 if len(newest) == 1 else None,
+        "newest_timelines": [period.timeline for period in newest],
+        "timelines_without_base": [
+            {"timeline": each.number, "until": each.header.until_us / 1e6} for each in without_base
+        ],
         "bad_objects": [{"name": name, "problem": str(catalog.bad[name])} for name in sorted(catalog.bad)],
     }

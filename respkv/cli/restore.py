@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from respkv.admin.backup import points, restoring
+from respkv.admin.backup import flushes, points, restoring
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.objects import Archive, ArchiveError
@@ -18,7 +18,7 @@ from respkv.admin.backup.points import NotRestorable, Point
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
 from respkv.admin.backup.target import check_target
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
-from respkv.admin.backup.verifying import check_objects, trial_restore
+from respkv.admin.backup.verifying import check_objects, trial_restore, trial_timelines
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.backup import SyncedWriter
 from respkv.admin.transfer.evictions import failing_on_eviction
@@ -130,13 +130,16 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
 
 def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
     """Reads the catalog, and chooses and prints the point."""
-    archive = Archive(destination_of(request.destination))
+    archive, started_us = Archive(destination_of(request.destination)), _now_us()
     with progress(f"reading {archive.destination}"):
         catalog = Catalog(archive)
     try:
         if request.before_flush:
-            point = _before_flush(catalog, request)
+            point = _before_flush(catalog, request, started_us)
         elif request.at_us is not None:
+            if request.at_us <= started_us:
+                with progress("waiting for the archiver"):
+                    points.wait_for_time(catalog, request.at_us, request.timeline)
             point = points.point_at(catalog, request.at_us, request.timeline)
         else:
             point = points.newest_point(catalog, request.timeline, warn)
@@ -147,8 +150,9 @@ def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
     return archive, catalog, point
 
 
-def _before_flush(catalog: Catalog, request: Request) -> Point:
-    burst = points.before_flush(catalog, request.scope.database, request.timeline, _now_us(), warn)
+def _before_flush(catalog: Catalog, request: Request, started_us: int) -> Point:
+    with progress("waiting for the archiver"):
+        burst = flushes.before_flush(catalog, request.scope.database, request.timeline, started_us)
     when = format_time(burst.point.time_us)
     if burst.flush_count == 1:
         say(f"the newest flush was at {when}")
@@ -181,9 +185,11 @@ def run_verify(destination: str) -> int:
         say(f"{counted(len(sizes), 'object')} checked ({human_bytes(sum(sizes.values()))}), {len(catalog.bad)} bad")
         report_bad_objects(catalog)
         say(*describe_periods(catalog.periods()))
-        with progress("restoring as a trial") as on_progress:
-            point, contents = trial_restore(archive, catalog, on_progress, warn)
+        for timeline in trial_timelines(catalog):
+            with progress("restoring as a trial") as on_progress:
+                point, contents = trial_restore(archive, catalog, on_progress, warn, timeline)
+            which = format_with_age(point.time_us, _now_us()) + ("" if timeline is None else f", timeline {timeline}")
+            say(f"trial restore of {which}: {counted(contents.key_count, 'key')}")
     except _FAILURES as error:
         return _failed(error)
-    say(f"trial restore of {format_with_age(point.time_us, _now_us())}: {counted(contents.key_count, 'key')}")
     return int(bool(catalog.bad))

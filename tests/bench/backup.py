@@ -17,7 +17,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from respkv.admin.backup import points
+from respkv.admin.backup import flushes, points
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.listing import Listing
@@ -299,7 +299,7 @@ def choosing_table(latency_s: float = LATENCY_S) -> str:
         "The listing alone": Listing.of,
         "The newest point": lambda archive: points.newest_point(Catalog(archive), None, print),
         "`--at` 12 hours ago": lambda archive: points.point_at(Catalog(archive), END_US - DAY_S * SECOND // 2, None),
-        "The flush of an hour ago": lambda archive: points.before_flush(Catalog(archive), None, None, 0, print),
+        "The flush of an hour ago": lambda archive: flushes.last_archived_burst(Catalog(archive), None, None),
         "All headers, as `list` does": Catalog.read,
     }
     rows = {title: [title] for title in choices}

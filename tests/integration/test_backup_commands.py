@@ -225,9 +225,10 @@ def test_a_point_from_the_log_holds_all_types(source, cli, url, file):
 def test_the_time_that_list_shows_for_a_flush_restores_the_state_before_it(source, cli, file):
     (line,) = (line for line in cli("backup", "list", source.path).splitlines() if "FLUSHDB of database 3" in line)
     shown = line.strip().partition("  ")[0]
-    for choice in (("--at", shown), ("--before-flush", "--timeline", 1)):
-        assert f"as of {shown}" in cli("restore", source.path, *choice, "--database", 3, "--to", file, "--replace")
-        assert keys_in(file) == {"3/doomed"}
+    refusal = cli("restore", source.path, "--before-flush", "--timeline", 1, "--to", file, status=1)
+    assert f"replace --before-flush with --at '{shown}'" in refusal  # the archiver is stopped
+    assert f"as of {shown}" in cli("restore", source.path, "--at", shown, "--database", 3, "--to", file)
+    assert keys_in(file) == {"3/doomed"}
     (flush,) = json.loads(cli("backup", "list", source.path, "--json"))["flushes"]
     after = f"{flush['time'] + 1e-6:.6f}"
     assert "no selected key" in cli("restore", source.path, "--at", after, "--database", 3, "--to", file, "--replace")
@@ -543,14 +544,42 @@ def test_a_restore_brings_back_search_indexes(cli, url, target, tmp_path, file):
         target.execute_command("FT.ALIASADD alias index")
         target.hset("doc:1", "tag", "a")
         target.flushall()
-        wait_until_archived(path)
-    target.execute_command("FT.CREATE index SCHEMA other TAG")
-    assert "another search index" in cli("restore", path, "--before-flush", "--url", url, status=1)
-    target.execute_command("FT.DROPINDEX index")
-    cli("restore", path, "--before-flush", "--url", url)
-    assert (target.ft("alias").info()["index_name"], target.keys()) == ("index", [b"doc:1"])
-    cli("restore", path, "--before-flush", "--to", file, "--match", "doc:*")
+        target.execute_command("FT.CREATE index SCHEMA other TAG")
+        assert "another search index" in cli("restore", path, "--before-flush", "--url", url, status=1)
+        target.execute_command("FT.DROPINDEX index")
+        cli("restore", path, "--before-flush", "--url", url)
+        assert (target.ft("alias").info()["index_name"], target.keys()) == ("index", [b"doc:1"])
+        cli("restore", path, "--before-flush", "--to", file, "--match", "doc:*")
     assert keys_in(file) == {"0/doc:1"}
+
+
+def test_a_flush_that_the_archiver_has_missed_is_not_replaced_by_an_older_one(cli, url, target, tmp_path, file):
+    path = tmp_path / "archive"
+    with archiver(path, url):
+        wait_until_archived(path)
+        target.set("older", 1)
+        target.flushall()
+        wait_until_archived(path)
+    time.sleep(1.1)  # flushes within a second count as one
+    target.set("newer", 1)
+    target.flushall()
+    assert "may lack the newest flush" in cli("restore", path, "--before-flush", "--to", file, status=1)
+    with archiver(path, url):
+        wait_until_archived(path)
+        cli("restore", path, "--before-flush", "--to", file)
+        assert keys_in(file) == {"0/newer"}
+        cli("restore", path, "--at", f"{time.time():.3f}", "--to", file, "--replace")  # waits for the next heartbeat
+
+
+@one_engine
+def test_verify_restores_each_timeline_that_no_other_continues(copy, cli, file):
+    archive = archive_at(copy)
+    for name in archive.destination.sizes().keys() - {LABEL}:
+        header, body = archive.read(name, object)
+        archive.write(name.replace("000001/", "000002/", 1), header, body)
+    assert "does not continue timeline 1" in cli("restore", copy, "--to", file, status=1)
+    output = cli("backup", "verify", copy)
+    assert all(f"timeline {number}: 24 keys" in output for number in (1, 2))
 
 
 def test_sigterm_stops_an_archiver_whose_destination_hangs(url, tmp_path):

@@ -28,6 +28,7 @@ from respkv.admin.backup.objects import (
     index_name,
     log_name,
 )
+from respkv.admin.backup.timelines import Timeline, read_timelines
 
 _READS_IN_FLIGHT: Final = 16
 _LISTINGS_MAX: Final = 3
@@ -70,6 +71,7 @@ class Period:
             it, and may raise `Outdated`.
         log_objects: those of `logs`, without their headers.
         base_bytes: the stored size of `bases`.
+        continues: the timelines that its timeline continues.
     """
 
     timeline: int
@@ -80,6 +82,7 @@ class Period:
     logs: Sequence[tuple[LogObject, LogHeader]]
     log_objects: list[LogObject]
     base_bytes: int
+    continues: list[int]
 
     def __contains__(self, time_us: int) -> bool:
         return self.from_us <= time_us <= self.until_us
@@ -122,6 +125,7 @@ class Catalog:
         self._bases: dict[str, Base] = {}  # by the name of the index
         self._holes: dict[str, BadObject] = {}  # the part of `bad` that the listing shows
         self._absent: set[str] = set()  # the objects that a read has missed once
+        self._timelines: dict[int, Timeline] | None = None
         self.refresh()
         self._check_label()
 
@@ -129,8 +133,12 @@ class Catalog:
     def read(cls, archive: Archive) -> Catalog:
         """Returns a catalog that has read every header."""
         catalog = cls(archive)
-        catalog.query(lambda: catalog._load([*catalog.listing.logs, *catalog._folders()]))
+        catalog.query(catalog._load_all)
         return catalog
+
+    def _load_all(self) -> None:
+        self._periods()  # first, because reading the timelines can renew the listing
+        self._load([*self.listing.logs, *self._folders()])
 
     @property
     def bases(self) -> list[Base]:
@@ -153,6 +161,7 @@ class Catalog:
             self.bad = {name: bad for name, bad in self.bad.items() if bad is not before.get(name)} | self._holes
             if self._holes.keys() <= before.keys():
                 break
+        self._timelines = None
         bases = ((folder, self._bases.get(folder.index_name)) for folder in self.listing.bases)
         self._bases = {folder.index_name: base for folder, base in bases if base and base.folder == folder}
 
@@ -245,20 +254,35 @@ class Catalog:
 
     # -- periods
 
+    def timelines(self) -> dict[int, Timeline]:
+        """Returns the timelines by number, including those without a restorable period."""
+        listings_left = _LISTINGS_MAX
+        while self._timelines is None:
+            try:
+                self._timelines = read_timelines(self.archive, self.listing)
+            except Missing:
+                if not (listings_left := listings_left - 1):
+                    raise
+                self.refresh()
+        return self._timelines
+
     def periods(self) -> list[Period]:
         """Returns the restorable periods, ordered by timeline and then by time. Those of two timelines can overlap."""
         return self.query(self._periods)
 
     def _periods(self) -> list[Period]:
+        logs = self.listing.logs
+        timelines = self.timelines() if logs and logs[0].timeline != logs[-1].timeline else {}
         folders, found = self._folders(), []
         for series in consecutive([log for log in self.listing.logs if log.name not in self.bad]):
             if followed := [folder for folder in folders if is_followed_by(folder, series)]:
                 found.append((series, followed))
         ends = [folder for _, followed in found for folder in followed[:1] + followed[1:][-1:]]
         self._load([*(series[-1] for series, _ in found), *ends])  # concurrently
-        return [period for series, followed in found if (period := self._period(series, followed)) is not None]
+        periods = (self._period(series, followed, timelines.get(series[0].timeline)) for series, followed in found)
+        return [period for period in periods if period is not None]
 
-    def _period(self, series: list[LogObject], folders: list[BaseFolder]) -> Period | None:
+    def _period(self, series: list[LogObject], folders: list[BaseFolder], timeline: Timeline | None) -> Period | None:
         end = self.header(series[-1])
         while folders and self._base(folders[-1]).contents.from_us > end.until_us:
             folders = folders[:-1]
@@ -274,6 +298,7 @@ class Catalog:
             logs=_OnDemand(logs, lambda log: (log, self.header(log))),
             log_objects=logs,
             base_bytes=sum(sum(folder.sizes.values()) for folder in folders),
+            continues=sorted(timeline.continues) if timeline else [],
         )
 
     def period_with(self, timeline: int, time_us: int) -> Period | None:

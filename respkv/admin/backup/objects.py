@@ -106,6 +106,7 @@ class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
         base: the `first_log` of the timeline's newest base copy, so that the loss of its index is noticed; 0 if none.
         stored_us: the archiver's time of day.
         heartbeat_us: the archiver stores the next object within this time if the cluster answers; 0 if it has stopped.
+        is_caught_up: whether the archiver has read every log to its end since it stored the previous object.
         continues: the earlier timelines that this one continues, with the number of the last log object of each.
 
     Version 0.3.0 does not write the fields that may be None.
@@ -118,6 +119,7 @@ class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
     base: int = 0
     stored_us: int | None = None
     heartbeat_us: int | None = None
+    is_caught_up: bool | None = None
     continues: dict[int, int] | None = None
     retention: Retention | None = None
 

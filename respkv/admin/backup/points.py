@@ -1,19 +1,24 @@
-"""Chooses the point of a restore: the newest, a given time, or the one before a flush."""
+"""Chooses the point of a restore: the newest, or a given time.
+
+The newest point is *ambiguous* if the archive has two restorable timelines that no other one continues, as when a copy
+of the cluster has been archived too. Their numbers do not say which one the operator means.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from respkv.admin.backup.catalog import Catalog, Period
-from respkv.admin.backup.listing import LogObject
-from respkv.admin.backup.objects import LABEL, ArchiveError, Flush, LogHeader
+from respkv.admin.backup.objects import LABEL, ArchiveError
+from respkv.admin.backup.timelines import Timeline, wait_for_growth
 from respkv.admin.backup.times import format_time
 
 Warn = Callable[[str], None]
+Sleep = Callable[[float], None]
 
-_BURST_US: Final = 10**6  # a cluster client sends one FLUSHALL to each node
-_STALE_US: Final = 3 * 10**6
+_WAITS_MAX: Final = 6  # each for a newer log object
 
 
 class NotRestorable(ArchiveError):
@@ -31,11 +36,10 @@ class Point(NamedTuple):
     time_us: int
 
 
-class FlushBurst(NamedTuple):
-    """The point before `flush_count` flushes in quick succession."""
-
-    point: Point
-    flush_count: int
+def point_in(period: Period, time_us: int) -> Point:
+    """Reads the headers by which a restore finds its objects. Call it in `Catalog.query`, which avoids a bad one."""
+    period.logs_for(period.base_for(time_us), time_us)
+    return Point(period, time_us)
 
 
 def _periods(catalog: Catalog, timeline: int | None) -> list[Period]:
@@ -48,87 +52,99 @@ def _periods(catalog: Catalog, timeline: int | None) -> list[Period]:
     raise NotRestorable(f"timeline {timeline} has no restorable period", periods)
 
 
-def _point(catalog: Catalog, period: Period, time_us: int) -> Point:
-    """Reads the headers by which a restore finds its objects, so that a bad one is known before the point is chosen."""
-    period.logs_for(period.base_for(time_us), time_us)
-    return Point(period, time_us)
+def newest_periods(periods: list[Period]) -> list[Period]:
+    """Returns the last period of each timeline that none of `periods` continues."""
+    continued = {number for period in periods for number in period.continues}
+    return list({period.timeline: period for period in periods if period.timeline not in continued}.values())
+
+
+def newest_period(catalog: Catalog, timeline: int | None) -> Period:
+    """Returns the period with the newest point. Raises `NotRestorable`, also if that is ambiguous."""
+    *others, last = newest_periods(_periods(catalog, timeline))
+    if others:
+        raise NotRestorable(
+            f"the newest point is ambiguous, because {_not_continued(last, others)}; choose one with --timeline",
+            catalog.periods(),
+        )
+    return last
+
+
+def _not_continued(period: Period, others: list[Period]) -> str:
+    numbers = " or ".join(map(str, sorted({other.timeline for other in others})))
+    return f"timeline {period.timeline} does not continue timeline {numbers}"
 
 
 def newest_point(catalog: Catalog, timeline: int | None, warn: Warn) -> Point:
-    """Returns the end of the period that was written last. Raises `NotRestorable`."""
-
-    def find() -> Point:
-        period = _periods(catalog, timeline)[-1]
-        return _point(catalog, period, period.until_us)
-
-    point = catalog.query(find)
+    """Returns the end of `newest_period`, and warns if the archive has later objects. Raises `NotRestorable`."""
+    point = catalog.query(lambda: point_in(period := newest_period(catalog, timeline), period.until_us))
     last_name, prefix = point.period.log_objects[-1].name, "0" if timeline is None else f"{timeline:06}/"
     if later := sorted(name for name in catalog.bad if name > last_name and name.startswith(prefix)):
         warn(f"later points cannot be restored, because {catalog.bad[later[0]]}")
+    for each in later_without_base(catalog, point.period):
+        if timeline is None or timeline in each.continues:
+            warn(f"later points cannot be restored, because {describe_without_base(each)}")
     return point
 
 
+def later_without_base(catalog: Catalog, period: Period) -> list[Timeline]:
+    """Returns the timelines that began or ended after `period`, and have no restorable period."""
+    if not (others := {log.timeline for log in catalog.listing.logs} - {each.timeline for each in catalog.periods()}):
+        return []
+    return [
+        each
+        for number, each in catalog.timelines().items()
+        if number in others
+        and number not in period.continues
+        and (number > period.timeline or each.header.until_us > period.until_us)
+    ]
+
+
+def describe_without_base(timeline: Timeline) -> str:
+    return (
+        f"timeline {timeline.number} reaches {format_time(timeline.header.until_us)}, but has no usable base copy yet"
+    )
+
+
 def point_at(catalog: Catalog, time_us: int, timeline: int | None) -> Point:
-    """Raises `NotRestorable` unless exactly one timeline covers `time_us`."""
-    return catalog.query(lambda: _point_at(catalog, time_us, timeline))
+    """Raises `NotRestorable` unless exactly one timeline covers `time_us`, and that continues the earlier ones."""
+
+    def find() -> Point:
+        periods, when = _periods(catalog, timeline), format_time(time_us)
+        covering = [period for period in periods if time_us in period]
+        if not covering:
+            where = "" if timeline is None else f" of timeline {timeline}"
+            raise NotRestorable(f"{when} is outside the restorable periods{where}", catalog.periods())
+        if len({period.timeline for period in covering}) > 1:
+            raise NotRestorable(f"several timelines cover {when}; choose one with --timeline", covering)
+        chosen = covering[-1]
+        lineage = newest_periods([period for period in periods if period.timeline <= chosen.timeline])
+        if others := lineage[:-1]:
+            raise NotRestorable(
+                f"{when} may belong to a copy of the cluster, because {_not_continued(chosen, others)}; "
+                f"confirm it with --timeline {chosen.timeline}",
+                periods,
+            )
+        return point_in(chosen, time_us)
+
+    return catalog.query(find)
 
 
-def _point_at(catalog: Catalog, time_us: int, timeline: int | None) -> Point:
-    covering = [period for period in _periods(catalog, timeline) if time_us in period]
-    if not covering:
-        where = "" if timeline is None else f" of timeline {timeline}"
-        raise NotRestorable(f"{format_time(time_us)} is outside the restorable periods{where}", catalog.periods())
-    if len({period.timeline for period in covering}) > 1:
-        raise NotRestorable(f"several timelines cover {format_time(time_us)}; choose one with --timeline", covering)
-    return _point(catalog, covering[-1], time_us)
-
-
-def flushes_of(catalog: Catalog) -> list[tuple[int, Flush]]:
-    """Returns the flushes of the headers that were read, restorable or not, with their timelines, oldest first."""
-    headers = ((log, catalog.headers[log]) for log in catalog.listing.logs if log in catalog.headers)
-    found = [(log.timeline, flush) for log, header in headers for flush in header.flushes]
-    return sorted(found, key=lambda each: (each[0], each[1].time_us))
-
-
-def _last_burst(logs: Iterable[tuple[LogObject, LogHeader]], database: int | None) -> list[int]:
-    """Returns the times of the newest flush of `database` and of those just before it. `logs` are newest first."""
-    times: list[int] = []
-    count = 0
-    for _, header in logs:
-        # A shard can be ahead of `until_us`, but no entry of this or an earlier object is later than all cursors.
-        latest_us = max([header.until_us, *(cursor.time_us for cursor in header.cursors.values())])
-        found = [
-            each.time_us for each in header.flushes if each.databases is None or database in (None, *each.databases)
-        ]
-        if found:
-            times = sorted(times + found, reverse=True)
-            count = next((at for at in range(1, len(times)) if times[at - 1] - times[at] > _BURST_US), len(times))
-        if count and latest_us < times[count - 1] - _BURST_US:
-            break
-    return times[:count]
-
-
-def before_flush(catalog: Catalog, database: int | None, timeline: int | None, now_us: int, warn: Warn) -> FlushBurst:
-    """Finds the newest flush of `database`, and those just before it. Raises `NotRestorable`."""
-    burst = catalog.query(lambda: _before_flush(catalog, database, timeline))
-    period = burst.point.period
-    has_gap = period.log_objects[-1] != catalog.listing.logs[-1]
-    if timeline is None and (has_gap or period.until_us < now_us - _STALE_US):
-        problem = "has a gap" if has_gap else "ends"
-        warn(f"the log {problem} at {format_time(period.until_us)}, so it may lack a later flush")
-    return burst
-
-
-def _before_flush(catalog: Catalog, database: int | None, timeline: int | None) -> FlushBurst:
+def wait_for_time(catalog: Catalog, time_us: int, timeline: int | None, sleep: Sleep = time.sleep) -> None:
+    """Gives a running archiver a few heartbeats to store a time that has just passed. Raises `NotRestorable`."""
     periods = _periods(catalog, timeline)
-    for number in sorted({log.timeline for log in catalog.listing.logs}, reverse=True):
-        if timeline in (None, number) and (times := _last_burst(catalog.newest_first(number), database)):
-            break
-    else:
-        of_database = "" if database is None else f" of database {database}"
-        raise NotRestorable(f"no flush{of_database} is archived; choose a time with --at", catalog.periods())
-    period = next((each for each in periods if each.timeline == number and times[-1] in each), None)
-    if period is None:
-        reason = f"the newest flush, at {format_time(times[-1])}, is outside the restorable periods"
-        raise NotRestorable(f"{reason}; choose a time with --at", catalog.periods())
-    return FlushBurst(_point(catalog, period, times[-1]), len(times))
+    if not any(time_us in period for period in periods):
+        behind = [period.timeline for period in newest_periods(periods) if period.until_us < time_us]
+        for each in follow(catalog, behind, sleep):
+            if each.header.until_us >= time_us:
+                break
+
+
+def follow(catalog: Catalog, numbers: Collection[int], sleep: Sleep) -> Iterator[Timeline]:
+    """Yields one of the timelines whenever it has grown, a few times at most, and updates `catalog` for that."""
+    for _ in range(_WAITS_MAX):
+        watched = [each for each in catalog.timelines().values() if each.number in numbers]
+        if (grown := wait_for_growth(catalog.archive, watched, sleep)) is None:
+            return
+        catalog.refresh()
+        if (current := catalog.timelines().get(grown.number)) is not None:
+            yield current

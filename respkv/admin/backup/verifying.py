@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -13,7 +14,7 @@ from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, BadObject, BaseIndex
-from respkv.admin.backup.points import NotRestorable, Point, Warn, newest_point
+from respkv.admin.backup.points import NotRestorable, Point, Warn, newest_periods, newest_point
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
 from respkv.admin.transfer.copying import OnProgress
 
@@ -50,11 +51,19 @@ def check_objects(archive: Archive, on_progress: OnProgress) -> tuple[Catalog, d
             return catalog, sizes
 
 
-def trial_restore(archive: Archive, catalog: Catalog, on_progress: OnProgress, warn: Warn) -> tuple[Point, Contents]:
+def trial_timelines(catalog: Catalog) -> Sequence[int | None]:
+    """Returns the timelines to restore: each that has a newest point if that is ambiguous, and otherwise None."""
+    numbers = [period.timeline for period in newest_periods(catalog.periods())]
+    return numbers if len(numbers) > 1 else [None]
+
+
+def trial_restore(
+    archive: Archive, catalog: Catalog, on_progress: OnProgress, warn: Warn, timeline: int | None = None
+) -> tuple[Point, Contents]:
     """Restores the newest point, and keeps nothing. Raises `ArchiveError` and `DestinationError`."""
     tries_left = _PASSES_MAX
     while True:
-        point, known = newest_point(catalog, None, warn), dict(catalog.bad)
+        point, known = newest_point(catalog, timeline, warn), dict(catalog.bad)
         try:
             with Path(os.devnull).open("wb") as nowhere:
                 return point, Restore(archive, catalog, point, RestoreScope(), warn).write(nowhere, on_progress)

@@ -7,9 +7,10 @@ from random import Random
 import pytest
 
 from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.flushes import last_archived_burst
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, BadObject, index_name, log_name
-from respkv.admin.backup.points import NotRestorable, before_flush, newest_point, point_at
+from respkv.admin.backup.points import NotRestorable, newest_point, point_at
 from respkv.admin.backup.replay import Replay
 from tests.support.synthetic_archive import DAY_S, END_US, FLUSH_US, SECOND, CountingDestination, synthetic_archive
 
@@ -38,7 +39,7 @@ def needed(period, time_us):
     [
         (lambda catalog: newest_point(catalog, None, pytest.fail), END_US, 12, 0),
         (lambda catalog: point_at(catalog, NOON_US, None), NOON_US, 22, 5),  # a binary search among 7 times as many
-        (lambda catalog: before_flush(catalog, None, None, 0, pytest.fail).point, FLUSH_US, 80, 5),
+        (lambda catalog: last_archived_burst(catalog, None, None).point, FLUSH_US, 80, 5),
     ],
     ids=["newest", "at", "before_flush"],
 )
