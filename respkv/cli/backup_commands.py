@@ -138,7 +138,7 @@ def restore(
     before_flush: Annotated[
         bool, Parameter(negative="", help="Restore the state before the newest FLUSHALL or FLUSHDB.")
     ] = False,
-    timeline: Annotated[int | None, Parameter(help="The timeline, if several cover the time.")] = None,
+    timeline: Annotated[int | None, Parameter(help="The timeline, if several could be meant.")] = None,
     to: Annotated[str | None, Parameter(help="The RDB file to write. A name that ends in .gz selects gzip.")] = None,
     url: Annotated[str | None, Parameter(help=_URL)] = None,
     database: Annotated[int | None, Parameter(help="Restore only this database.")] = None,
