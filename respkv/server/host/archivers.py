@@ -6,7 +6,7 @@ The reports say how old the backup is, and which Raft entries the replicas shoul
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -37,7 +37,7 @@ _FIRST_INDEX: Final = 1  # the base of a log that was never trimmed
 
 @dataclass(frozen=True, kw_only=True)
 class BackupStatus:
-    """The state of the continuous backup, over all archives. INFO has these fields with the prefix `backup_`."""
+    """The state of the continuous backup, each field for the worst archive. INFO has them with the prefix `backup_`."""
 
     restorable_age_seconds: int  # while nothing can be restored, the time since the first report
     restorable_time: int  # Unix seconds, or 0
@@ -89,16 +89,31 @@ class Archivers:
             report = replace(report, restorable_ms=known.restorable_ms, indexes=report.indexes or known.indexes)
         self._received[report.archive] = _Received(report, previous.first_ms if previous else now_ms, now_ms)
         self._senders[report.archive] = client, self._now()
+        if previous is None or previous.report.run != report.run:
+            self._drop_false_starts(report)
         for archive in list(self._received)[:-ARCHIVES_MAX]:
-            del self._received[archive]
-            self._senders.pop(archive, None)
+            self._drop(archive)
         self._is_dirty = True
 
+    def _drop_false_starts(self, report: ArchiverReport) -> None:
+        """Drops the archives without a restorable point that `report` replaces, as after a mistyped destination."""
+        for archive, each in list(self._received.items()):
+            is_replaced = each.report.run == report.run or self._sender_of(archive) is None
+            if is_replaced and archive != report.archive and not each.report.restorable_ms:
+                self._drop(archive)
+
+    def _drop(self, archive: str) -> None:
+        del self._received[archive]
+        self._senders.pop(archive, None)
+
+    def _sender_of(self, archive: str) -> int | None:
+        """Returns the ID of the connected client that is reporting on `archive`, if there is one."""
+        client, received_at = self._senders.get(archive, (0, float("-inf")))
+        return client if client in self._clients and self._now() - received_at < EXCLUSIVE_S else None
+
     def _check_exclusive(self, report: ArchiverReport) -> None:
-        if report.archive not in self._senders or self._received[report.archive].report.run == report.run:
-            return
-        client, received_at = self._senders[report.archive]
-        if client in self._clients and self._now() - received_at < EXCLUSIVE_S:
+        client = self._sender_of(report.archive)
+        if client is not None and self._received[report.archive].report.run != report.run:
             address = self._clients[client].session.address
             raise RespError(f"BUSY the archiver at {address} writes to this archive; stop it, or use another one")
 
@@ -130,13 +145,16 @@ class Archivers:
         received, now_ms = list(self._received.values()), self._unix_ms()
         if not received:
             return None
-        restorable_ms = max(each.report.restorable_ms for each in received)
-        latest_ms = max(each.latest_ms for each in received)
+        oldest = min(received, key=lambda each: each.report.restorable_ms or each.first_ms)
+        quietest = min(received, key=lambda each: each.latest_ms)
+        problem = quietest.report.problem or max(each.report.problem for each in received)
+        if not problem and len(received) > 1 and now_ms - quietest.latest_ms >= RECENT_S * 1000:
+            problem = f"the archiver of {quietest.report.destination or 'one archive'} has stopped reporting"
         return BackupStatus(
-            restorable_age_seconds=max(0, now_ms - (restorable_ms or min(each.first_ms for each in received))) // 1000,
-            restorable_time=restorable_ms // 1000,
-            report_age_seconds=max(0, now_ms - latest_ms) // 1000,
-            problem=max(report.problem for report in _recent(received, latest_ms)),
+            restorable_age_seconds=max(0, now_ms - (oldest.report.restorable_ms or oldest.first_ms)) // 1000,
+            restorable_time=oldest.report.restorable_ms // 1000,
+            report_age_seconds=max(0, now_ms - quietest.latest_ms) // 1000,
+            problem=problem[:PROBLEM_LENGTH_MAX],
         )
 
     def needed_after(self, shard: int, base_index: int) -> int | None:
@@ -150,16 +168,13 @@ class Archivers:
 
     def stored_by_running(self, shard: int) -> int | None:
         """Returns the index up to which all running archivers have stored a shard's log, or None if none is running."""
-        running = _recent(self._received.values(), self._unix_ms())
+        since_ms = self._unix_ms() - RECENT_S * 1000
+        running = (each.report for each in self._received.values() if each.latest_ms > since_ms)
         return min((report.indexes.get(shard, 0) for report in running), default=None)
 
 
-def _recent(received: Iterable[_Received], at_ms: int) -> list[ArchiverReport]:
-    return [each.report for each in received if at_ms - each.latest_ms < RECENT_S * 1000]
-
-
 def _decode(data: bytes) -> ArchiverReport:
-    """Decodes and validates a report, and cuts its `problem` to one printable line. Raises RespError."""
+    """Decodes and validates a report, and cuts each of its texts to one printable line. Raises RespError."""
     if len(data) > REPORT_BYTES_MAX:
         raise _invalid(f"it exceeds {REPORT_BYTES_MAX} bytes")
     try:
@@ -170,8 +185,12 @@ def _decode(data: bytes) -> ArchiverReport:
         raise _invalid(f"its ids must have 1 to {ID_LENGTH_MAX} characters")
     if not all(0 <= each < 1 << 63 for each in (report.restorable_ms, *report.indexes, *report.indexes.values())):
         raise _invalid("a number is out of range")
-    problem = "".join(each if each.isprintable() else " " for each in report.problem[:PROBLEM_LENGTH_MAX]).strip()
-    return replace(report, problem=problem.replace("=", ":"))  # clients would split the INFO value into fields
+    return replace(report, problem=_as_info_value(report.problem), destination=_as_info_value(report.destination))
+
+
+def _as_info_value(text: str) -> str:
+    line = "".join(each if each.isprintable() else " " for each in text[:PROBLEM_LENGTH_MAX]).strip()
+    return line.replace("=", ":")  # clients would split the value into fields
 
 
 def _invalid(reason: str) -> RespError:

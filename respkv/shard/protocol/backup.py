@@ -55,12 +55,13 @@ class ArchiverReport(msgspec.Struct, frozen=True, kw_only=True):
     """The argument of BACKUP REPORT: what an archiver has stored.
 
     Attributes:
-        archive: the random id of the archive.
+        archive: the random id of the archive, or `run` while the archiver cannot read that.
         run: the random id of the archiver's process.
         restorable_ms: the newest time that can be restored, or 0 if it knows none. With 0, a node keeps the previous
             time, and also the previous `indexes` if these are empty.
         indexes: the last stored Raft entry of each shard. Nothing is stored of a shard that it omits.
         problem: why the archiver is failing, as one line; empty if it is not.
+        destination: where the archive is, for messages.
     """
 
     archive: str
@@ -68,3 +69,4 @@ class ArchiverReport(msgspec.Struct, frozen=True, kw_only=True):
     restorable_ms: int = 0
     indexes: dict[int, int] = {}
     problem: str = ""
+    destination: str = ""

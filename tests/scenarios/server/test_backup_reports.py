@@ -32,15 +32,17 @@ def restart(sim: Sim) -> None:
 
 
 @pytest.mark.parametrize("cluster_view", [False, True])
-def test_info_shows_the_newest_restorable_time_until_the_reports_are_forgotten(sim: Sim, cluster_view: bool) -> None:
+def test_info_shows_the_archive_that_is_furthest_behind_until_the_reports_are_forgotten(
+    sim: Sim, cluster_view: bool
+) -> None:
     wire, now_ms = sim.connect("a", cluster_view=cluster_view), page(sim, "a", 1).now_ms
     assert fields(sim) == {}
     assert wire(report(restorable_ms=now_ms - 7000, indexes={0: 1})) == b"OK"
     assert wire(report(archive="older", restorable_ms=now_ms - 90_000, indexes={0: 1}, problem="slow")) == b"OK"
     sim.run(2.1)
     assert fields(sim) == {
-        "restorable_age_seconds": "9",
-        "restorable_time": str(now_ms // 1000 - 7),
+        "restorable_age_seconds": "92",
+        "restorable_time": str(now_ms // 1000 - 90),
         "report_age_seconds": "2",
         "problem": "slow",
     }
@@ -71,6 +73,25 @@ def test_the_problem_of_an_archiver_that_was_replaced_is_not_shown(sim: Sim) -> 
     assert fields(sim)["problem"] == ""
 
 
+def test_an_archiver_that_has_stopped_is_shown_beside_one_that_runs(sim: Sim) -> None:
+    sim.call("a", report(archive="dead", run="dead", restorable_ms=page(sim, "a", 1).now_ms, destination="s3://b/p"))
+    sim.run(archivers.RECENT_S + 1.1)
+    sim.call("a", report(restorable_ms=page(sim, "a", 1).now_ms))
+    found = fields(sim)
+    assert (found["restorable_age_seconds"], found["report_age_seconds"]) == ("61", "61")
+    assert found["problem"] == "the archiver of s3://b/p has stopped reporting"
+
+
+def test_an_archiver_without_an_archive_is_shown_until_it_has_one(sim: Sim) -> None:
+    failing = sim.connect("a")
+    failing(report(archive="second", run="second", problem="denied"))
+    sim.run(1)
+    sim.call("a", report(restorable_ms=page(sim, "a", 1).now_ms))
+    assert (fields(sim)["restorable_time"], fields(sim)["problem"]) == ("0", "denied")
+    failing(report(archive="its label", run="second"))
+    assert (fields(sim)["problem"], sim.call("a", "BACKUP FORGET")) == ("", 2)
+
+
 def test_a_second_archiver_is_refused_while_the_first_is_connected_and_reports(sim: Sim) -> None:
     first, second = sim.connect("a"), sim.connect("a")
     address = first("CLIENT INFO").split()[1].decode().removeprefix("addr=")
@@ -87,7 +108,7 @@ def test_a_second_archiver_is_refused_while_the_first_is_connected_and_reports(s
 
 def test_the_least_recently_heard_archive_is_dropped(sim: Sim) -> None:
     for archive, index in zip("abcdae", (2, 1, 3, 4, 2, 5), strict=True):
-        sim.call("a", report(archive=archive, indexes={0: index}))
+        sim.call("a", report(archive=archive, restorable_ms=1, indexes={0: index}))
     assert sim["a"].server.archivers.needed_after(0, 1) == 2
     assert sim.call("a", "BACKUP FORGET") == archivers.ARCHIVES_MAX
 
