@@ -21,8 +21,9 @@ It stores a base copy, and then follows the log of every shard. While the
 cluster or the destination fails, it retries and reports the problem. It can be
 stopped at any moment, and continues where the archive ends.
 
-The exit status is 1 if the cluster refuses the credentials, or if DEST belongs
-to another cluster or another running archiver.
+The exit status is 0 if all writes before the signal can be restored. It is 1 if
+that takes over 20 seconds, if the cluster refuses the credentials, or if DEST
+belongs to another cluster or another running archiver.
 """
 
 LIST = """Shows the restorable periods of an archive, its gaps and its flushes.
@@ -93,6 +94,9 @@ def _run(
     *,
     url: Url = DEFAULT_URL,
     retention: Annotated[str, Parameter(help="How long the past stays restorable.")] = "7d",
+    shorten_now: Annotated[
+        bool, Parameter(negative="", help="Apply a --retention that is shorter than before at once, not after a day.")
+    ] = False,
     base_every: Annotated[str, Parameter(help="Longest time between base copies.")] = "1d",
     interval: Annotated[str, Parameter(help="Time between reads of the logs, from 10ms to 1m.")] = "1s",
     log_format: Annotated[Literal["console", "json"], Parameter(help="Human-readable, or JSON lines.")] = "console",
@@ -100,9 +104,8 @@ def _run(
 ) -> int:
     from respkv.cli import backup
 
-    return backup.run_archiver(
-        destination, tls.url(url), backup.schedule_of(retention, base_every, interval), log_format
-    )
+    schedule = backup.schedule_of(retention, base_every, interval, shortens_now=shorten_now)
+    return backup.run_archiver(destination, tls.url(url), schedule, log_format)
 
 
 @backup.command(name="list", help=LIST)

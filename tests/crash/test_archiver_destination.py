@@ -6,7 +6,9 @@ import shutil
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -67,6 +69,68 @@ def test_a_full_destination_is_reported_and_leaves_no_gap(node: NodeProcess, dir
             data |= write(node)
         archiver.assert_holds(data)
         wait_until(lambda: backup_field(node, "problem") == "", "the problem has ended")
+
+
+def test_a_destination_that_takes_no_first_object_is_reported(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with directory.failing(no_space), archiving(directory, node, replace(QUICK, stop_s=0)):
+        wait_for_problem(node, "No space left")
+    with archiving(directory, node) as archiver:
+        archiver.wait()
+        wait_until(lambda: backup_field(node, "restorable_time") != "0", "the first attempt is forgotten")
+        assert backup_field(node, "problem") == ""
+
+
+def test_base_copies_go_on_while_deletes_are_refused(node: NodeProcess, directory: FaultyDirectory) -> None:
+    directory.refuses_deletes = True
+    with archiving(directory, node, replace(QUICK, retention_s=0.5)) as archiver:
+        wait_for_problem(node, "AccessDenied")
+        count = len(archiver.wait()[0].bases)
+        wait_until(lambda: len(archiver.wait()[0].bases) > count + 1, "more base copies are stored")
+        first_us, directory.refuses_deletes = archiver.wait()[0].from_us, False
+        wait_until(lambda: archiver.wait()[0].from_us > first_us, "the old ones are deleted")
+
+
+def test_a_stop_stores_the_last_writes(node: NodeProcess, directory: FaultyDirectory) -> None:
+    for _ in ("before the first base copy", "within an interval"):
+        with archiving(directory, node, Schedule(interval_s=60)) as archiver:
+            count = len(Listing.of(Archive(directory)).logs)
+            wait_until(lambda count=count: len(Listing.of(Archive(directory)).logs) > count, "a log object is stored")
+            node.call("FLUSHALL")
+            data = write(node)
+        assert archiver.outcome.exception() is None
+        assert restored(directory, periods(directory)[-1]) == data
+
+
+def test_a_stop_fails_if_the_last_writes_cannot_be_stored(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with ExitStack() as running:
+        archiver = running.enter_context(archiving(directory, node, replace(QUICK, stop_s=0.5)))
+        wait_until(lambda: int(backup_field(node, "restorable_time") or 0), "there is a restorable point")
+        with directory.failing(no_space):
+            running.close()
+    with pytest.raises(ArchiveError, match=r"writes after .* UTC may be missing: .*No space left"):
+        archiver.outcome.result()
+
+
+def test_an_idle_archiver_stores_an_object_only_every_few_intervals(
+    node: NodeProcess, directory: FaultyDirectory
+) -> None:
+    with archiving(directory, node) as archiver:
+        for _ in range(5):
+            [period] = archiver.wait()
+    archive = Archive(directory)
+    headers = [archive.read_log(log.name)[0] for log in Listing.of(archive).logs if log.last > 1]
+    times_us = [header.stored_us for header in headers if header.base and header.until_us <= period.until_us]
+    assert min(after - before for before, after in pairwise(times_us)) > 4e6 * QUICK.interval_s
+
+
+def test_a_shorter_retention_is_reported_and_deletes_nothing_yet(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node, FREQUENT_UPKEEP) as archiver:
+        wait_until(lambda: len(archiver.wait()[0].bases) >= 3, "there are three base copies")
+    [before] = periods(directory)
+    with archiving(directory, node, replace(FREQUENT_UPKEEP, retention_s=0.1)) as archiver:
+        wait_for_problem(node, "the retention was 7d 0h and is now 0.1s")
+        wait_until(lambda: len(archiver.wait()[0].bases) > len(before.bases), "a pass has ended")
+        assert archiver.wait()[0].from_us == before.from_us
 
 
 def test_an_unmounted_destination_is_reported_and_leaves_no_gap(node: NodeProcess, directory: FaultyDirectory) -> None:
@@ -177,7 +241,7 @@ def test_a_shorter_retention_makes_room_in_a_full_destination(node: NodeProcess,
     with archiving(directory, node, FREQUENT_UPKEEP):
         wait_until(lambda: count_bases() >= 3, "there are three base copies")
     count = count_bases()
-    with directory.failing(no_space), archiving(directory, node, replace(QUICK, retention_s=0.1)):
+    with directory.failing(no_space), archiving(directory, node, replace(QUICK, retention_s=0.1, shortens_now=True)):
         wait_until(lambda: 0 < count_bases() < count, "old base copies are deleted")
 
 

@@ -27,7 +27,7 @@ from respkv import cli as command_line
 from respkv.admin.backup import objects
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.directory import DirectoryDestination
-from respkv.admin.backup.objects import LABEL, Archive
+from respkv.admin.backup.objects import LABEL, Archive, Retention
 from respkv.admin.backup.upkeep import Upkeep
 from respkv.admin.backup.verifying import check_objects, trial_restore
 from respkv.admin.transfer import files
@@ -435,7 +435,7 @@ def test_verify_names_every_bad_piece(copy, cli):
 
 def apply_retention(path: Path) -> None:
     """Deletes all but the newest base copy and its log."""
-    upkeep = Upkeep(archive_at(path), retention_us=0, base_every_us=0)
+    upkeep = Upkeep(archive_at(path), Retention(0), base_every_us=0)
     last = only_period(path).logs[-1][0]
     upkeep.survey(last.timeline, last.last)
     upkeep.delete_unneeded(time.time_ns() // 1000)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import takewhile
 
 from respkv.admin.backup.catalog import Catalog, Period
-from respkv.admin.backup.objects import Archive
+from respkv.admin.backup.objects import Archive, Retention
 from respkv.admin.backup.upkeep import Upkeep
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import running
@@ -187,7 +187,7 @@ class _Restores:
             assert not is_in_period, "the flush is not listed"
 
     def _check_merged(self) -> None:
-        upkeep = Upkeep(self._archive, retention_us=1 << 60, base_every_us=1 << 60)
+        upkeep = Upkeep(self._archive, Retention(1 << 60), base_every_us=1 << 60)
         upkeep.survey(1, period_of(self._archive).logs[-1][0].last)
         upkeep.merge()
         period = period_of(self._archive)

@@ -92,7 +92,7 @@ def last_space_not_saved(replace: Replace) -> None:
 
 @mutation("a halted replica reports that it is an ordinary voter")
 def halt_not_reported(replace: Replace) -> None:
-    replace(VoterRecovery, "_report_halted", lambda _self: None)
+    replace(VoterRecovery, "_report_unfit", lambda _self: None)
 
 
 @mutation("a follower that resumes does not ask for the entries that it has skipped")

@@ -18,7 +18,7 @@ from typing import Any, Self
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.backup.archiver import Archiver, Schedule
 from respkv.admin.backup.catalog import Catalog, Period
-from respkv.admin.backup.destination import Destination, DestinationError
+from respkv.admin.backup.destination import Destination, DestinationError, Refused
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.replay import Replay
@@ -28,7 +28,7 @@ from respkv.keyspace import rdb
 from respkv.shard.state.machine import Machine
 from tests.support.cluster import ROOT, STOP_S, NodeProcess, environment, wait_until
 
-QUICK = Schedule(interval_s=0.1)
+QUICK = Schedule(interval_s=0.1, stop_s=3)
 _numbers = itertools.count()
 
 
@@ -84,7 +84,13 @@ class FaultyDirectory(DirectoryDestination):
     def __init__(self, root: Path) -> None:
         super().__init__(root, creates=True)
         self.root = root
+        self.refuses_deletes = False
         self._fault: Callable[[str], object] | None = None
+
+    def delete(self, name: str) -> None:
+        if self.refuses_deletes:
+            raise Refused(f"cannot delete {name}: AccessDenied")
+        super().delete(name)
 
     def create(self, name: str, data: bytes) -> None:
         if (fault := self._fault) is not None:

@@ -80,6 +80,9 @@ class Members:
         node = self.responding.get(address)
         return node is not None and node.shards.get(shard, {}).get("role") == "leader"
 
+    def holds(self, shard: int) -> bool:
+        return any(shard in node.shards for node in self.responding.values())
+
     def has_removed(self, shard: int) -> bool:
         return any(node.membership and shard in node.membership.removed_shards for node in self.responding.values())
 

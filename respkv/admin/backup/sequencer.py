@@ -145,6 +145,11 @@ class Sequencer:
     def until_us(self) -> int:
         return min(shard.cursor.time_us for shard in self._shards.values() if shard.cursor.owns_slots)
 
+    @property
+    def latest_us(self) -> int:
+        """No entry that has an archive time so far has a later one."""
+        return max(shard.cursor.time_us for shard in self._shards.values())
+
     def take(self) -> tuple[LogHeader, list[Block]]:
         """Returns the next log object."""
         cursors = {number: deepcopy(shard.cursor) for number, shard in self._shards.items()}
@@ -300,12 +305,17 @@ class Sequencer:
 
 
 def _continues(shard: _Shard, page: LogPage) -> bool:
-    """Whether `page` begins with the last entry that was read. After a restore of directories, terms can repeat."""
+    """Whether `page` begins with the last entry that was read."""
+    if shard.tail and shard.tail[-1][1] != shard.cursor.index:  # a chunk
+        return bool(page.entries) and page.entries[0][2] == shard.tail[-1][2]
+    return begins_at(page, shard.cursor)
+
+
+def begins_at(page: LogPage, cursor: Cursor) -> bool:
+    """Whether `page` begins with the entry at `cursor`. After a restore of directories, terms can repeat."""
     if not page.entries:
         return False
-    (command, index, term), cursor = page.entries[0], shard.cursor
-    if shard.tail and shard.tail[-1][1] != cursor.index:  # a chunk
-        return term == shard.tail[-1][2]
+    command, index, term = page.entries[0]
     return term == cursor.term and (index == page.base_index or cursor.checksum in (None, crc32(command)))
 
 

@@ -1,4 +1,7 @@
-"""Keeps an archive small and restorable: merges log objects, deletes old ones, and says when a base copy is due."""
+"""Keeps an archive small and restorable: merges log objects, deletes old ones, and says when a base copy is due.
+
+It changes only the archiver's own timeline and those that it continues. Any other may be the only backup of a cluster.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,9 @@ import structlog
 
 from respkv.admin.backup.catalog import Base
 from respkv.admin.backup.listing import Listing, LogObject, consecutive, is_followed_by
-from respkv.admin.backup.objects import Archive, BadObject, log_name
+from respkv.admin.backup.objects import Archive, BadObject, Retention, log_name
+from respkv.admin.backup.timelines import last_numbers, read_timelines
+from respkv.admin.backup.times import format_duration, format_time
 
 log = structlog.get_logger()
 
@@ -20,26 +25,51 @@ GROUPS: Final = (64, 64 * 64)
 MERGED_BYTES_MAX: Final = 16 << 20
 LOG_BYTES_MIN: Final = 256 << 20
 """A base copy is due when the log after it is larger than it, and than this."""
+SHORTENING_DELAY_US: Final = 86400 * 10**6
+
+
+def next_retention(previous: Retention | None, period_us: int, now_us: int) -> Retention:
+    """Returns the retention of an archiver that starts with `period_us`.
+
+    A shorter period may be a mistake, so it takes effect only after `SHORTENING_DELAY_US`, or after the former period.
+    """
+    if previous is None:
+        return Retention(period_us)
+    if period_us == previous.period_us:
+        return previous
+    former_us = previous.former_period_us if now_us < previous.from_us else previous.period_us
+    if period_us >= former_us:
+        return Retention(period_us)
+    return Retention(period_us, former_us, now_us + min(SHORTENING_DELAY_US, former_us))
 
 
 class Upkeep:
-    """Maintains `archive` in passes, between which the base copies are taken. Methods raise `DestinationError`."""
+    """Maintains `archive` in passes, between which the base copies are taken. Methods raise `DestinationError`.
 
-    def __init__(self, archive: Archive, *, retention_us: int, base_every_us: int) -> None:
+    Attributes:
+        rivals: the timelines of other archivers that have grown between the last two passes.
+    """
+
+    def __init__(self, archive: Archive, retention: Retention, *, base_every_us: int) -> None:
+        self.rivals: list[int] = []
         self._archive = archive
-        self._retention_us = retention_us
-        self._base_every_us = min(base_every_us, retention_us)
+        self._retention = retention
+        self._base_every_us = base_every_us
+        self._timeline = 0
+        self._other_ends: dict[int, int] | None = None  # the last log object of each timeline that is left alone
         self._bad: dict[str, BadObject] = {}
         self._listing = Listing([], [], [])
         self._bases: list[Base] = []
         self._verified = ""  # the index of the last current base copy that was read back
+        self._covering = ""  # likewise of the one that replaces older ones, whose deletion may be refused
 
     def survey(self, timeline: int, number: int) -> None:
         """Begins a pass: lists the archive up to the given log object, and finds its intact base copies.
 
         Later objects are ignored, because a listing can skip one that is being created and yet include the next.
         """
-        self._listing, self._bases = Listing.of(self._archive), []
+        self._listing, self._bases = self._own_part(Listing.of(self._archive), timeline), []
+        self._timeline = timeline
         self._listing.logs = [each for each in self._listing.logs if (each.timeline, each.first) <= (timeline, number)]
         for folder in self._listing.bases:
             try:
@@ -47,6 +77,21 @@ class Upkeep:
                     self._bases.append(Base(folder, folder.read_index(self._archive)))
             except BadObject as bad:
                 self._note(bad)
+
+    def _own_part(self, listing: Listing, timeline: int) -> Listing:
+        """Returns the objects of `timeline` and of those that it continues, and notes what the others do."""
+        ends, own = last_numbers(listing), {timeline}
+        if ends.keys() - own and (found := read_timelines(self._archive, listing).get(timeline)) is not None:
+            own |= found.continues.keys()
+        before, self._other_ends = self._other_ends, {each: last for each, last in ends.items() if each not in own}
+        for each in self._other_ends.keys() - (before or {}).keys():
+            log.warning("backup_timeline_kept", timeline=each, reason=f"timeline {timeline} does not continue it")
+        self.rivals = [each for each, last in self._other_ends.items() if before and last > before.get(each, last)]
+        return Listing(
+            [each for each in listing.logs if each.timeline in own],
+            [each for each in listing.superseded if each.timeline in own],
+            [each for each in listing.bases if each.timeline in own],
+        )
 
     def _note(self, bad: BadObject) -> None:
         if bad.name not in self._bad:
@@ -85,42 +130,60 @@ class Upkeep:
         if base is None:
             return True
         log_bytes = sum(each.size for each in self._series()[-1] if each.last >= base.folder.first_log)
-        is_old = now_us - base.contents.from_us >= self._base_every_us
+        is_old = now_us - base.contents.from_us >= self._base_interval_us(now_us)
         return is_old or log_bytes > max(base.contents.stored_bytes, LOG_BYTES_MIN)
 
     def is_base_overdue(self, timeline: int, now_us: int) -> bool:
         """Whether there is no current base copy, or it is twice as old as the schedule allows."""
         base = self.current_base(timeline)
-        return base is None or now_us - base.contents.from_us >= 2 * self._base_every_us
+        return base is None or now_us - base.contents.from_us >= 2 * self._base_interval_us(now_us)
+
+    def _base_interval_us(self, now_us: int) -> int:
+        retention = self._retention
+        return min(
+            self._base_every_us, retention.period_us if now_us >= retention.from_us else retention.former_period_us
+        )
 
     def _oldest_needed(self, now_us: int) -> tuple[int, int]:
         """Returns the timeline and first log object of the newest intact base copy that covers the retention."""
+        if now_us < self._retention.from_us:
+            return 0, 0
         series = self._series()
         oldest = next((folder for folder in self._listing.bases if folder.is_finished), None)
         for base in self._bases[::-1]:
             is_followed = any(is_followed_by(base.folder, each) for each in series)
-            is_covering = is_followed and base.contents.from_us <= now_us - self._retention_us
-            if is_covering and (base.folder is oldest or self._is_intact(base)):  # the oldest replaces no other
+            is_covering = is_followed and base.contents.from_us <= now_us - self._retention.period_us
+            is_known = base.folder is oldest or base.folder.index_name == self._covering  # the oldest replaces no other
+            if is_covering and (is_known or self._is_intact(base)):
+                self._covering = "" if base.folder is oldest else base.folder.index_name
                 return base.folder.timeline, base.folder.first_log
         return 0, 0
 
     def delete_unneeded(self, now_us: int) -> None:
         """Deletes what interrupted work has left, and all before the newest base copy that covers the retention."""
         listing, kept_from = self._listing, self._oldest_needed(now_us)
-        names = []
-        for folder in listing.bases:
-            if not folder.is_finished or (folder.timeline, folder.first_log) < kept_from:
-                # The index goes first, so that an interruption leaves an unfinished copy and not a corrupt one.
-                names += sorted(folder.sizes, key=lambda name: name != folder.index_name)
-        names += [each.name for each in listing.superseded]
+        expired_bases = [each for each in listing.bases if (each.timeline, each.first_log) < kept_from]
+        # The index goes first, so that an interruption leaves an unfinished copy and not a corrupt one.
+        names = [name for each in expired_bases for name in sorted(each.sizes, key=each.index_name.__ne__)]
         names += [each.name for each in listing.logs if (each.timeline, each.last) < kept_from]
+        # Recent objects go last, because a store may protect them for some time.
+        names += [name for each in listing.bases[len(expired_bases) :] if not each.is_finished for name in each.sizes]
+        names += [each.name for each in listing.superseded]
         listing.logs = [each for each in listing.logs if (each.timeline, each.last) >= kept_from]
         for name in names:
             self._archive.destination.delete(name)
+        starts_us = {(base.folder.timeline, base.folder.first_log): base.contents.from_us for base in self._bases}
+        if expired := [each for each in starts_us if each < kept_from]:
+            log.info(
+                "backup_expired",
+                base_copies=len(expired),
+                before=format_time(starts_us[kept_from]),
+                retention=format_duration(self._retention.period_us),
+            )
 
     def merge(self) -> None:
         """Replaces small log objects by larger ones. A reader finds either, because the parts are deleted last."""
-        for parts in merges(self._series(), self._listing.last_timeline):
+        for parts in merges(self._series(), self._timeline):
             try:
                 contents = [self._archive.read_log(part.name) for part in parts]
             except BadObject as bad:

@@ -20,13 +20,21 @@ from respkv.admin.backup.objects import (
     Flush,
     Label,
     LogHeader,
+    Retention,
     ShardCopy,
     deflate,
     index_name,
     log_name,
     piece_name,
 )
-from respkv.admin.backup.upkeep import LOG_BYTES_MIN, MERGED_BYTES_MAX, Upkeep, merges
+from respkv.admin.backup.upkeep import (
+    LOG_BYTES_MIN,
+    MERGED_BYTES_MAX,
+    SHORTENING_DELAY_US,
+    Upkeep,
+    merges,
+    next_retention,
+)
 from respkv.fileio.disk import Disk
 
 SECOND = 1_000_000
@@ -72,11 +80,11 @@ def archive(tmp_path):
     return found
 
 
-def write_logs(archive, numbers, timeline=1):
+def write_logs(archive, numbers, timeline=1, **fields):
     """Writes log objects, each of which reaches the second of its number and has a flush then."""
     for number in numbers:
         flushes = (Flush(number * SECOND, None),)
-        header = LogHeader(history="history", until_us=number * SECOND, cursors={}, flushes=flushes)
+        header = LogHeader(history="history", until_us=number * SECOND, cursors={}, flushes=flushes, **fields)
         archive.write_log(log_name(timeline, number, number), header, [Block(0, b"%d" % number)])
 
 
@@ -91,7 +99,7 @@ def periods(archive):
 
 
 def surveyed(archive, retention_s=1000, base_every_s=1000):
-    upkeep = Upkeep(archive, retention_us=retention_s * SECOND, base_every_us=base_every_s * SECOND)
+    upkeep = Upkeep(archive, Retention(retention_s * SECOND), base_every_us=base_every_s * SECOND)
     last = Listing.of(archive).logs[-1]
     upkeep.survey(last.timeline, last.last)
     return upkeep
@@ -170,6 +178,46 @@ def test_timelines_do_not_continue_each_other(archive):
     write_logs(archive, [3, 4], timeline=2)
     assert periods(archive) == [(1, 2)]
     assert surveyed(archive).is_base_due(2, 4 * SECOND)
+
+
+@pytest.mark.parametrize(
+    ("continues", "first_second", "is_kept"),
+    [({1: 5}, 10, False), ({}, 10, True), ({1: 4}, 10, True), (None, 10, False), (None, 4, True)],
+    ids=["continued", "not continued", "grown since", "0.3.0 in sequence", "0.3.0 overlapping"],
+)
+def test_a_timeline_expires_only_for_one_that_continues_it(archive, continues, first_second, is_kept):
+    write_logs(archive, range(1, 6))
+    write_base(archive, 1)
+    archive.write(piece_name(1, 5, 0, 0), None)  # its archiver may be storing this copy
+    sizes = archive.destination.sizes()
+    write_logs(archive, range(first_second, 21), timeline=2, continues=continues)
+    write_base(archive, 10, timeline=2)
+    upkeep = surveyed(archive, retention_s=5)
+    upkeep.delete_unneeded(20 * SECOND)
+    upkeep.merge()
+    assert periods(archive) == [(1, 5)] * is_kept + [(10, 20)]
+    assert (archive.destination.sizes().items() >= sizes.items()) == is_kept
+
+
+def test_a_shorter_retention_takes_effect_after_a_delay_that_restarts_do_not_end():
+    day = SHORTENING_DELAY_US
+    shortened = next_retention(Retention(90 * day), 180 * SECOND, now_us=day)
+    assert shortened == Retention(180 * SECOND, 90 * day, from_us=2 * day)
+    assert next_retention(shortened, 180 * SECOND, day + SECOND) == shortened
+    assert next_retention(shortened, 3 * day, day + SECOND).from_us > 2 * day
+    assert next_retention(shortened, 90 * day, day + SECOND) == Retention(90 * day)
+    assert next_retention(shortened, 3 * day, 2 * day) == Retention(3 * day)
+
+
+def test_a_pending_retention_neither_deletes_nor_hastens_base_copies(archive):
+    write_logs(archive, range(1, 21))
+    write_base(archive, 1)
+    write_base(archive, 10)
+    upkeep = Upkeep(archive, Retention(2 * SECOND, 1000 * SECOND, from_us=21 * SECOND), base_every_us=100 * SECOND)
+    for now_s, from_s, is_due in ((20, 1, False), (21, 10, True)):
+        upkeep.survey(1, 20)
+        upkeep.delete_unneeded(now_s * SECOND)
+        assert (periods(archive), upkeep.is_base_due(1, now_s * SECOND)) == ([(from_s, 20)], is_due)
 
 
 def test_merging_keeps_every_block_and_flush_wherever_it_is_interrupted(archive):

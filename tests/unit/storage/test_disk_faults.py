@@ -525,11 +525,11 @@ def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_stat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("corruption", ["data", "shard", "journal", "segments"])
-def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, corruption: str) -> None:
+def test_a_failed_call_during_repair_never_hides_the_loss(tmp_path: Path, corruption: str) -> None:
     def scenario(root: Path, disk: Disk) -> None:
         lay_out(root, corruption)
         replica = make_replica(root, disk)
-        assert not replica.group.votes
+        assert replica.group.is_learner
         replica.close()
         replica._journal.close()
 
@@ -543,7 +543,7 @@ def test_a_failed_call_during_repair_never_restores_the_vote(tmp_path: Path, cor
             raise AssertionError("refused") from None
         for _ in range(2):  # the data loss must be remembered across restarts
             replica = make_replica(root, FaultDisk())
-            assert not replica.group.votes
+            assert replica.group.is_learner
             if corruption in {"data", "shard"}:
                 assert (replica.group.term, replica.group.log.voted_for) == (7, "n2")
             replica.close()

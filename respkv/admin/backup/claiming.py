@@ -1,0 +1,146 @@
+"""Decides where an archiver goes on in an archive, and refuses it if another archiver is writing there.
+
+It resumes the timeline whose last entries its cluster has. Otherwise it begins a new one, and records which timelines
+that continues. A copy of the cluster has the same history id, or descends from it, so only the logs tell them apart.
+
+Before its first object, an archiver watches the timeline that it would resume, or all of them if it would begin one.
+Resuming is thus never refused because of another timeline: one that a copy has begun cannot lock the cluster out.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, auto
+from typing import Final
+
+import structlog
+from msgspec.structs import replace
+
+from respkv.admin.backup.bases import Head
+from respkv.admin.backup.listing import Listing
+from respkv.admin.backup.nodes import LogReader, Members, OtherHistory
+from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, LogHeader, Retention
+from respkv.admin.backup.sequencer import Gap, begins_at
+from respkv.admin.backup.timelines import Timeline, read_timelines, wait_for_growth
+from respkv.admin.client import ClientError
+
+log = structlog.get_logger()
+
+_DELETION_DELAY_US: Final = 600 * 10**6  # how late an archiver may delete what has expired
+
+
+class _Match(Enum):
+    """Whether the cluster has the last entries of a timeline."""
+
+    NO = auto()
+    PRESUMED = auto()  # its logs are trimmed beyond them
+    YES = auto()
+
+
+class Claim:
+    """One attempt to take over `archive`. Methods raise `DestinationError` and ClientError if it should be repeated.
+
+    Args:
+        start: the header with which a new timeline would begin.
+        histories: the cluster's history ids.
+    """
+
+    def __init__(
+        self, archive: Archive, members: Members, reader: LogReader, start: LogHeader, histories: tuple[str, ...]
+    ) -> None:
+        self._archive = archive
+        self._members = members
+        self._reader = reader
+        self._start = start
+        self._histories = histories
+        self._gap_reason = ""
+        self._listing = Listing.of(archive)
+        self._timelines = read_timelines(archive, self._listing)
+
+    def take_over(self, sleep: Callable[[float], None]) -> Head:
+        """Returns the head from which a starting archiver goes on. Raises `ArchiveError` if another one is writing."""
+        own: list[Timeline] = []
+        head = None
+        for timeline in reversed(self._timelines.values()):
+            if any(timeline.number in each.continues for each in own):
+                continue
+            match = self._match(timeline)
+            if match is _Match.YES and (head := self._head_of(timeline)) is not None:
+                own = [timeline]
+                break
+            if match is not _Match.NO:
+                own.append(timeline)
+        watched = own if head is not None else list(self._timelines.values())
+        if patience_s := max((each.patience_s for each in watched), default=0):
+            log.info("backup_waiting", reason="another archiver may be writing", seconds=round(patience_s))
+        if (rival := wait_for_growth(self._archive, watched, sleep)) is not None:
+            raise ArchiveError(
+                f"another archiver is writing timeline {rival.number} of {self._archive.destination}; stop it, or "
+                "choose another destination, which a copy of a cluster always needs"
+            )
+        if head is None and self._timelines:
+            log.warning("backup_gap", reason=self._gap_reason or "the last timeline cannot be resumed")
+        return head or self._new_timeline(own)
+
+    def after(self, head: Head, *, has_gap: bool) -> Head:
+        """Returns the head from which the archiver goes on that has written up to `head`."""
+        if not has_gap and head.header.history == self._start.history:
+            return head
+        continues = {**(head.header.continues or {}), head.timeline: head.number}
+        number = max(self._listing.last_timeline, head.timeline) + 1
+        return self._first_head(number, continues, head.header.retention)
+
+    def _new_timeline(self, own: list[Timeline]) -> Head:
+        continues = {number: last for each in own for number, last in each.continues.items()}
+        continues |= {each.number: each.last.last for each in own}
+        return self._first_head(self._listing.last_timeline + 1, continues, self._retention_of(own[0]) if own else None)
+
+    def _first_head(self, number: int, continues: dict[int, int], retention: Retention | None) -> Head:
+        continues = {each: last for each, last in continues.items() if each in self._timelines}
+        return Head(number, 0, replace(self._start, continues=continues, retention=retention))
+
+    def _match(self, timeline: Timeline) -> _Match:
+        if timeline.header.history not in self._histories:
+            return _Match.NO
+        found = _Match.YES
+        for shard, cursor in timeline.header.cursors.items():
+            try:
+                if not begins_at(self._reader.read(shard, cursor.index, self._start.history), cursor):
+                    self._gap_reason = self._gap_reason or f"the log of shard {shard} differs from what is archived"
+                    return _Match.NO
+            except OtherHistory as error:
+                raise ClientError(str(error), "TRYAGAIN") from None
+            except Gap as gap:
+                found, self._gap_reason = _Match.PRESUMED, self._gap_reason or str(gap)
+            except ClientError:
+                if not cursor.owns_slots or self._members.has_removed(shard):
+                    continue
+                if shard in self._start.cursors or self._members.holds(shard):
+                    raise
+                return _Match.NO
+        return found
+
+    def _head_of(self, timeline: Timeline) -> Head | None:
+        """Returns the newest log object of `timeline`, unless that cannot be resumed."""
+        number, last = timeline.number, timeline.last
+        # If the first log object of a base copy is lost, its number must not be given to other entries.
+        is_cut_short = any(base.timeline == number and base.first_log > last.last for base in self._listing.bases)
+        if timeline.header.history == self._start.history and not is_cut_short:
+            with suppress(BadObject):
+                header = self._archive.read_log(last.name)[0]
+                retention = self._retention_of(timeline)
+                return Head(number, last.last, replace(header, continues=timeline.continues, retention=retention))
+        return None
+
+    def _retention_of(self, timeline: Timeline) -> Retention | None:
+        """Version 0.3.0 does not record it. It had kept the oldest base copy, so the next one did not cover it."""
+        if timeline.header.retention is not None:
+            return timeline.header.retention
+        numbers = {timeline.number, *timeline.continues}
+        for folder in [each for each in self._listing.bases if each.is_finished and each.timeline in numbers][1:2]:
+            with suppress(BadObject):
+                until_us = min(timeline.header.until_us, time.time_ns() // 1000)
+                return Retention(max(0, until_us - folder.read_index(self._archive).from_us - _DELETION_DELAY_US))
+        return None
