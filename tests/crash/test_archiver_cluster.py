@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from respkv.admin.backup.archiver import OBJECT_BYTES, Schedule
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive
 from respkv.admin.client import Address
@@ -17,6 +18,7 @@ from tests.support.archiving import (
     archiving,
     backup_field,
     no_space,
+    periods,
     restored,
     wait_restorable,
     write,
@@ -69,6 +71,22 @@ def test_a_restricted_user_reaches_all_nodes_by_host_name_with_tls(tmp_path: Pat
             wait_reported(*cluster.nodes)
             assert cluster["n1"].stop() == 0
             archiver.assert_holds(data | write(cluster["n2"]))
+
+
+def test_a_log_header_says_whether_every_log_was_read_to_its_end(tmp_path: Path, directory: FaultyDirectory) -> None:
+    with stable_cluster(tmp_path / "data", 1, 2) as cluster:
+        with archiving(directory, node := cluster["n1"]) as archiver:
+            archiver.wait()
+        for _ in range(2):
+            write(node, 1, bytes(OBJECT_BYTES))
+        flags = []
+
+        def note_newest_header(_name: str) -> None:
+            flags.extend(period.logs[-1][1].is_caught_up for period in periods(directory))
+
+        # The interval is shorter than any read, so each log object holds one page of each shard.
+        with directory.failing(note_newest_header), archiving(directory, node, Schedule(interval_s=1e-6)):
+            wait_until(lambda: False in flags and flags[-1], "the archiver has been behind, and has caught up")
 
 
 def test_the_url_may_lead_to_any_node(tmp_path: Path, directory: FaultyDirectory) -> None:

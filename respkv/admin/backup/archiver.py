@@ -96,7 +96,7 @@ class Archiver:
         self._restorable_us = 0
         self._entries_until_us = 0  # no stored entry has a later archive time
         self._stored_at = float("-inf")
-        self._is_head_awaited = self._is_complete = False
+        self._is_head_awaited = self._is_complete = self._has_read_all = False
         self._problems = dict.fromkeys(
             ("store", "claim", "read", "base", "report", "rival", "cleanup", "retention"), ""
         )
@@ -294,9 +294,11 @@ class Archiver:
             try:
                 is_caught_up = self._read_logs(sequencer, reader, next_at)
             except Gap:
+                self._has_read_all = False
                 self._store(head, sequencer, is_due=True)
                 raise
-            if is_stopping and stop_us is None and is_caught_up and not self._problems["read"]:
+            self._has_read_all = is_caught_up and not self._problems["read"]
+            if is_stopping and stop_us is None and self._has_read_all:
                 stop_us = sequencer.latest_us
             if stop_us is not None and sequencer.until_us > stop_us and self._has_base(head, sequencer.until_us):
                 self._store(head, sequencer, is_due=True, is_last=True)
@@ -319,8 +321,10 @@ class Archiver:
     def _read_logs(self, sequencer: Sequencer, reader: LogReader, deadline: float) -> bool:
         """Reads until every shard has been read to its end or has failed, and returns True, or until a limit."""
         done: set[int] = set()
-        failure = None
+        failure, is_late = None, False
         while readable := [each for each in sequencer.shards if each not in done and not sequencer.is_held(each)]:
+            if is_late:
+                break
             if sequencer.size_bytes >= OBJECT_BYTES:
                 return False
             for shard in readable:
@@ -338,8 +342,7 @@ class Archiver:
                 sequencer.add(shard, page)
                 if page.is_complete:
                     done.add(shard)
-            if time.monotonic() >= deadline:
-                break
+            is_late = time.monotonic() >= deadline
         self._note("read", failure)
         return not readable
 
@@ -352,7 +355,13 @@ class Archiver:
         if blocks:
             self._entries_until_us = sequencer.latest_us
         heartbeat_us = 0 if is_last else int(1e6 * self._schedule.heartbeat_s)
-        header = replace(header, flushes=taken.flushes, stored_us=_now_us(), heartbeat_us=heartbeat_us)
+        header = replace(
+            header,
+            flushes=taken.flushes,
+            stored_us=_now_us(),
+            heartbeat_us=heartbeat_us,
+            is_caught_up=self._has_read_all,
+        )
         head = Head(head.timeline, head.number + 1, header)
         name = log_name(head.timeline, head.number, head.number)
         self._stored_at, self._is_head_awaited = time.monotonic(), False
