@@ -14,7 +14,6 @@ from tests.crash.runbook_steps import (
     FOUNDERS,
     KILL,
     MORE_THAN_ANY_DISK,
-    WAIT_FOR_FLUSH,
     WAIT_FOR_STATUS,
     WIPE,
     corrupt_a_replica,
@@ -209,7 +208,6 @@ def undo_a_flushall(directory: Path) -> None:
     node.call("MSET", "last", "before", "both", "before")
     node.call("FLUSHALL")
     node.call("SET", "both", "after")
-    site.run("any", WAIT_FOR_FLUSH)
     site.follow("Undo a FLUSHALL")
     node.check_keys()
     assert node.call("MGET", "last", "both") == [b"before", b"after"]
