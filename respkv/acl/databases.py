@@ -15,7 +15,9 @@ from respkv.reply import RespError
 
 _LIST: Final = re.compile(rb"[+-]?[0-9]{1,20}(,[+-]?[0-9]{1,20})*")
 NAMING_DATABASES: Final = frozenset(("select", "swapdb", "move", "copy"))
-LIKE_BACKUP_BEGIN: Final = ("backup|claim", "backup|cut", "backup|forget", "backup|info", "backup|log", "backup|report")
+LIKE_BACKUP_BEGIN: Final = tuple(
+    f"backup|{name}" for name in ("claim", "cut", "forget", "info", "log", "report", "verify")
+)
 """Commands that need the same rights as BACKUP BEGIN, including permission for that command."""
 READING_EVERY_KEY: Final = frozenset(("backup|begin", "backup|read", *LIKE_BACKUP_BEGIN))
 """Commands that back up all keys without naming any. They require all databases, and `~*` or `%R~*`."""

@@ -81,6 +81,13 @@ class Measure(NamedTuple):
     value_bytes: int
 
 
+class LogPosition(NamedTuple):
+    """The index and term of a Raft entry."""
+
+    index: int  # type: ignore[assignment]  # shadows the unused tuple.index
+    term: int
+
+
 class SnapshotFile(NamedTuple):
     """One file of a snapshot: the first `length` bytes of `fd` (read with `os.pread`), to be stored as `name`."""
 

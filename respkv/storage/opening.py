@@ -5,17 +5,20 @@ An optional engine's library is imported only when a directory needs it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, Unpack
 
 from respkv.fileio.finding import Finding
+from respkv.fileio.reader import Read
 from respkv.storage.bitcask import check as bitcask_check
 from respkv.storage.bitcask import formats as bitcask_formats
+from respkv.storage.bitcask import snapshot_check
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.directory import BITCASK, ROCKSDB, ROCKSDB_PREFIX, engine_of, require_engine
-from respkv.storage.engine import BucketLayout, Engine, EngineOptions
+from respkv.storage.engine import BucketLayout, Engine, EngineOptions, LogPosition, SnapshotFile
 from respkv.storage.errors import EngineUnavailable, OnDamage, ignore_damage
 from respkv.storage.rocksdb import files as rocksdb_files
 from respkv.storage.rocksdb.rows import Layout
@@ -26,13 +29,16 @@ __all__ = [
     "check_directory",
     "count_files",
     "engine_of",
+    "engine_of_snapshot",
     "is_known_to_older_releases",
+    "is_verified_sequentially",
     "last_index",
     "open_engine",
     "refuse_newer",
     "require_available",
     "require_engine",
     "unsupported_settings",
+    "verify_snapshot",
 ]
 
 ENGINES: Final = (BITCASK, ROCKSDB)
@@ -108,6 +114,40 @@ def check_directory(
         progress(total_bytes - sum(sizes.values()), total_bytes)
 
     return bitcask_check.check(path, **layout, seen=seen)
+
+
+def engine_of_snapshot(names: Iterable[str]) -> str:
+    """The engine of the snapshot whose files have these names."""
+    return ROCKSDB if "CURRENT" in names else BITCASK
+
+
+def is_verified_sequentially(engine: str) -> bool:
+    """Whether `verify_snapshot` reads the files of `engine` in order, and only through its argument `read`."""
+    return engine == BITCASK
+
+
+def verify_snapshot(
+    files: Sequence[SnapshotFile],
+    position: LogPosition | None,
+    layout: BucketLayout,
+    read: Read = os.pread,
+    *,
+    is_thorough: bool = True,
+) -> Iterator[None]:
+    """Verifies that a snapshot ends at `position`, if that is known, has no corrupt record and no marker.
+
+    Without `is_thorough`, it finds only the corruption that opening the files and reading a key would miss. It yields
+    after each time slice, and its memory does not grow with the number of keys. Raises `Damaged`, `EngineUnavailable`
+    or `OSError`.
+    """
+    engine = engine_of_snapshot(file.name for file in files)
+    require_available(engine)
+    if engine == BITCASK:
+        yield from snapshot_check.verify(files, position, layout, read, is_thorough=is_thorough)
+    elif is_thorough:
+        from respkv.storage.rocksdb import check
+
+        yield from check.verify_snapshot(files, position)
 
 
 def last_index(path: Path) -> int:

@@ -1,8 +1,8 @@
 """Exports a running cluster to one RDB file, from a cut.
 
 respkv's `BACKUP` command transfers a shard's data files unchanged, which puts little load on its leader. This module
-opens the files locally and writes each key in the format of DUMP. If the cluster cannot take a cut, each shard's
-snapshot is taken when that shard is exported.
+verifies and opens the files locally, and writes each key in the format of DUMP. If the cluster cannot take a cut, each
+shard's snapshot is taken when that shard is exported.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from respkv.admin.transfer.declarations import declarations_of
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.files import Writer
 from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
+from respkv.admin.transfer.verification import open_copy, verify_files
 from respkv.fileio.disk import naming
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import streams
 from respkv.keyspace.rdb.packed import UNPORTABLE_ITEM_BYTES
-from respkv.keyspace.system import LAYOUT
 from respkv.shard.state.machine import Machine
-from respkv.storage.errors import StorageError
-from respkv.storage.opening import open_engine
+from respkv.storage.engine import LogPosition
+from respkv.storage.errors import Damaged, StorageError
 from respkv.system import platform
 
 _TRIES: Final = 5
-_RETRY_S: Final = 0.5
+_RETRY_S: Final = 0.5  # doubled after each try, so that a node has time to repair corruption
 _RETRIED: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT"))
 """Error codes after which the export starts again. A lost connection has the empty code."""
 _PROGRESS_SCALE: Final = 3
@@ -110,43 +110,62 @@ class _Export:
         self._on_progress = on_progress
         self._warn = warn
         self._done, self._total = 0.0, 0
+        self._positions: dict[int, LogPosition | None] = {}  # of the fetched snapshots, by shard
 
     def write(self, open_snapshots: _OpenSnapshots) -> None:
-        """Opens, fetches and writes snapshots. If one is lost, as when its node fails, all are opened again.
+        """Opens, fetches and writes snapshots. If one is corrupt, or its node fails, all are opened again.
 
         That is possible only until the first key is written, because the output may be a pipe. All snapshots are
         therefore fetched first, if the temporary directory has room for them.
         """
-        for tries_left in reversed(range(_TRIES)):
+        for attempt in range(_TRIES):
+            may_retry = attempt + 1 < _TRIES
             with tempfile.TemporaryDirectory(prefix="respkv-backup-") as directory, ExitStack() as connections:
                 try:
                     snapshots = open_snapshots(connections)
-                    self._prefetch(snapshots, Path(directory))
+                    self._prefetch(snapshots, Path(directory), may_retry=may_retry)
                 except ClientError as error:
-                    if error.code not in _RETRIED or not tries_left:
+                    if error.code not in _RETRIED or not may_retry:
                         raise
                 else:
                     for snapshot in snapshots:
                         self._write_snapshot(snapshot, Path(directory, str(snapshot.shard)))
                     return
-            time.sleep(_RETRY_S)
+            time.sleep(_RETRY_S * 2**attempt)
 
-    def _prefetch(self, snapshots: list[RemoteSnapshot], directory: Path) -> None:
+    def _prefetch(self, snapshots: list[RemoteSnapshot], directory: Path, *, may_retry: bool) -> None:
         size_bytes = sum(snapshot.size_bytes for snapshot in snapshots)
         self._done, self._total = 0, _PROGRESS_SCALE * size_bytes
         has_room = size_bytes <= _FREE_SPACE_SHARE * shutil.disk_usage(directory).free
         for snapshot in snapshots if has_room else snapshots[:1]:
-            self._fetch(snapshot, directory / str(snapshot.shard))
+            self._fetch(snapshot, directory / str(snapshot.shard), may_retry=may_retry)
 
-    def _fetch(self, snapshot: RemoteSnapshot, path: Path) -> None:
-        """Copies the snapshot's files into the new directory `path`, and releases it."""
+    def _fetch(self, snapshot: RemoteSnapshot, path: Path, *, may_retry: bool) -> None:
+        """Copies the snapshot's files into the new directory `path`, verifies them, and releases it."""
+        self._positions[snapshot.shard] = snapshot.position()
         with naming(tempfile.gettempdir()):
             path.mkdir()
             for number, (name, _) in enumerate(snapshot.files):
                 with (path / name).open("wb") as file:
                     for part in snapshot.read(number):
                         self._advance(SyncedWriter(file).write(part))
+            try:
+                self._verify(snapshot, path, may_retry=may_retry)
+            except StorageError as error:
+                raise _unreadable(snapshot, error) from None
         snapshot.node.close()
+
+    def _verify(self, snapshot: RemoteSnapshot, path: Path, *, may_retry: bool) -> None:
+        """Without `may_retry`, it accepts corruption that a read would find, because it may be in no live record."""
+        position = self._positions[snapshot.shard]
+        try:
+            verify_files(snapshot.files, path, position)
+        except Damaged as corruption:
+            error = snapshot.report(corruption)
+            if not may_retry:
+                with suppress(Damaged):
+                    return verify_files(snapshot.files, path, position, is_thorough=False)
+            raise error from None
 
     def _advance(self, amount: float) -> None:
         self._done += amount
@@ -155,26 +174,32 @@ class _Export:
     def _write_snapshot(self, snapshot: RemoteSnapshot, path: Path) -> None:
         if not path.exists():
             try:
-                self._fetch(snapshot, path)
+                self._fetch(snapshot, path, may_retry=False)
             except ClientError as error:
+                if error.code not in _RETRIED:
+                    raise
                 raise ClientError(
                     f"the snapshot of shard {snapshot.shard} was lost ({error}); run the export again. It starts again "
                     "by itself if the temporary directory (TMPDIR) has room for twice the data files of all shards"
                 ) from None
         try:
-            with open_engine(path, **LAYOUT) as engine:
+            with open_copy(path, self._positions[snapshot.shard]) as engine:
                 machine = Machine(engine)
                 if snapshot.shard == 0:
                     self._writer.add_libraries(machine.scripts.libraries.dump())
                     self._writer.add_declarations(declarations_of(machine.db))
                 self._write_keys(machine, (_PROGRESS_SCALE - 1) * snapshot.size_bytes / max(1, len(engine)))
         except StorageError as error:
-            raise ClientError(f"the snapshot of shard {snapshot.shard} cannot be read: {error}") from None
+            raise _unreadable(snapshot, error) from None
         shutil.rmtree(path)
 
     def _write_keys(self, machine: Machine, progress_per_key: float) -> None:
         keys = live_keys(machine.db, machine.time.now_ms())
         self.key_count += write_keys(self._writer, machine.db, keys, self._warn, self._advance, progress_per_key)
+
+
+def _unreadable(snapshot: RemoteSnapshot, error: StorageError) -> ClientError:
+    return ClientError(f"the snapshot of shard {snapshot.shard} cannot be read: {error}", "ERR")
 
 
 def write_keys(

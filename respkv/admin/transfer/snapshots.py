@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Final
+
+import msgspec
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import find_leaders, gather, own_address
 from respkv.admin.transfer.pipeline import Pipeline
+from respkv.shard.protocol.backup import SnapshotInfo
+from respkv.storage.engine import LogPosition
+from respkv.storage.errors import Damaged
 
 _CHUNK_BYTES: Final = 256 << 10
 _PIPELINED_CHUNKS: Final = 4
@@ -91,14 +96,52 @@ class RemoteSnapshot:
 
     def read(self, number: int) -> Iterator[bytes]:
         """Yields the contents of file `number` in parts of about a megabyte."""
-        offsets = range(0, self.files[number][1], _CHUNK_BYTES)
+        name, size = self.files[number]
+        offsets = range(0, size, _CHUNK_BYTES)
         for start in range(0, len(offsets), _PIPELINED_CHUNKS):
             began_at = time.monotonic()
             reads = [("BACKUP", "READ", number, offset) for offset in offsets[start : start + _PIPELINED_CHUNKS]]
             part = b"".join(self.node.checked(reads))
             busy_s = time.monotonic() - began_at
+            if len(part) != min(len(reads) * _CHUNK_BYTES, size - offsets[start]):  # an older node does not check
+                raise ClientError(f"the file {name} of shard {self.shard} is truncated on its leader", "TRYAGAIN")
             yield part
             time.sleep(busy_s)  # leave the node idle at least half of the time
+
+    def position(self) -> LogPosition | None:
+        """Returns the snapshot's last entry, or None if the node's release or the user's ACL rules do not tell it."""
+        try:
+            info = msgspec.msgpack.decode(self.node.call("BACKUP", "INFO"), type=SnapshotInfo)
+        except ClientError as error:
+            if not error.code:
+                raise
+            return None
+        return LogPosition(info.index, info.term)
+
+    def verify_on_node(self) -> list[int] | None:
+        """Lets the node verify the snapshot, and returns the CRC-32 of each file, or None if the node cannot do that.
+
+        A node that finds corruption begins its repair, and its error reply is raised.
+        """
+        while True:
+            began_at = time.monotonic()
+            try:
+                checksums: list[int] | None = self.node.call("BACKUP", "VERIFY")
+            except ClientError as error:
+                if error.code in ("ERR", "NOPERM"):
+                    return None
+                raise
+            if checksums is not None:
+                return checksums
+            time.sleep(time.monotonic() - began_at)  # as in `read`
+
+    def report(self, corruption: Damaged) -> ClientError:
+        """Makes the node look for the corruption in a copy of the snapshot, and returns the error to raise."""
+        remedy = "if that lasts, see `respkv status`"
+        with suppress(ClientError):
+            if self.verify_on_node() is None:
+                remedy = "run `respkv verify`, and if that lasts, upgrade or replace the shard's leader"
+        return ClientError(f"shard {self.shard} has corrupt data ({corruption}); {remedy}", "TRYAGAIN")
 
 
 def open_shard(

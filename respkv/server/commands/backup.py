@@ -10,8 +10,9 @@ needs read access to all keys, and permission for BEGIN (`respkv.acl.databases`)
 from __future__ import annotations
 
 import asyncio
-import os
+from collections.abc import Generator
 from functools import partial
+from pathlib import Path
 
 from msgspec.msgpack import encode
 
@@ -19,6 +20,9 @@ from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
 from respkv.config.live import Live
+from respkv.fileio.checksum import crc32
+from respkv.fileio.reader import Contents
+from respkv.keyspace.system import LAYOUT
 from respkv.reply import OK, Reply, RespError
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.shared_port import require_own_port
@@ -32,7 +36,9 @@ from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
 from respkv.shard.pipeline.callers import awaited
 from respkv.shard.replica.replica import Replica
-from respkv.storage.engine import Snapshot
+from respkv.storage.engine import LogPosition, Snapshot
+from respkv.storage.errors import Damaged
+from respkv.storage.opening import verify_snapshot
 from respkv.system import platform
 
 PIECE_BYTES = 256 << 10
@@ -41,16 +47,47 @@ AHEAD_BYTES = 2 << 20  # prefetched, so that reading the next chunks does not bl
 _backup = partial(command, kind="server", flags="admin noscript no_multi", group="server", since="7.4.0")
 
 
-class BackupSnapshots(dict[int, Snapshot]):
+class _OpenSnapshot:
+    """A client's snapshot of `shard`. Each item of `verification` is a reply to BACKUP VERIFY."""
+
+    def __init__(self, shard: int, snapshot: Snapshot) -> None:
+        self.shard = shard
+        self.snapshot = snapshot
+        self.verification = _verification(snapshot)
+
+    def close(self) -> None:
+        self.verification.close()
+        self.snapshot.close()
+
+
+def _verification(snapshot: Snapshot) -> Generator[Reply, None, None]:
+    """Yields None after each time slice, and then the CRC-32 of each file. Raises `Damaged` and OSError.
+
+    The checksums come last. If they equal those of what a client has read before, that is what was verified.
+    """
+    yield from verify_snapshot(snapshot.files, LogPosition(snapshot.index, snapshot.term), LAYOUT)
+    checksums: list[Reply] = []
+    for file in snapshot.files:
+        crc, contents = 0, Contents(Path(file.name), file.fd, file.length, Damaged)
+        for offset in range(0, file.length, AHEAD_BYTES):
+            platform.prefetch(file.fd, offset + AHEAD_BYTES, AHEAD_BYTES)
+            crc = crc32(contents[offset : offset + AHEAD_BYTES], crc)
+            yield None
+        checksums.append(crc)
+    while True:
+        yield checksums
+
+
+class BackupSnapshots(dict[int, _OpenSnapshot]):
     """The open snapshots of a node, by client ID."""
 
-    def assign(self, client: int, snapshot: Snapshot) -> Reply:
+    def assign(self, client: int, shard: int, snapshot: Snapshot) -> Reply:
         """Replaces the client's snapshot, and returns the names and lengths of its files."""
         self.release(client)
-        self[client] = snapshot
+        self[client] = _OpenSnapshot(shard, snapshot)
         return [[file.name.encode(), file.length] for file in snapshot.files]
 
-    def of(self, client: int) -> Snapshot:
+    def of(self, client: int) -> _OpenSnapshot:
         """Returns the client's snapshot. Raises RespError if it has none."""
         if client not in self:
             raise errors.generic("no backup is in progress; send BACKUP BEGIN first")
@@ -118,7 +155,7 @@ def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapsho
     if (failure := _corrupt(replica)) is not None:
         return failure
     try:
-        return snapshots.assign(client, replica.engine.snapshot())
+        return snapshots.assign(client, replica.shard.id, replica.engine.snapshot())
     except OSError as error:
         return errors.generic(f"the files cannot be opened: {error.strerror}")
 
@@ -157,27 +194,52 @@ def backup_claim(call: Call, cuts: Cuts, replicas: LocalReplicas, snapshots: Bac
         if replica.shard.id == shard and (failure := _corrupt(replica)) is not None:
             snapshot.close()
             raise failure
-    return snapshots.assign(call.session.id, snapshot)
+    return snapshots.assign(call.session.id, shard, snapshot)
 
 
 @_backup("BACKUP|INFO", arity=2, summary="Return the snapshot's position in the shard's log, as MessagePack")
 def backup_info(call: Call, snapshots: BackupSnapshots, pages: LogPages) -> Reply:
-    return encode(pages.describe(snapshots.of(call.session.id)))
+    return encode(pages.describe(snapshots.of(call.session.id).snapshot))
 
 
 @_backup("BACKUP|READ", arity=4, summary="Read a chunk of a snapshot file", syntax="file:integer offset:integer")
-def backup_read(call: Call, snapshots: BackupSnapshots) -> Reply:
-    number, offset, snapshot = integer(call.args[2]), integer(call.args[3]), snapshots.of(call.session.id)
-    if not (0 <= number < len(snapshot.files) and offset >= 0):
+def backup_read(call: Call, snapshots: BackupSnapshots, replicas: LocalReplicas) -> Reply:
+    number, offset, opened = integer(call.args[2]), integer(call.args[3]), snapshots.of(call.session.id)
+    if not (0 <= number < len(opened.snapshot.files) and offset >= 0):
         raise errors.generic("no such file")
-    file = snapshot.files[number]
+    file = opened.snapshot.files[number]
     if offset >= file.length:
         return b""
     try:
         platform.prefetch(file.fd, offset + PIECE_BYTES, AHEAD_BYTES)
-        return os.pread(file.fd, min(PIECE_BYTES, file.length - offset), offset)
+        return Contents(Path(file.name), file.fd, file.length, Damaged, ahead_bytes=0)[offset : offset + PIECE_BYTES]
+    except Damaged as corruption:
+        raise _start_repair(replicas, opened.shard, corruption) from None
+
+
+@_backup(
+    "BACKUP|VERIFY",
+    arity=2,
+    summary="Verify the next part of the snapshot, and after the last return the CRC-32 of each file",
+)
+def backup_verify(call: Call, snapshots: BackupSnapshots, replicas: LocalReplicas) -> Reply:
+    opened = snapshots.of(call.session.id)
+    try:
+        return next(opened.verification)
+    except Damaged as corruption:
+        snapshots.release(call.session.id)
+        raise _start_repair(replicas, opened.shard, corruption) from None
     except OSError as error:
-        raise errors.generic(f"the file cannot be read: {error.strerror}") from None
+        opened.verification = _verification(opened.snapshot)
+        raise errors.generic(f"the snapshot cannot be verified: {error}") from None
+
+
+def _start_repair(replicas: LocalReplicas, shard: int, corruption: Damaged) -> RespError:
+    """Makes the replica verify its own files, which may differ from the snapshot's by now. Returns the error reply."""
+    for replica in replicas:
+        if replica.shard.id == shard:
+            replica.maintenance.verify_requested = True
+    return RespError(f"TRYAGAIN shard {shard} has corrupt data ({corruption}); if that lasts, see `respkv status`")
 
 
 @_backup("BACKUP|END", arity=2, summary="Release the snapshot")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
@@ -11,8 +11,9 @@ from typing import Final
 from respkv.fileio.finding import Finding
 from respkv.storage import record
 from respkv.storage.directory import shared_lock
+from respkv.storage.engine import LogPosition, SnapshotFile
 from respkv.storage.errors import Damaged
-from respkv.storage.rocksdb import files, maintenance, rows
+from respkv.storage.rocksdb import files, maintenance, rows, snapshot
 from respkv.storage.rocksdb.database import Database
 from respkv.storage.rocksdb.metadata import Metadata, stored_index
 from respkv.storage.rocksdb.rows import Head, Layout
@@ -37,6 +38,22 @@ def check(path: Path, layout: Layout, progress: Callable[[int, int], None]) -> l
         except Damaged as corruption:
             return [Finding(corruption.file, corruption.offset, "damage", corruption.reason)]
     return []
+
+
+def verify_snapshot(snapshot_files: Sequence[SnapshotFile], position: LogPosition | None) -> Iterator[None]:
+    """Implements `respkv.storage.opening.verify_snapshot`."""
+    name = Path()  # errors name the files without the temporary directory
+
+    def refuse_marker(key: bytes) -> None:
+        raise Damaged(name, 0, "a key is lost", key)
+
+    with snapshot.linked(snapshot_files) as (path, entries):
+        if position is not None and entries.index != position.index:
+            raise Damaged(name, 0, f"the snapshot does not end at index {position.index}")
+        database = Database(path, read_only=True, open_files_max=maintenance.OPEN_FILES_MAX, reported_path=name)
+        with closing(database):
+            require_synced(database, name, entries.synced)
+            yield from maintenance.verify(database, refuse_marker)
 
 
 def last_index(path: Path) -> int:

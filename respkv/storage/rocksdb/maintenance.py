@@ -20,7 +20,7 @@ from respkv.storage.rocksdb.files import linked
 _WAIT_S: Final = 0.02
 _VERIFY_SLICE_BYTES: Final = 512 << 10
 _FILES_PER_SLICE: Final = 8
-_OPEN_FILES_MAX: Final = 20  # RocksDB's minimum, of which it uses half for table files
+OPEN_FILES_MAX: Final = 20  # RocksDB's minimum, of which it uses half for table files
 _NOT_CORRUPTION: Final = (errno.ENOENT, errno.EMFILE, errno.ENFILE)
 _ROW_COST_BYTES: Final = 200  # the bytes that take as long to read as stepping to the next row
 _MARKER_HEAD: Final = rows.encode(rows.Head(MARKER, 0, 0, 0, b""))[:3]  # the array header and the type
@@ -123,7 +123,7 @@ def _verify_openable(database: Database) -> Iterator[None]:
     Otherwise they could decay on all replicas, and then keep them from restarting. An error of the operating system
     ends this step: a compaction may have deleted the file, or the node may lack descriptors or temporary space.
     """
-    open_again = partial(Database, read_only=True, open_files_max=_OPEN_FILES_MAX, reported_path=database.reported_path)
+    open_again = partial(Database, read_only=True, open_files_max=OPEN_FILES_MAX, reported_path=database.reported_path)
     with suppress(OSError), linked(database.path) as links:
         try:
             with closing(open_again(links)) as reader:

@@ -13,14 +13,16 @@ import errno
 import os
 import tempfile
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
+from respkv.fileio.reader import Contents
 from respkv.storage.directory import GUARD_NAME
 from respkv.storage.engine import Snapshot, SnapshotFile
 from respkv.storage.errors import Damaged
@@ -43,6 +45,16 @@ class Entries(msgspec.Struct, array_like=True):
     index: int
     synced: int
     entries: list[Entry]
+
+
+class EntriesHead(msgspec.Struct, array_like=True):
+    """`Entries`, without the time and memory that decoding them all takes."""
+
+    index: int
+    synced: int
+
+
+E = TypeVar("E", Entries, EntriesHead)
 
 
 class UnsyncedEntries:
@@ -123,7 +135,7 @@ def unpack(path: Path, disk: Disk) -> None:
         if (path / "CURRENT").exists():
             raise Damaged(entries_file, 0, "it is missing from the snapshot")
         return
-    synced = read_entries(entries_file).synced
+    synced = _read(entries_file, EntriesHead).synced
     store = files.make_store(path, disk)
     for file in files.database_files(path):
         disk.rename(file, store / file.name)
@@ -132,12 +144,34 @@ def unpack(path: Path, disk: Disk) -> None:
     disk.sync_dir(store)
 
 
+@contextmanager
+def linked(snapshot_files: Sequence[SnapshotFile]) -> Iterator[tuple[Path, EntriesHead]]:
+    """Provides a temporary directory with a snapshot's database, and the head of its entries.
+
+    The files may have been deleted, so they are linked by their descriptors. The MANIFEST is copied, because it may
+    have grown. Raises `Damaged` or `OSError`.
+    """
+    with tempfile.TemporaryDirectory(prefix="respkv-check-") as directory:
+        for file in snapshot_files:
+            path = Path(directory, file.name)
+            if path.suffix == ".sst" or file.name == GUARD_NAME:
+                path.symlink_to(f"/dev/fd/{file.fd}")
+                path.stat()  # a system without /dev/fd must not pass for corruption
+            else:
+                path.write_bytes(Contents(path, file.fd, file.length, Damaged)[0 : file.length])
+        yield Path(directory), _read(Path(directory, GUARD_NAME), EntriesHead)
+
+
 def read_entries(file: Path) -> Entries:
+    return _read(file, Entries)
+
+
+def _read(file: Path, kind: type[E]) -> E:
     data = memoryview(file.read_bytes())
     header, crc, body = data[: len(_HEADER)], data[len(_HEADER) : len(_HEADER) + 4], data[len(_HEADER) + 4 :]
     if header != _HEADER or crc != crc32(body).to_bytes(4, "little"):
         raise Damaged(file, 0, "the snapshot's entries are corrupt")
     try:
-        return msgspec.msgpack.decode(body, type=Entries)
+        return msgspec.msgpack.decode(body, type=kind)
     except msgspec.DecodeError as error:
         raise Damaged(file, 0, f"the snapshot's entries are invalid: {error}") from None

@@ -12,7 +12,15 @@ from respkv.commands.core.table import resolve
 
 @pytest.mark.parametrize(
     "command",
-    [b"BACKUP CUT", b"BACKUP CLAIM 0 1", b"BACKUP INFO", b"BACKUP LOG 0 1", b"BACKUP REPORT x", b"BACKUP FORGET"],
+    [
+        b"BACKUP CUT",
+        b"BACKUP CLAIM 0 1",
+        b"BACKUP INFO",
+        b"BACKUP LOG 0 1",
+        b"BACKUP REPORT x",
+        b"BACKUP FORGET",
+        b"BACKUP VERIFY",
+    ],
 )
 @pytest.mark.parametrize(
     ("rules", "is_allowed"),
