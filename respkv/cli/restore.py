@@ -6,7 +6,7 @@ import os
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +18,7 @@ from respkv.admin.backup.points import NotRestorable, Point
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
 from respkv.admin.backup.target import check_target
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
+from respkv.admin.backup.unfinished import RestoreRecord, RestoreRecords
 from respkv.admin.backup.verifying import check_objects, trial_restore, trial_timelines
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.backup import SyncedWriter
@@ -98,9 +99,14 @@ def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
 def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing: bool) -> int:
     scope, allows_existing = request.scope, replaces or keeps_existing
     address = target_address(url, scope.database)
+    tunables = Tunables.from_environment()
     exit_on_signals()
     try:
-        archive, catalog, point = _choose(request)
+        check_target(address, scope, Contents(), allows_existing=True)
+        records = RestoreRecords(nodes_of(address), tunables)
+        archive, catalog, point = _choose_or_resume(request, records) if allows_existing else _choose(request)
+        own = _record_of(request, point, replaces=replaces)
+        records.check(own, url, allows_existing=allows_existing)
         check_target(address, scope, Contents(), allows_existing=allows_existing)
         with restoring.in_temporary_directory():
             file = tempfile.TemporaryFile()  # noqa: SIM115 - closed below
@@ -108,14 +114,17 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
             with restoring.in_temporary_directory():
                 contents = _write(Restore(archive, catalog, point, scope, warn, _now_us() // 1000), file)
                 file.flush()
+            completed = records.check(own, url, allows_existing=allows_existing)
             check_target(address, scope, contents, allows_existing=allows_existing)
             job = Import(
                 nodes_of(address), Unsupported(print_error, skips=False), replaces, keeps_existing, None, Tally(),
-                Tunables.from_environment(),
+                tunables,
             )  # fmt: skip
-            flag = "--replace" if replaces else "--keep-existing"
-            remedy = f"to complete it, run it again with --at '{format_time(point.time_us)}' {flag}"
-            with failing_on_eviction(address), reporting_incomplete(job.tally, remedy, "restore"):
+            with (
+                failing_on_eviction(address),
+                reporting_incomplete(job.tally, f"to complete it, run it again with {own.flags()}", "restore"),
+                records.recording(own, completed, job.tally, warn),
+            ):
                 job.copy(file, "the keys")
         job.report()
         if contents.expired_count:
@@ -126,6 +135,36 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
     except _FAILURES as error:
         return _failed(error)
     return 0
+
+
+def _origin_of(request: Request) -> tuple[bytes, str]:
+    """Returns the `destination` and `choice` of a restore record."""
+    name = str(destination_of(request.destination))
+    choice = "flush" if request.before_flush else "newest" if request.at_us is None else "time"
+    return os.fsencode(name if "://" in name else Path(name).absolute()), choice
+
+
+def _record_of(request: Request, point: Point, *, replaces: bool) -> RestoreRecord:
+    (destination, choice), scope = _origin_of(request), request.scope
+    return RestoreRecord(
+        destination=destination, history=point.period.history, timeline=point.period.timeline, time_us=point.time_us,
+        choice=choice, database=scope.database, pattern=scope.pattern, with_functions=scope.with_functions,
+        with_users=scope.with_users, replaces=replaces,
+    )  # fmt: skip
+
+
+def _choose_or_resume(request: Request, records: RestoreRecords) -> tuple[Archive, Catalog, Point]:
+    """Works like `_choose`, but keeps the point of an unfinished restore that `request` repeats."""
+    origin, selection = _origin_of(request), (request.scope.database, request.scope.pattern)
+    for record in records.overlapping(*selection) if request.at_us is None else ():
+        is_same = (record.destination, record.choice) == origin and (record.database, record.pattern) == selection
+        if is_same and request.timeline in (None, record.timeline):
+            say("the target has an unfinished restore, whose point is used again")
+            try:
+                return _choose(replace(request, at_us=record.time_us, before_flush=False, timeline=record.timeline))
+            except NotRestorable as error:
+                raise NotRestorable(f"{error}; {record.how_to_abandon()}", error.periods) from None
+    return _choose(request)
 
 
 def _choose(request: Request) -> tuple[Archive, Catalog, Point]:

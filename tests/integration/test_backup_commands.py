@@ -6,6 +6,7 @@ import gzip
 import json
 import os
 import resource
+import shlex
 import shutil
 import signal
 import struct
@@ -24,7 +25,7 @@ import pytest
 import redis
 
 from respkv import cli as command_line
-from respkv.admin.backup import objects
+from respkv.admin.backup import objects, unfinished
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import LABEL, Archive, Retention
@@ -333,6 +334,89 @@ def test_an_interrupted_restore_says_how_to_complete_it(source, cli, url, monkey
     cli("compare", source.url, "--url", url)
 
 
+class Killed(BaseException):
+    """Ends a restore without any cleanup in the target, as SIGKILL does."""
+
+
+@pytest.fixture
+def kill(cli, monkeypatch):
+    """Runs a restore that is killed after it has sent its first keys."""
+    send = Pipeline.send
+
+    def fatal_send(link: Pipeline, data: bytes) -> None:
+        send(link, data)
+        if b"RESTORE" in data:
+            raise Killed
+
+    def run(*words: object) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(Pipeline, "send", fatal_send)
+            with pytest.raises(Killed):
+                cli("restore", *words)
+
+    return run
+
+
+def suggested(output: str) -> list[list[str]]:
+    """Returns the words of each command that a message quotes."""
+    return [shlex.split(command) for command in output.split("`")[1::2]]
+
+
+@one_engine
+@pytest.mark.parametrize("flag", ["--keep-existing", "--replace"])
+@pytest.mark.parametrize("selection", [(), ("--database", 3), ("--match", "[dn]*")])
+def test_a_killed_restore_is_completed_at_its_own_point(source, copy, cli, kill, url, flag, selection):
+    for log, header in only_period(copy).logs:
+        if header.flushes or header.until_us > only_period(source.path).flushes[0].time_us:
+            (copy / log.name).unlink()
+    kill(copy, "--url", url, *selection)
+    shutil.copytree(source.path, copy, dirs_exist_ok=True)  # the archiver goes on
+    assert "whose point is used again" in cli("restore", copy, "--url", url, *selection, flag)
+    with redis.Redis.from_url(f"redis://{url}/3") as flushed, redis.Redis.from_url(f"redis://{url}") as first:
+        assert (flushed.keys(), first.exists(unfinished.KEY)) == ([b"doomed"], 0)
+        assert "used again" not in cli("restore", copy, "--url", url, *selection, flag)
+        assert flushed.exists("newer")
+
+
+@one_engine
+def test_a_restore_that_would_not_complete_a_killed_one_is_refused(source, copy, cli, kill, url, target):
+    kill(source.path, "--url", url, "--at", source.mark_s, "--match", "log:*", "--functions", "--replace")
+    for words in (
+        (source.path, "--replace"),
+        (source.path, "--replace", "--match", "log:*"),
+        (source.path, "--replace", "--match", "log:a", "--database", 1),
+        (source.path, "--replace", "--match", "log:*", "--before-flush"),
+        (source.path, "--keep-existing", "--match", "log:*", "--at", source.mark_s),
+        (source.path, "--match", "log:*", "--at", source.mark_s),
+        (copy, "--replace", "--match", "log:*"),
+    ):
+        (_, *completion), _ = suggested(cli("restore", *words, "--url", url, status=1))
+    cli("restore", source.path, "--url", url, "--match", "base:*")
+    assert target.exists(unfinished.KEY)
+    cli(*completion)
+    assert (target.exists(unfinished.KEY), target.fcall("which", 0)) == (0, b"source")
+
+
+@one_engine
+def test_a_killed_restore_can_be_abandoned_and_is_not_in_the_backup_of_its_target(source, cli, kill, url, target, file):
+    kill(source.path, "--url", url, "--before-flush", "--match", "log:a")
+    with archiver(path := file.with_name("archive"), url):
+        wait_until_archived(path)
+    cli("restore", path, "--to", file)
+    assert keys_in(file) == {"0/log:a"}
+    _, abandon = suggested(cli("restore", source.path, "--url", url, "--replace", status=1))
+    assert target.execute_command(*abandon) == 1
+    cli("restore", source.path, "--url", url, "--replace")
+
+
+@one_engine
+def test_a_user_who_cannot_record_a_restore_is_told_the_point_first(source, cli, url, target):
+    target.execute_command("ACL SETUSER alice on >secret ~log:* +@all")
+    output = cli("restore", source.path, "--url", f"redis://alice:secret@{url}", "--match", "log:a")
+    assert "if this restore is interrupted, complete it with --at '" in output
+    assert target.keys() == [b"log:a"]
+
+
 @one_engine
 @pytest.mark.parametrize("at", ["1 day ago", "2100-01-01T00:00Z"])
 def test_a_time_outside_the_periods_is_refused(source, cli, file, at):
@@ -353,7 +437,8 @@ def test_a_full_temporary_directory_is_named_and_left_empty(source, url, target,
         text=True,
         check=False,
     )
-    assert result.stderr.startswith(f"respkv: cannot write to the temporary directory {tmp_path}: File too large")
+    assert result.stderr.startswith(f"respkv: cannot write to the temporary directory {tmp_path}: ")
+    assert "File too large" in result.stderr  # RocksDB may write a file first, and names it
     assert (result.returncode, list(tmp_path.iterdir()), target.dbsize()) == (1, [], 0)
 
 

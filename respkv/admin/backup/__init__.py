@@ -15,5 +15,6 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 | --- | --- |
 | The format | `objects`, `listing`, and `destination` with `directory`, `opening`, `s3` and `s3_*` |
 | Writing | `archiver`, which runs `claiming`, `nodes`, `sequencer`, `bases` and `upkeep` |
-| Reading | `catalog`, `timelines`, `points`, `flushes`, `replay`, `restoring`, `target`, `verifying`, `times` |
+| Reading | `catalog`, `timelines`, `points`, `flushes`, `replay`, `restoring`, `verifying`, `times` |
+| Restoring into a cluster | `target`, `unfinished` |
 """

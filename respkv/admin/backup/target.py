@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from respkv.admin.backup.restoring import Contents, RestoreScope
+from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import gather
 from respkv.admin.transfer.copying import libraries_at
@@ -58,6 +59,7 @@ def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
     cursor = b"0"
     while True:
         cursor, names = server.checked([("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)])[0]
+        names = [name for name in names if name != RECORDS_KEY]
         if names or cursor == b"0":
             return next(iter(names), None)
 
