@@ -113,11 +113,11 @@ class SimArchiver:
 
     def __init__(self, sim: Sim) -> None:
         self._sim = sim
-        self._nodes = _Nodes(sim)
+        self.nodes = _Nodes(sim)
         self.destination = MemoryDestination()
         self.archive = Archive(self.destination)
         with ExitStack() as connections:
-            header = first_header({each.shard: info for each, info in self._nodes.open_snapshots(connections)})
+            header = first_header({each.shard: info for each, info in self.nodes.open_snapshots(connections)})
         self.archive.write(LABEL, Label("archive", header.history))
         self.head = Head(1, 0, header)
         self.sequencer = Sequencer(header)
@@ -125,10 +125,10 @@ class SimArchiver:
 
     def read(self, shard: int, nodes: str = "") -> None:
         """Reads a page from one of `nodes`, by default all, unless the shard is held or they have none."""
-        sequencer, self._nodes.responding = self.sequencer, nodes or self._sim.running
+        sequencer, self.nodes.responding = self.sequencer, nodes or self._sim.running
         if shard in sequencer.shards and not sequencer.is_held(shard):
             with suppress(ClientError):
-                reader = LogReader(self._nodes, self._nodes)
+                reader = LogReader(self.nodes, self.nodes)
                 sequencer.add(shard, reader.read(shard, sequencer.wanted_index(shard), sequencer.history))
 
     def store(self) -> Head:
@@ -140,7 +140,7 @@ class SimArchiver:
         report = msgspec.msgpack.encode(ArchiverReport(archive="archive", run="run", indexes=indexes))
         for name in self._sim.running:
             with suppress(ClientError):
-                self._nodes.call(name, "BACKUP", "REPORT", report)
+                self.nodes.call(name, "BACKUP", "REPORT", report)
         return head
 
     def restart(self) -> None:
@@ -162,7 +162,7 @@ class SimArchiver:
     def take_base(self) -> bool:
         """Stores a base copy, and returns whether that was possible."""
         try:
-            take_base(self.archive, self._nodes, lambda: self._sim.run(0.1) or self.poll())
+            take_base(self.archive, self.nodes, lambda: self._sim.run(0.1) or self.poll())
         except (Postponed, ClientError):
             return False
         return True

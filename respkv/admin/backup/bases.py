@@ -1,21 +1,45 @@
-"""Takes a base copy while the log is being archived."""
+"""Takes a base copy while the log is being archived, and verifies it before it writes the index.
+
+Bitcask's files are verified here, as they pass. RocksDB's need its library and random access, so the node verifies
+them, and returns checksums that must equal those of what was stored. A node that is told of corruption repairs it or
+gives up leadership, and refuses snapshots meanwhile. The next attempt therefore gets intact files, or none.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 from threading import Timer
 from typing import Final, NamedTuple
+
+import structlog
 
 from respkv.admin.backup.catalog import Base
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.listing import BaseFolder
 from respkv.admin.backup.nodes import Members
-from respkv.admin.backup.objects import Archive, BaseIndex, LogHeader, ShardCopy, deflate, index_name, piece_name
+from respkv.admin.backup.objects import (
+    Archive,
+    BadObject,
+    BaseIndex,
+    LogHeader,
+    ShardCopy,
+    deflate,
+    index_name,
+    piece_name,
+)
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.snapshots import RemoteSnapshot
+from respkv.admin.transfer.verification import is_streamable, verify_stream
+from respkv.fileio.checksum import crc32
 from respkv.shard.protocol.backup import SnapshotInfo
+from respkv.storage.engine import LogPosition
+from respkv.storage.errors import Damaged, EngineUnavailable
+
+log = structlog.get_logger()
 
 PIECE_BYTES: Final = 8 << 20
 # Both waits are limited, because the snapshots keep deleted data files on the nodes' disks.
@@ -45,7 +69,8 @@ def take_base(
     """Stores a base copy in the current timeline, and returns it.
 
     `poll_head` waits a moment and returns the current head. If storing a piece takes over `piece_timeout_s`, another
-    thread releases the snapshots and calls `on_stall`. Raises `Postponed`, `DestinationError` and ClientError.
+    thread releases the snapshots and calls `on_stall`. Raises `Postponed`, `DestinationError`, and ClientError, also if
+    a snapshot is corrupt.
     """
     before = poll_head()
     if not all(cursor.owns_slots for cursor in before.header.cursors.values()):
@@ -54,27 +79,92 @@ def take_base(
     with ExitStack() as cleanup, ExitStack() as connections:
         snapshots = members.open_snapshots(connections)
         from_us = _first_restorable_us({each.shard: info for each, info in snapshots}, before, poll_head)
-        names: list[str] = []
-        cleanup.callback(_delete, archive, names)
 
         def give_up() -> None:
             for snapshot, _ in snapshots:
                 snapshot.node.close()
             on_stall()
 
-        for snapshot, _ in snapshots:
-            sizes = []
-            for number, piece in enumerate(_pieces_of(snapshot)):
-                name = piece_name(before.timeline, first_log, snapshot.shard, number)
-                with _watchdog(piece_timeout_s, give_up):
-                    sizes.append(archive.write(name, None, deflate(piece)))
-                names.append(name)
-            shards[snapshot.shard] = ShardCopy(snapshot.files, sizes)
+        for snapshot, info in snapshots:
+            name_of = partial(piece_name, before.timeline, first_log, snapshot.shard)
+            upload = _Upload(archive, snapshot, name_of, partial(_watchdog, piece_timeout_s, give_up))
+            cleanup.callback(_delete, archive, upload.sizes)
+            shards[snapshot.shard] = upload.run(LogPosition(info.index, info.term))
             snapshot.node.close()
         cleanup.pop_all()
     index = BaseIndex(from_us=from_us, shards=shards)
     archive.write(index_name(before.timeline, first_log), index)
     return Base(BaseFolder(before.timeline, first_log), index)
+
+
+class _Upload:
+    """Stores and verifies one snapshot. `name_of` names a piece by its number, and `guard` surrounds each write.
+
+    Attributes:
+        sizes: the stored size of each piece so far, by name.
+    """
+
+    def __init__(
+        self,
+        archive: Archive,
+        snapshot: RemoteSnapshot,
+        name_of: Callable[[int], str],
+        guard: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        self.sizes: dict[str, int] = {}
+        self._archive = archive
+        self._snapshot = snapshot
+        self._name_of = name_of
+        self._guard = guard
+        self._checksums = [0] * len(snapshot.files)
+
+    def run(self, position: LogPosition) -> ShardCopy:
+        snapshot, parts = self._snapshot, self._stored_parts()
+        try:
+            if is_streamable(snapshot.files):
+                verify_stream(snapshot.files, parts, position)
+                deque(parts, maxlen=0)
+            else:
+                deque(parts, maxlen=0)
+                self._verify_stored(position)
+        except Damaged as corruption:
+            raise snapshot.report(corruption) from None
+        return ShardCopy(snapshot.files, list(self.sizes.values()), position)
+
+    def _stored_parts(self) -> Iterator[bytes]:
+        """Yields the contents of the files, and stores them in pieces as it advances."""
+        piece = bytearray()
+        for number in range(len(self._snapshot.files)):
+            for part in self._snapshot.read(number):
+                self._checksums[number] = crc32(part, self._checksums[number])
+                yield part
+                piece += part
+                if len(piece) >= PIECE_BYTES:
+                    self._store(piece)
+                    piece.clear()
+        if piece:
+            self._store(piece)
+
+    def _store(self, piece: bytearray) -> None:
+        name = self._name_of(len(self.sizes))
+        with self._guard():
+            self.sizes[name] = self._archive.write(name, None, deflate(piece))
+
+    def _verify_stored(self, position: LogPosition) -> None:
+        shard, checksums = self._snapshot.shard, self._snapshot.verify_on_node()
+        if checksums is None:  # as on a node of an earlier release
+            try:
+                verify_stream(self._snapshot.files, map(self._read_back, self.sizes), position)
+            except (EngineUnavailable, OSError) as error:  # an unverified base copy is better than none
+                log.warning("backup_base_unverified", shard=shard, reason=str(error))
+        elif checksums != self._checksums:
+            raise ClientError(f"the snapshot of shard {shard} has changed while it was read; check its leader's disk")
+
+    def _read_back(self, name: str) -> bytes:
+        try:
+            return self._archive.read_piece(name)
+        except BadObject as bad:
+            raise DestinationError(str(bad)) from None
 
 
 @contextmanager
@@ -89,7 +179,7 @@ def _watchdog(timeout_s: float, on_timeout: Callable[[], None]) -> Iterator[None
         timer.join()
 
 
-def _delete(archive: Archive, names: list[str]) -> None:
+def _delete(archive: Archive, names: Iterable[str]) -> None:
     """Deletes the pieces of a failed copy, which may have taken the room that the log objects need."""
     with suppress(DestinationError):  # the next upkeep pass does it
         for name in names:
@@ -114,18 +204,3 @@ def _first_restorable_us(snapshots: dict[int, SnapshotInfo], before: Head, poll_
         ):
             return max(cursors[shard].time_us for shard in shards) + 1
     raise Postponed("the archived log has not reached the snapshots")
-
-
-def _pieces_of(snapshot: RemoteSnapshot) -> Iterator[bytearray]:
-    piece, read_bytes = bytearray(), 0
-    for number in range(len(snapshot.files)):
-        for part in snapshot.read(number):
-            piece += part
-            read_bytes += len(part)
-            if len(piece) >= PIECE_BYTES:
-                yield piece
-                piece.clear()  # the caller still refers to it, so a new one would double the memory
-    if read_bytes != snapshot.size_bytes:
-        raise ClientError(f"the snapshot of shard {snapshot.shard} has {read_bytes} of {snapshot.size_bytes} bytes")
-    if piece:
-        yield piece

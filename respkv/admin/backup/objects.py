@@ -22,6 +22,7 @@ import msgspec
 from respkv.admin.backup.destination import Destination, Exists, Unreadable
 from respkv.fileio.checksum import crc32
 from respkv.shard.protocol.entry import Written
+from respkv.storage.engine import LogPosition
 
 try:  # several times as fast, with the same format
     from isal.isal_zlib import compress, decompress
@@ -153,11 +154,13 @@ FileName = Annotated[str, msgspec.Meta(pattern=r"^[\w-][\w.-]*$")]
 class ShardCopy(msgspec.Struct, frozen=True):
     """One shard in a base copy: the name and size of each file, and the stored size of each piece.
 
-    The bodies of the pieces, inflated and concatenated, are the concatenation of the files.
+    The bodies of the pieces, inflated and concatenated, are the concatenation of the files. `position` is the last Raft
+    entry that they contain; earlier versions did not record it.
     """
 
     files: list[tuple[FileName, int]]
     pieces: list[int]
+    position: LogPosition | None = None
 
 
 class BaseIndex(msgspec.Struct, frozen=True, kw_only=True):

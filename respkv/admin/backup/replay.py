@@ -5,20 +5,52 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
-from respkv.admin.backup.catalog import Period
+from respkv.admin.backup.catalog import Base, Period
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing, LogObject
-from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry
-from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, decision_key
+from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry, LogHeader
+from respkv.admin.transfer.verification import open_copy, unpack, verify_files, verify_stream
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, decision_key
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, decode_intent
 from respkv.shard.protocol.entry import columns_of
 from respkv.storage.engine import Engine
-from respkv.storage.opening import open_engine
+from respkv.storage.errors import Damaged
 
 _LENGTH_BYTES = 8
+
+
+class CorruptBase(BadObject):
+    """The objects of a base copy are intact, but the data that a node has supplied for them is not."""
+
+
+def verify_base(archive: Archive, base: Base, advance: Callable[[int], None]) -> None:
+    """Verifies the data in a base copy. Raises `BadObject`, `DestinationError`, StorageError and OSError."""
+    for shard, copy in base.contents.shards.items():
+        with _blaming(base, shard):
+            verify_stream(copy.files, _pieces_of(archive, base, shard, advance), copy.position)
+
+
+@contextmanager
+def _blaming(base: Base, shard: int) -> Iterator[None]:
+    try:
+        yield
+    except Damaged as corruption:
+        problem = f"lists a corrupt copy of shard {shard} ({corruption.file.name or 'RocksDB'}: {corruption.reason})"
+        raise CorruptBase(base.folder.index_name, problem) from None
+
+
+def _pieces_of(archive: Archive, base: Base, shard: int, advance: Callable[[int], None]) -> Iterator[bytes]:
+    for number, size in enumerate(base.contents.shards[shard].pieces):
+        name = base.folder.piece_name(shard, number)
+        advance(size)
+        try:
+            yield archive.read_piece(name)
+        except Missing:
+            raise BadObject(name, "is missing") from None
+    raise BadObject(base.folder.index_name, "lists more data than its pieces hold")
 
 
 class Replay:
@@ -44,12 +76,21 @@ class Replay:
         self._shards = set(base.contents.shards)
         self._next_log = 0  # the number of the first log object that has not been fetched
         self._logs = period.logs_for(base, time_us)
+        self._previous_log = next((log for log in period.log_objects if log.last + 1 == self._logs[0].first), None)
+        self._needed: dict[int, int] = {}  # by shard, the index after which the fetched log begins, if that is known
         self.total = base.contents.stored_bytes + 2 * sum(log.size for log in self._logs)
 
-    def fetch(self) -> None:
-        """Downloads and verifies every object that is needed. Raises `BadObject`, `DestinationError` and OSError."""
+    def fetch(self, *, is_thorough: bool = True) -> None:
+        """Downloads and verifies every object that is needed, and the data in the base copy (see `verify_snapshot`).
+
+        Raises `BadObject`, `DestinationError`, StorageError and OSError.
+        """
         for shard in self._base.contents.shards:
-            self._fetch_files(shard)
+            self._fetch_files(shard, is_thorough=is_thorough)
+        if (previous := self._previous_log) is not None:
+            with suppress(Missing, BadObject):  # the restore does not need that object
+                header = self._archive.read_header(previous.name, previous.size, LogHeader)
+                self._needed = {shard: cursor.index for shard, cursor in header.cursors.items()}
         for log in self._logs:
             for block in self._blocks_of(log):
                 self._shards.add(block.shard)
@@ -57,26 +98,12 @@ class Replay:
                     file.writelines((len(block.data).to_bytes(_LENGTH_BYTES), block.data))
             self._advance(log.size)
 
-    def _fetch_files(self, shard: int) -> None:
+    def _fetch_files(self, shard: int, *, is_thorough: bool) -> None:
         path, copy = self._directory / str(shard), self._base.contents.shards[shard]
         path.mkdir()
-        pieces, rest = self._pieces_of(shard), memoryview(b"")
-        for name, size in copy.files:
-            with (path / name).open("wb") as file:
-                while (missing := size - file.tell()) > 0:
-                    rest = rest or memoryview(next(pieces))
-                    rest = rest[file.write(rest[:missing]) :]
-
-    def _pieces_of(self, shard: int) -> Iterator[bytes]:
-        folder = self._base.folder
-        for number, size in enumerate(self._base.contents.shards[shard].pieces):
-            name = folder.piece_name(shard, number)
-            self._advance(size)
-            try:
-                yield self._archive.read_piece(name)
-            except Missing:
-                raise BadObject(name, "is missing") from None
-        raise BadObject(folder.index_name, "lists more data than its pieces hold")
+        unpack(copy.files, _pieces_of(self._archive, self._base, shard, self._advance), path)
+        with _blaming(self._base, shard):
+            verify_files(copy.files, path, copy.position, is_thorough=is_thorough)
 
     def _blocks_of(self, log: LogObject) -> list[Block]:
         """Reads a log object, or the one into which the archiver has merged it meanwhile, unless that is fetched."""
@@ -102,8 +129,10 @@ class Replay:
         """
         decisions: dict[int, bytes] = {}
         for shard in sorted(self._shards):
-            path = self._directory / str(shard)
-            with closing(open_engine(path, **LAYOUT)) as engine:
+            path, copy = self._directory / str(shard), self._base.contents.shards.get(shard)
+            with closing(open_copy(path, None if copy is None else copy.position)) as engine:
+                if copy is not None and engine.applied < (needed := self._needed.get(shard, 0)):
+                    raise Damaged(path, 0, f"it ends at index {engine.applied}, but the log begins after {needed}")
                 self._apply(engine, shard)
                 if shard == COORDINATOR_SHARD:
                     records = {each: engine.get(decision_key(each), RECORDS_BUCKET) for each in self._shards}

@@ -14,8 +14,9 @@ from respkv.acl.users import Users, UsersError
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive, ArchiveError, BadObject
 from respkv.admin.backup.points import NotRestorable, Point, Warn
-from respkv.admin.backup.replay import Replay
+from respkv.admin.backup.replay import CorruptBase, Replay
 from respkv.admin.backup.times import format_time
+from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.transfer.backup import write_keys
 from respkv.admin.transfer.copying import OnProgress, libraries_in
 from respkv.admin.transfer.declarations import Command, declarations_of
@@ -81,6 +82,8 @@ class Restore:
         self._now_ms = now_ms
         self._contents = Contents()
         self._done, self._total = 0.0, 0
+        self._last_resorts: list[Point] = []  # the point in each period whose base copy has corrupt data
+        self._is_thorough = True
 
     def write(self, output: Output, on_progress: OnProgress) -> Contents:
         """Writes the RDB file. Raises `ArchiveError`, `DestinationError`, and the OSError of `output`."""
@@ -115,7 +118,7 @@ class Restore:
                 replay = Replay(self._archive, *self._point, directory, advance)
                 self._done, self._total = 0, replay.total
                 try:
-                    replay.fetch()
+                    replay.fetch(is_thorough=self._is_thorough)
                     break
                 except BadObject as bad:
                     self._avoid(bad)
@@ -123,14 +126,23 @@ class Restore:
             yield from replay.shards()
 
     def _avoid(self, bad: BadObject) -> None:
-        """Finds a way to the same point that does not need the object. Raises `NotRestorable`."""
+        """Finds a way to the same point that does not need the object. Raises `NotRestorable`.
+
+        The last resort is a base copy with corrupt data, which suffices unless the restore reads a corrupt record.
+        """
+        if isinstance(bad, CorruptBase) and self._is_thorough:
+            self._last_resorts.append(self._point)
         (period, time_us), is_new = self._point, bad.name not in self._catalog.bad
         self._catalog.bad[bad.name] = bad
         remaining = self._catalog.period_with(period.timeline, time_us)
-        if remaining is None or not is_new:
+        if remaining is not None and is_new:
+            self._warn(f"{bad}; the same point is restored without it")
+            self._point = Point(remaining, time_us)
+        elif self._last_resorts:
+            self._warn(f"{bad}; no base copy is intact, so the restore fails if it needs a corrupt record")
+            self._point, self._is_thorough = self._last_resorts.pop(0), False
+        else:
             raise NotRestorable(f"{format_time(time_us)} cannot be restored, because {bad}", self._catalog.periods())
-        self._warn(f"{bad}; the same point is restored without it")
-        self._point = Point(remaining, time_us)
 
     def _begin(self, output: Output, first_shard: Machine) -> Writer:
         if self._scope.with_users:
@@ -148,6 +160,8 @@ class Restore:
         only, matches = self._scope.database, key_matcher(self._scope.pattern or b"*")
         for key in live_keys(db, point_ms, lambda database, name: only in (None, database) and bool(matches(name))):
             database, name, expire_ms, payload = key
+            if name == RECORDS_KEY:  # the cluster was itself the target of a restore
+                continue
             if payload[0] == EXPIRING_HASH and (last_ms := _last_field_expiry_ms(db.database(database), name)):
                 expire_ms = min(expire_ms or last_ms, last_ms)
             if not 0 < expire_ms <= max(point_ms, self._now_ms):

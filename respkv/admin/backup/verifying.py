@@ -13,10 +13,12 @@ from typing import Final
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing
-from respkv.admin.backup.objects import Archive, BadObject, BaseIndex
+from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, BaseIndex
 from respkv.admin.backup.points import NotRestorable, Point, Warn, newest_periods, newest_point
-from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
+from respkv.admin.backup.replay import CorruptBase, verify_base
+from respkv.admin.backup.restoring import Contents, Restore, RestoreScope, in_temporary_directory
 from respkv.admin.transfer.copying import OnProgress
+from respkv.storage.errors import StorageError
 
 _READS_IN_FLIGHT: Final = 4  # each holds one object in memory
 _PASSES_MAX: Final = 10
@@ -48,7 +50,28 @@ def check_objects(archive: Archive, on_progress: OnProgress) -> tuple[Catalog, d
         passes_left -= 1
         if not absent or not passes_left:
             catalog.bad |= {name: bad for name, bad in checked.items() if bad is not None and name in sizes}
+            _check_bases(archive, catalog, on_progress)
             return catalog, sizes
+
+
+def _check_bases(archive: Archive, catalog: Catalog, on_progress: OnProgress) -> None:
+    """Verifies the data in each base copy whose objects are intact."""
+    bases = [base for base in catalog.bases if catalog.bad.keys().isdisjoint(base.folder.sizes)]
+    done, total = 0, sum(base.contents.stored_bytes for base in bases)
+
+    def advance(size: int) -> None:
+        nonlocal done
+        on_progress(done := done + size, total)
+
+    for base in bases:
+        try:
+            with in_temporary_directory():
+                verify_base(archive, base, advance)
+        except BadObject as bad:
+            if isinstance(bad, CorruptBase) or base.folder in Listing.of(archive).bases:  # it has not just expired
+                catalog.bad[bad.name] = bad
+        except StorageError as error:
+            raise ArchiveError(str(error)) from None
 
 
 def trial_timelines(catalog: Catalog) -> Sequence[int | None]:
