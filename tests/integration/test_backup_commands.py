@@ -385,7 +385,7 @@ def test_a_restore_that_would_not_complete_a_killed_one_is_refused(source, copy,
         (source.path, "--replace"),
         (source.path, "--replace", "--match", "log:*"),
         (source.path, "--replace", "--match", "log:a", "--database", 1),
-        (source.path, "--replace", "--match", "log:*", "--before-flush"),
+        (source.path, "--replace", "--match", "log:*", "--at", source.mark_s + 0.001),
         (source.path, "--keep-existing", "--match", "log:*", "--at", source.mark_s),
         (source.path, "--match", "log:*", "--at", source.mark_s),
         (copy, "--replace", "--match", "log:*"),
@@ -399,7 +399,7 @@ def test_a_restore_that_would_not_complete_a_killed_one_is_refused(source, copy,
 
 @one_engine
 def test_a_killed_restore_can_be_abandoned_and_is_not_in_the_backup_of_its_target(source, cli, kill, url, target, file):
-    kill(source.path, "--url", url, "--before-flush", "--match", "log:a")
+    kill(source.path, "--url", url, "--at", source.mark_s, "--match", "log:a")
     with archiver(path := file.with_name("archive"), url):
         wait_until_archived(path)
     cli("restore", path, "--to", file)

@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from respkv.admin.backup.archiver import Schedule
 from respkv.admin.backup.directory import DirectoryDestination
 from tests.released import datatypes
 from tests.released.checks import assert_holds, change
 from tests.released.version import CURRENT, VERSIONS, Version, cluster, single
-from tests.support.archiving import archiving
-from tests.support.cluster import NodeProcess
+from tests.sim.corruption import value_of
+from tests.support.archiving import archiving, backup_field
+from tests.support.cluster import NodeProcess, wait_until
 
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_documents], ids=str)
 
@@ -47,3 +49,28 @@ def test_the_current_archiver_continues_the_archive_after_the_upgrade(version: V
     with single(tmp_path / "restored") as node:
         restore(archive, node)
         assert_holds(node, expected)
+
+
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+def test_the_corrupt_files_of_a_released_node_are_not_archived(version: Version, engine: str, tmp_path: Path) -> None:
+    """The released version also restores what the current archiver has written."""
+    released, data, value = version.program(tmp_path / "program"), tmp_path / "data", value_of("key")
+    destination = DirectoryDestination(tmp_path / "archive", creates=True)
+    with single(data, released, ENGINE=engine) as node:
+        node.call("SET", "key", value)
+        with archiving(destination, node, Schedule(interval_s=0.1, base_every_s=1)) as archiver:
+            archiver.wait()
+
+            def corrupt() -> bool:
+                for file in (*data.glob("shard-0/*.data"), *data.glob("shard-0/*/*.sst")):
+                    if file.is_file() and (at := file.read_bytes().find(value[2000:2100])) >= 0:
+                        with file.open("r+b") as opened:
+                            opened.seek(at)
+                            return bool(opened.write(bytes([value[2000] ^ 1])))
+                return False
+
+            wait_until(corrupt, "a data file has the value")
+            wait_until(lambda: "corrupt data" in (backup_field(node, "problem") or ""), "the archiver reports it")
+    CURRENT.python("-m", "respkv", "backup", "verify", str(destination))
+    released.python("-m", "respkv", "restore", str(destination), "--to", str(tmp_path / "restored.rdb"))
+    assert value in (tmp_path / "restored.rdb").read_bytes()
