@@ -8,10 +8,11 @@ from threading import Event, Thread
 from typing import Final
 
 from respkv import log
-from respkv.admin.backup.archiver import Archiver, Schedule
+from respkv.admin.backup.archiver import Archiver
 from respkv.admin.backup.destination import Destination, DestinationError
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.opening import open_destination
+from respkv.admin.backup.run import Schedule
 from respkv.admin.backup.times import parse_duration_us
 from respkv.admin.client import Client, ClientError
 from respkv.admin.overview import gather, own_address

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from respkv.admin.backup.archiver import OBJECT_BYTES, Schedule
+from respkv.admin.backup.following import OBJECT_BYTES
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive
+from respkv.admin.backup.run import Schedule
 from respkv.admin.client import Address
 from respkv.admin.tls import TlsOptions
 from tests.crash.directories import replace_directory, save

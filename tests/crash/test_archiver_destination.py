@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from respkv.admin.backup.archiver import Schedule
 from respkv.admin.backup.bases import Head, take_base
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.nodes import Members
 from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject
+from respkv.admin.backup.run import Schedule
 from respkv.admin.client import Address, ClientError
 from tests.crash.directories import flip
 from tests.support.archiving import (

@@ -16,12 +16,13 @@ from pathlib import Path
 from typing import Any, Self
 
 import respkv.commands  # noqa: F401 - fills the table
-from respkv.admin.backup.archiver import Archiver, Schedule
+from respkv.admin.backup.archiver import Archiver
 from respkv.admin.backup.catalog import Catalog, Period
 from respkv.admin.backup.destination import Destination, DestinationError, Refused
 from respkv.admin.backup.directory import DirectoryDestination
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.replay import Replay
+from respkv.admin.backup.run import Schedule
 from respkv.admin.client import Address, parse_info
 from respkv.admin.transfer.dumping import live_keys
 from respkv.keyspace import rdb

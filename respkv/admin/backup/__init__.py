@@ -14,7 +14,7 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 | Part | Modules |
 | --- | --- |
 | The format | `objects`, `listing`, and `destination` with `directory`, `opening`, `s3` and `s3_*` |
-| Writing | `archiver`, which runs `claiming`, `nodes`, `sequencer`, `bases` and `upkeep` |
+| Writing | `archiver`, `run`, `following`, `claiming`, `sequencer`, `bases`, `upkeep`, `reporting`, `nodes` |
 | Reading | `catalog`, `timelines`, `points`, `flushes`, `replay`, `restoring`, `verifying`, `times` |
 | Restoring into a cluster | `target`, `unfinished` |
 """
