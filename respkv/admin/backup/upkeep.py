@@ -5,6 +5,7 @@ It changes only the archiver's own timeline and those that it continues. Any oth
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Final
@@ -26,6 +27,7 @@ MERGED_BYTES_MAX: Final = 16 << 20
 LOG_BYTES_MIN: Final = 256 << 20
 """A base copy is due when the log after it is larger than it, and than this."""
 SHORTENING_DELAY_US: Final = 86400 * 10**6
+_RIVAL_S: Final = 90.0  # longer than any archiver's interval
 
 
 def next_retention(previous: Retention | None, period_us: int, now_us: int) -> Retention:
@@ -44,19 +46,15 @@ def next_retention(previous: Retention | None, period_us: int, now_us: int) -> R
 
 
 class Upkeep:
-    """Maintains `archive` in passes, between which the base copies are taken. Methods raise `DestinationError`.
-
-    Attributes:
-        rivals: the timelines of other archivers that have grown between the last two passes.
-    """
+    """Maintains `archive` in passes, between which the base copies are taken. Methods raise `DestinationError`."""
 
     def __init__(self, archive: Archive, retention: Retention, *, base_every_us: int) -> None:
-        self.rivals: list[int] = []
         self._archive = archive
         self._retention = retention
         self._base_every_us = base_every_us
         self._timeline = 0
         self._other_ends: dict[int, int] | None = None  # the last log object of each timeline that is left alone
+        self._grown_at: dict[int, float] = {}  # when each of those was last seen to have grown
         self._bad: dict[str, BadObject] = {}
         self._listing = Listing([], [], [])
         self._bases: list[Base] = []
@@ -86,12 +84,18 @@ class Upkeep:
         before, self._other_ends = self._other_ends, {each: last for each, last in ends.items() if each not in own}
         for each in self._other_ends.keys() - (before or {}).keys():
             log.warning("backup_timeline_kept", timeline=each, reason=f"timeline {timeline} does not continue it")
-        self.rivals = [each for each, last in self._other_ends.items() if before and last > before.get(each, last)]
+        grown = (each for each, last in self._other_ends.items() if before and last > before.get(each, last))
+        self._grown_at |= dict.fromkeys(grown, time.monotonic())
         return Listing(
             [each for each in listing.logs if each.timeline in own],
             [each for each in listing.superseded if each.timeline in own],
             [each for each in listing.bases if each.timeline in own],
         )
+
+    @property
+    def rivals(self) -> list[int]:
+        """The timelines that other archivers have written recently."""
+        return [each for each, at in self._grown_at.items() if time.monotonic() - at < _RIVAL_S]
 
     def _note(self, bad: BadObject) -> None:
         if bad.name not in self._bad:
