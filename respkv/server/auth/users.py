@@ -38,11 +38,10 @@ from respkv.cluster.map import ClusterMap
 from respkv.commands.core.table import Growth
 from respkv.control.system_record import SystemRecordClient
 from respkv.fileio.disk import Disk, is_out_of_space
-from respkv.keyspace.system import NONE, USERS, SystemRecord
+from respkv.keyspace.system import NONE, USERS, SystemRecord, system_key
 from respkv.net.schema import Count, Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
-from respkv.raft.log import VoterStatus
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.users_file import read_record, write_record
@@ -180,13 +179,17 @@ class SharedUsers(Service):
     def _replica_is_authoritative(self) -> bool:
         """Returns whether the local replica would have the record if one exists.
 
-        A replica that is new or has lost its data may not.
+        A replica that is new or has lost its data may not, and the record may be in an entry that it has yet to apply.
         """
         replica = self._replica
         if replica is None:
             return False
-        is_voter = replica.voter_recovery.voter_status is VoterStatus.VOTER and self._handle.leadership.follows_log
-        return self._access.record.version > 0 or is_voter
+        if self._access.record.version > 0:
+            return True
+        group, key = replica.group, system_key(USERS)
+        if group.is_learner or not self._handle.leadership.follows_log:
+            return False
+        return not any(key in command for command, _, _ in group.log[group.applied + 1 - group.log.base_index :])
 
     def _mark_known(self) -> None:
         if not self._access.known:
