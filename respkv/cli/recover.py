@@ -243,5 +243,5 @@ def _rewrite(plan: RecoveryPlan, directories: dict[Path, tuple[str, Contents]]) 
         rewrite.finish(directory, Pending(plan, node), contents, disk)
     say(
         f"Recovered as cluster {plan.map.cluster}. Start {', '.join(plan.map.node_ids)} with the usual configuration.",
-        "Then add nodes with `respkv server --join` and replicas with `respkv shard replicas N`.",
+        "If nodes were lost, add new ones with `respkv server --join`, and replicas with `respkv shard replicas N`.",
     )

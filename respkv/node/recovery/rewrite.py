@@ -24,7 +24,7 @@ from respkv.node.identity import manifest, stamps
 from respkv.node.identity.manifest import Manifest, WrongDirectory
 from respkv.node.recovery.corrupt_replicas import rebuild_if_corrupt
 from respkv.node.recovery.plan import RecoveryPlan
-from respkv.node.recovery.slot_state import rewrite_slots
+from respkv.node.recovery.slot_state import open_data, rewrite_slots
 from respkv.node.recovery.survey import Contents, ReplicaSummary
 from respkv.raft.configuration import UNKNOWN, Configuration, Indexed
 from respkv.raft.forcing import force_configuration
@@ -33,7 +33,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.journal_files import JournalInUse
 from respkv.raft.segment import JournalCorrupt, list_segments
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.quarantine import quarantine_directory, quarantine_files
+from respkv.shard.replica.quarantine import keep_quarantines, quarantine_directory, quarantine_files
 from respkv.system.clock import SYSTEM_CLOCK
 
 _SEGMENT_BYTES: Final = 1 << 20  # the node replaces this segment when it starts
@@ -127,9 +127,12 @@ def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) ->
                 configuration = Configuration(voters={node: identity.incarnation}, epoch=plan.map.topology.epoch)
                 replica = None if shard in plan.recreated else contents.replicas[shard]
                 _make_only_voter(shard, replica, configuration, term, journal, identity)
+                if shard in plan.rebuilt:
+                    _trim_to_data(directory / f"shard-{shard}", shard, journal)
                 if shard in plan.slots.rewrites:
                     rewrite_slots(directory / f"shard-{shard}", journal.logs[shard], plan.slots.rewrites[shard], term)
                     journal.flush_and_wait()
+            keep_quarantines(directory / f"shard-{shard}", disk)  # they may hold writes that the recovery gives up
         for peer in (*plan.map.node_ids, *plan.map.removed):
             identity.forget(peer)
         _write_membership(directory, pending, disk)
@@ -190,6 +193,13 @@ def _make_only_voter(
     index = force_configuration(shard_log, identity, configuration, term)
     journal.flush_and_wait()
     identity.keep_configuration(shard, Indexed(index, configuration))
+
+
+def _trim_to_data(path: Path, shard: int, journal: Journal) -> None:
+    """Makes the other replicas need a snapshot. Replaying the log would give them the keys that a rebuild dropped."""
+    with open_data(path) as engine:
+        journal.logs[shard].trim(engine.applied)
+    journal.flush_and_wait()
 
 
 def _write_membership(directory: Path, pending: Pending, disk: Disk) -> None:

@@ -185,9 +185,8 @@ def _read_replica(path: Path, shard_log: ShardLog | None, known: Indexed, map_ep
         index, term, clock_ms = max(1, engine.applied), engine.applied_term, engine.clock_ms
         history = ConfigurationHistory(max(known, read_configuration(engine), key=lambda each: each.at))
         if shard_log is not None and index < shard_log.base_index:
-            raise Damaged(
-                path, 0, f"it holds entries up to {index}, but the journal starts after {shard_log.base_index}"
-            )
+            reason = f"it holds entries up to {index}, but the journal starts after {shard_log.base_index}"
+            raise Damaged(path, 0, f"{reason}; the journal, which reaches {shard_log.last_index}, is not used")
         continuing = shard_log if shard_log is not None and (index == 1 or shard_log.term_at(index) == term) else None
         missing = [each for each in continuing.missing if each > index] if continuing is not None else []
         if continuing is not None and missing:

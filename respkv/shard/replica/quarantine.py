@@ -20,6 +20,7 @@ from respkv.system.clock import Clock
 log = structlog.get_logger()
 
 QUARANTINE_SUFFIX = ".damaged-"
+KEPT_SUFFIX = "-kept"
 FREE_STEP_BYTES = 4 << 20
 DELETE_PAUSE_S = 0.01  # between the steps in which a running node frees files
 
@@ -117,6 +118,16 @@ def quarantines_of(path: Path) -> list[Path]:
     prefix = f"{path.name}{QUARANTINE_SUFFIX}"
     found = (each for each in path.parent.glob(f"{prefix}*") if each.name.removeprefix(prefix).isdecimal())
     return sorted(found, key=_seconds_of)
+
+
+def keep_quarantines(path: Path, disk: Disk) -> None:
+    """Renames the quarantines of the directory `path`, so that no node deletes them. Raises OSError."""
+    for quarantine in quarantines_of(path):
+        kept = quarantine.with_name(quarantine.name + KEPT_SUFFIX)
+        while kept.exists():
+            kept = kept.with_name(kept.name + KEPT_SUFFIX)
+        disk.rename(quarantine, kept)
+        disk.sync_dir(path.parent)
 
 
 def size_of(path: Path, *, counts_links: bool = True) -> int:

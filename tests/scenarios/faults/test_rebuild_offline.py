@@ -13,7 +13,17 @@ from respkv.storage import directory
 from respkv.storage.engine import hash_of
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt, files_with, settle, shard_field, store, value_of, wait_intact
+from tests.sim.corruption import (
+    break_metadata,
+    corrupt,
+    files_with,
+    has_intact_copy,
+    settle,
+    shard_field,
+    store,
+    value_of,
+    wait_intact,
+)
 from tests.sim.storage import SMALL_FILES, forget_history
 from tests.support.replies import error
 
@@ -168,3 +178,34 @@ def test_no_system_record_is_dropped(capsys):
         corrupt_hash(sim, stored[at + 3])  # in a block without the records that the replica needs to open
         assert run_recover(sim) == 1
         assert "has hit its internal records" in capsys.readouterr().err
+
+
+def test_the_replicas_are_equal_after_a_rebuild_with_an_untrimmed_log():
+    with Sim(3, read_cache_bytes=0, engine="rocksdb") as sim:
+        sim.client("a").mset(DATA)
+        sim.run(60)
+        corrupt(sim, "abc", NAME[20:80])
+        assert run_recover(sim) == 0
+        restart(sim)
+        sim.run(30)
+        for name in "abc":
+            sim.transfer(0, name)
+            assert sim.call(name, ["GET", NAME]) is None
+
+
+def test_no_node_deletes_the_writes_that_a_recovery_has_given_up():
+    with Sim(3, engine="bitcask", **SMALL_FILES) as sim:
+        store(sim, ["old"])
+        sim.kill("c")
+        store(sim, ["new"])
+        break_metadata(sim, "ab")
+        sim.start("abc")
+        sim.run_until("repair_impossible")
+        assert run_recover(sim) == 0
+        restart(sim)
+        sim.run(30)
+        sim.restart("a")
+        sim.restart("b")
+        sim.run(30)
+        assert (sim.call("a", "EXISTS old"), sim.call("a", "EXISTS new")) == (1, 0)
+        assert [has_intact_copy(sim, name, "new") for name in "ab"] == [True, True]
