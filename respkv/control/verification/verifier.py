@@ -6,6 +6,7 @@ This module routes a node's messages about comparisons, and keeps the newest com
 from __future__ import annotations
 
 import secrets
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -37,6 +38,7 @@ log = structlog.get_logger()
 
 STARTUP_DELAY_S: Final = 600  # the uptime before a first background comparison, unless the interval is shorter
 LEADER_TIMEOUT_S: Final = 15.0
+SEEN_REQUESTS_MAX: Final = 32
 OLD_RELEASE: Final = "runs an older release of respkv"
 
 
@@ -75,6 +77,7 @@ class Verifier(Service):
     ) -> None:
         self.reports = {handle.shard: ComparisonReport() for handle in handles}
         self.latest_request = 0
+        self._seen_requests: deque[int] = deque(maxlen=SEEN_REQUESTS_MAX)
         self._live = live
         self._node = live.config.node
         self._handles = handles
@@ -166,7 +169,8 @@ class Verifier(Service):
 
     def receive(self, sender: str, message: Message) -> None:
         comparison = self._comparisons.get(message.shard)
-        if isinstance(message, Start):
+        if isinstance(message, Start) and message.request not in self._seen_requests:  # a pending one is repeated
+            self._seen_requests.append(message.request)
             self.latest_request = message.request
         match message:
             case ChecksumRequest():
