@@ -96,11 +96,11 @@ class Group:
         configuration, configuration_index: the configuration in effect and its log index (0 for the initial members).
         is_replicated: false if this replica is the only voter.
         lacks_data: the state machine has lost entries that are trimmed from the log. The replica applies nothing until
-            a snapshot is installed. It stores entries and votes, because its log is whole.
+            a snapshot is installed, and `applied` is the log's base. It stores entries and votes, as its log is whole.
     """
 
     # Read-only views of the library's state. `readable`: this replica leads and has applied an entry of its term.
-    # `votes`: it may vote, as it is not new and has lost no data. `is_voter`: the configuration lists it as a voter.
+    # `votes`: it may vote, as it is not new and has its whole log. `is_voter`: the configuration lists it as a voter.
     # `nodes`: the other members, by node id.
     term: int = _from_core("term")
     commit: int = _from_core("commit")
@@ -407,6 +407,8 @@ class Group:
     def apply_after(self, index: int) -> None:
         """Applies the committed entries after `index` again, where a reopened state machine ends."""
         self.follower.may_apply = True
+        self.lacks_data = max(1, index) < self.log.base_index
+        self._apply_loop.is_paused |= self.lacks_data
         self.core.jump_to(max(index, self.log.base_index))
 
     def start_over(self) -> None:

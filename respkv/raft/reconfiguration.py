@@ -3,8 +3,8 @@
 The order of the steps keeps as many healthy voters as possible: new members first catch up as non-voters, are then
 promoted, and only then are the old voters removed. `docs/internals/membership.md` explains why each rule is needed.
 
-A voter that has lost only data is refilled by the leader and does not vote meanwhile. One that has lost its journal is
-*wiped*.
+A voter that has lost only data is refilled by the leader, and reports itself as a learner meanwhile. One that has lost
+its journal is *wiped*.
 """
 
 from __future__ import annotations

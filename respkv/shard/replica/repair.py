@@ -88,14 +88,23 @@ class Repair:
 
     def start(self, found: list[Damaged]) -> None:
         """Repairs the corruption that was `found` while the replica started, and what a restart has interrupted."""
-        if self._store.loss is not None and self._group.lacks_data:
-            self.replacement.require(self._store.loss, Condition.EMPTY)
-        elif self._store.loss is not None:  # the log has all entries
-            self._log_repaired()
+        self.on_opened()
         for corruption in found:
             self.on_corruption(corruption)
         for key in self._recorded:
             is_readable(self._engine(), key)
+
+    def on_opened(self) -> None:
+        """Handles the loss of all data, if opening it has found that."""
+        if (loss := self._store.loss) is None:
+            return
+        if self._group.lacks_data:
+            self.replacement.require(loss, Condition.EMPTY)
+            self._handle.stop_following_log()
+        else:  # the log has all entries
+            self.replacement.complete()
+            self._log_repaired()
+        self.hold_data(is_replacing=False)
 
     @property
     def is_needed(self) -> bool:
@@ -164,7 +173,7 @@ class Repair:
         self._handle.avoid_plain_reads(self.is_needed)
         if self.is_needed and leader not in (None, group.id) and 0 < self._handle.peer_version(leader) < REPAIR_VERSION:
             if group.lacks_data:
-                self._start_over(self._store.reopen)
+                self._start_over(self._store.open)
             else:
                 self.discard.require(self.discard.need or Need.QUARANTINE_DATA)
         elif self.discard.need is Need.QUARANTINE_DATA or (not self.is_needed and group.applied >= self._refused_index):

@@ -57,6 +57,7 @@ class Replacement:
         self._group = group
         self._transfers = transfers
         self._offers: Counter[str] = Counter()
+        self._tried_logs: set[str] = set()  # the empty replicas to which this one has transferred leadership
         self._has_tried_alone = self.has_given_up = False
         self._retry_at = 0.0
 
@@ -73,6 +74,7 @@ class Replacement:
         """Records that the replica's files were replaced."""
         self.corruption, self.condition = None, Condition.INTACT
         self._offers.clear()
+        self._tried_logs.clear()
         self._has_tried_alone = self.has_given_up = False
 
     def follow(self, conditions: dict[str, Condition]) -> None:
@@ -82,6 +84,7 @@ class Replacement:
         }
         for name in peers.keys() ^ self.peers.keys():
             del self._offers[name]
+            self._tried_logs.discard(name)
         self.peers = peers
 
     def successor(self) -> str | None:
@@ -96,8 +99,21 @@ class Replacement:
         return self.successor() is not None or bool(self._peers_to_offer() & self._group.nodes.keys())
 
     def tick(self) -> None:
-        if self.is_required and self._group.leader and (successor := self.successor()) is not None:
+        group = self._group
+        if not self.is_required or not group.leader:
+            return
+        if (successor := self.successor()) is not None:
             self._transfers.start_or_retry(successor)
+        elif group.transferring is None and (untried := self._other_logs()):
+            self._tried_logs.add(untried[0])
+            group.transfer(untried[0])
+
+    def _other_logs(self) -> list[str]:
+        """On an empty leader whose log does not reach back to a peer's data, the empty voters whose log may."""
+        group, empty = self._group, {name for name, its in self.peers.items() if its is Condition.EMPTY}
+        if self.condition is not Condition.EMPTY or not group.needs_snapshot - empty:
+            return []
+        return sorted(empty.intersection(group.other_voters) - group.needs_snapshot - self._tried_logs)
 
     def take_offers(self, wanted: set[str]) -> set[str]:
         """On a corrupt leader, returns those of the followers that want a snapshot to which it may offer its files."""
@@ -111,7 +127,11 @@ class Replacement:
         """On a corrupt leader that has nothing to offer, returns whether it should rebuild its data from itself."""
         if self.may_be_helped or self._awaits_absent_voter() or self._group.clock.now() < self._retry_at:
             return False
-        if not self._has_tried_alone and self.condition is not Condition.EMPTY:
+        if self.condition is Condition.EMPTY:
+            is_any_absent = not all(map(self._group.is_connected, self._group.other_voters))
+            if is_any_absent or self._other_logs() or self._group.transferring is not None:
+                return False
+        elif not self._has_tried_alone:
             self._has_tried_alone = True
             return True
         if not self.has_given_up:

@@ -435,7 +435,9 @@ class Replica:
     def _reopen(self) -> None:
         """Recovers a storage engine that has failed on a full disk."""
         self._close_files(discard=True)
-        self._use(self.store.reopen())
+        self._use(self.store.open())
+        self.group.apply_after(self.engine.applied)
+        self.repair.on_opened()
 
     def _use(self, engine: Engine) -> None:
         self.engine = engine

@@ -104,7 +104,7 @@ class ReplicaStore:
         config: the node's configuration. The caller replaces it after CONFIG SET.
         path: the data directory.
         incoming_path: the directory in which a snapshot is received.
-        loss: why the replica started empty, if it did.
+        loss: why `open` has last returned an empty engine, if it has.
         repairs: how often corruption was found that the other replicas have to repair.
         is_only_replica: whether no other voter could refill this replica. The caller keeps it up to date.
         configuration: the Raft configuration in the data, at the time when the engine was opened.
@@ -140,14 +140,14 @@ class ReplicaStore:
         self._on_damage = on_damage
 
     def open(self) -> Engine:
-        """Opens the data at startup. If it is corrupt, missing or older than the journal, the replica starts empty.
+        """Opens the data. If it is corrupt, missing or older than the journal, the replica starts empty.
 
         It keeps its Raft log and its vote in that case, and `loss` says what was wrong.
 
         Raises:
             Damaged, StartError: the data is unusable, and the shard has no other replica.
         """
-        existed = self.path.exists()
+        existed, self.loss = self.path.exists(), None
         try:
             engine = self._open_engine()
         except Damaged as corruption:
@@ -170,10 +170,6 @@ class ReplicaStore:
     def _report_loss(self, loss: Damaged) -> None:
         self.loss = loss
         self.report_corruption(loss)
-
-    def reopen(self) -> Engine:
-        """Opens the data again after its engine was closed. Raises Damaged or OSError."""
-        return self._open_engine()
 
     def quarantine(self) -> Engine:
         """Moves the data directory out of the way and opens an empty one."""

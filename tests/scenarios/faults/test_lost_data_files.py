@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from respkv.raft.messages import SNAPSHOT_BEGIN
@@ -10,7 +12,7 @@ from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
 from tests.sim.corruption import break_metadata, corrupt_value, has_intact_copy, store, value_of, wait_intact
 from tests.sim.mutations import finds
-from tests.sim.storage import SMALL_FILES
+from tests.sim.storage import SMALL_FILES, trim_logs
 
 KEYS = [f"key:{number}" for number in range(10)]
 on_both_engines = pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
@@ -87,9 +89,12 @@ def test_a_shard_without_any_data_stops_and_names_the_remedy():
         break_metadata(sim, "abc")
         sim.start("abc")
         sim.run_until("repair_impossible")
-        assert "CLUSTERDOWN" in str(sim.call("a", ["GET", KEYS[0]]))
+        assert "the command was not applied" in str(sim.call("a", ["GET", KEYS[0]]))
         assert sim.events("snapshot_sending") + sim.events("replica_rebuilding") == []
         assert all(has_intact_copy(sim, name, KEYS[0]) for name in "abc")
+        term = sim.replica("a").group.term
+        sim.run(10)
+        assert sim.replica("a").group.term == term
 
 
 @on_both_engines
@@ -114,4 +119,66 @@ def test_a_node_without_space_for_an_empty_replica_starts_once_there_is_some():
         assert (sim.running, len(quarantines(sim, "c"))) == ("ab", 1)
         remove_limit(sim["c"].disk)
         sim.start("c")
+        assert_all_values(sim)
+
+
+@pytest.mark.parametrize("is_trimmed", [True, False])
+def test_an_empty_replica_does_not_forget_the_password(is_trimmed):
+    with Sim(engine="bitcask") as sim:
+        assert sim.call("a", "ACL SETUSER default resetpass >secret") == b"OK"
+        sim.run(30)
+        if is_trimmed:
+            trim_logs(sim, force=True)
+            sim.run(2)
+        sim.kill("c")
+        break_metadata(sim, "ab")
+        sim.start("ab" if is_trimmed else "a")  # only the former has a leader
+        sim.run(15)
+        wire = sim.connect(sim.running[0])
+        assert isinstance(wire("PING"), Exception)
+        sim.rejoin("c" if is_trimmed else "bc")
+        wait_intact(sim)
+        assert "NOAUTH" in str(wire("SET key value"))
+
+
+def test_the_empty_replica_whose_log_continues_the_data_leads():
+    with Sim(engine="bitcask") as sim:
+        assert sim.call("a", "SET first 1") == b"OK"
+        sim.run(30)
+        trim_logs(sim, force=True)
+        sim.kill("c")
+        assert sim.call("a", "SET recent value") == b"OK"
+        sim.run(30)
+        trim_logs(sim, "a", force=True)
+        sim.run(2)
+        break_metadata(sim, "ab")
+        sim.start("abc")
+        wait_intact(sim)
+        assert sim.call("c", "GET recent") == b"value"
+
+
+def test_a_repair_is_not_called_impossible_while_a_voter_is_down():
+    with cluster() as sim:
+        store(sim, KEYS)
+        sim.kill("c")
+        break_metadata(sim, "ab")
+        sim.start("ab")
+        sim.run(10)
+        sim.start("c")
+        assert_all_values(sim)
+        assert not sim.events("repair_impossible")
+
+
+@pytest.mark.parametrize("fault", ["truncated", "deleted"])
+def test_data_that_is_lost_while_the_disk_is_full_is_refilled(fault):
+    with cluster() as sim:
+        store(sim, KEYS)
+        Capacity(sim["c"].disk, 0, is_contended=True, is_quota=True)
+        assert sim.call("a", ["SET", "large", bytes(10000)]) == b"OK"
+        sim.run_until(lambda: sim.replica("c").space.has_engine_failed)
+        for file in sim["c"].disk.root.glob("shard-0/0*"):
+            sim["c"].disk.unlink(file) if fault == "deleted" else os.truncate(file, 10)
+        remove_limit(sim["c"].disk)
+        sim.run_until("replica_repaired", on="c")
+        sim.transfer(0, "c")
         assert_all_values(sim)
