@@ -375,10 +375,12 @@ class Group:
         """Adjusts the log after installing a snapshot that ends at entry `index` and has the configuration `committed`.
 
         If the log contains that entry, the entries after it are kept, because they may have been acknowledged.
-        Otherwise the log is discarded (Raft, figure 13, step 6).
+        Otherwise the log is discarded (Raft, figure 13, step 6). A repair keeps the entries before it too, if they are
+        all durable: an archiver may still need them.
         """
         if self.log.term_at(index) == term:
-            self.log.trim(index)
+            if index > self.log.durable or self.log.missing:
+                self.log.trim(index)
             self.log.durable = max(self.log.durable, index)
         else:
             self.log.reset(index, term)

@@ -78,6 +78,8 @@ def take_base(
     first_log, shards = before.number + 1, {}
     with ExitStack() as cleanup, ExitStack() as connections:
         snapshots = members.open_snapshots(connections)
+        for snapshot, _ in snapshots:
+            snapshot.check_readable()
         from_us = _first_restorable_us({each.shard: info for each, info in snapshots}, before, poll_head)
 
         def give_up() -> None:

@@ -134,6 +134,8 @@ class _Export:
             time.sleep(_RETRY_S * 2**attempt)
 
     def _prefetch(self, snapshots: list[RemoteSnapshot], directory: Path, *, may_retry: bool) -> None:
+        for snapshot in snapshots:
+            snapshot.check_readable()
         size_bytes = sum(snapshot.size_bytes for snapshot in snapshots)
         self._done, self._total = 0, _PROGRESS_SCALE * size_bytes
         has_room = size_bytes <= _FREE_SPACE_SHARE * shutil.disk_usage(directory).free

@@ -108,6 +108,11 @@ class RemoteSnapshot:
             yield part
             time.sleep(busy_s)  # leave the node idle at least half of the time
 
+    def check_readable(self) -> None:
+        """Raises ClientError if the node knows that the snapshot is corrupt, before other shards are read in vain."""
+        if self.files:
+            self.node.call("BACKUP", "READ", "0", str(self.files[0][1]))
+
     def position(self) -> LogPosition | None:
         """Returns the snapshot's last entry, or None if the node's release or the user's ACL rules do not tell it."""
         try:

@@ -48,10 +48,14 @@ _backup = partial(command, kind="server", flags="admin noscript no_multi", group
 
 
 class _OpenSnapshot:
-    """A client's snapshot of `shard`. Each item of `verification` is a reply to BACKUP VERIFY."""
+    """A client's snapshot of `shard`. Each item of `verification` is a reply to BACKUP VERIFY.
 
-    def __init__(self, shard: int, snapshot: Snapshot) -> None:
+    One that `is_corrupt` only tells its position: a backup of its files might replace a good one.
+    """
+
+    def __init__(self, shard: int, snapshot: Snapshot, *, is_corrupt: bool) -> None:
         self.shard = shard
+        self.is_corrupt = is_corrupt
         self.snapshot = snapshot
         self.verification = _verification(snapshot)
 
@@ -81,10 +85,10 @@ def _verification(snapshot: Snapshot) -> Generator[Reply, None, None]:
 class BackupSnapshots(dict[int, _OpenSnapshot]):
     """The open snapshots of a node, by client ID."""
 
-    def assign(self, client: int, shard: int, snapshot: Snapshot) -> Reply:
+    def assign(self, client: int, shard: int, snapshot: Snapshot, *, is_corrupt: bool) -> Reply:
         """Replaces the client's snapshot, and returns the names and lengths of its files."""
         self.release(client)
-        self[client] = _OpenSnapshot(shard, snapshot)
+        self[client] = _OpenSnapshot(shard, snapshot, is_corrupt=is_corrupt)
         return [[file.name.encode(), file.length] for file in snapshot.files]
 
     def of(self, client: int) -> _OpenSnapshot:
@@ -92,6 +96,12 @@ class BackupSnapshots(dict[int, _OpenSnapshot]):
         if client not in self:
             raise errors.generic("no backup is in progress; send BACKUP BEGIN first")
         return self[client]
+
+    def readable(self, client: int) -> _OpenSnapshot:
+        """Works like `of`, and also raises RespError if the snapshot is known to be corrupt."""
+        if (opened := self.of(client)).is_corrupt:
+            raise RespError(f"TRYAGAIN shard {opened.shard} has corrupt data; if that lasts, see `respkv status`")
+        return opened
 
     def release(self, client: int) -> None:
         """Closes the client's snapshot, if it has one."""
@@ -140,11 +150,8 @@ def _not_leader(replica: Replica) -> RespError:
     return RespError(f"TRYAGAIN this node does not lead shard {replica.shard.id}; send BACKUP BEGIN to its leader")
 
 
-def _corrupt(replica: Replica) -> RespError | None:
-    """Returns the error for a replica whose files could not be restored. A backup of them might replace a good one."""
-    if not (replica.repair.is_needed or replica.engine.corrupt_files):
-        return None
-    return RespError(f"TRYAGAIN shard {replica.shard.id} has corrupt data; if that lasts, see `respkv status`")
+def _is_corrupt(replica: Replica) -> bool:
+    return replica.repair.is_needed or bool(replica.engine.corrupt_files)
 
 
 def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapshots, replica: Replica) -> Reply:
@@ -152,10 +159,8 @@ def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapsho
     client = call.session.id
     if client not in clients:  # it has disconnected, so nothing would close the files
         return None
-    if (failure := _corrupt(replica)) is not None:
-        return failure
     try:
-        return snapshots.assign(client, replica.shard.id, replica.engine.snapshot())
+        return snapshots.assign(client, replica.shard.id, replica.engine.snapshot(), is_corrupt=_is_corrupt(replica))
     except OSError as error:
         return errors.generic(f"the files cannot be opened: {error.strerror}")
 
@@ -190,11 +195,8 @@ def backup_claim(call: Call, cuts: Cuts, replicas: LocalReplicas, snapshots: Bac
     snapshot = cuts.claim(shard, integer(call.args[3]))
     if snapshot is None:
         raise RespError(f"TRYAGAIN this node has no snapshot of shard {shard} with that token; send BACKUP CUT again")
-    for replica in replicas:
-        if replica.shard.id == shard and (failure := _corrupt(replica)) is not None:
-            snapshot.close()
-            raise failure
-    return snapshots.assign(call.session.id, shard, snapshot)
+    is_corrupt = any(_is_corrupt(replica) for replica in replicas if replica.shard.id == shard)
+    return snapshots.assign(call.session.id, shard, snapshot, is_corrupt=is_corrupt)
 
 
 @_backup("BACKUP|INFO", arity=2, summary="Return the snapshot's position in the shard's log, as MessagePack")
@@ -204,7 +206,7 @@ def backup_info(call: Call, snapshots: BackupSnapshots, pages: LogPages) -> Repl
 
 @_backup("BACKUP|READ", arity=4, summary="Read a chunk of a snapshot file", syntax="file:integer offset:integer")
 def backup_read(call: Call, snapshots: BackupSnapshots, replicas: LocalReplicas) -> Reply:
-    number, offset, opened = integer(call.args[2]), integer(call.args[3]), snapshots.of(call.session.id)
+    number, offset, opened = integer(call.args[2]), integer(call.args[3]), snapshots.readable(call.session.id)
     if not (0 <= number < len(opened.snapshot.files) and offset >= 0):
         raise errors.generic("no such file")
     file = opened.snapshot.files[number]
@@ -223,7 +225,7 @@ def backup_read(call: Call, snapshots: BackupSnapshots, replicas: LocalReplicas)
     summary="Verify the next part of the snapshot, and after the last return the CRC-32 of each file",
 )
 def backup_verify(call: Call, snapshots: BackupSnapshots, replicas: LocalReplicas) -> Reply:
-    opened = snapshots.of(call.session.id)
+    opened = snapshots.readable(call.session.id)
     try:
         return next(opened.verification)
     except Damaged as corruption:

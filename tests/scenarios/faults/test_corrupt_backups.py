@@ -32,10 +32,10 @@ KEYS = [f"key:{number}" for number in range(5)]
 on_both_engines = pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 
 
-def cluster(engine, nodes=3):
+def cluster(engine, nodes=3, **options):
     if engine == "rocksdb":
         pytest.importorskip("rocksdict")
-    return Sim(nodes, engine=engine, read_cache_bytes=0, **SMALL_FILES)
+    return Sim(nodes, engine=engine, read_cache_bytes=0, **SMALL_FILES | options)
 
 
 def archived(sim):
@@ -112,17 +112,20 @@ def test_corruption_in_the_last_writes_is_not_a_torn_tail(is_dead):
 @on_both_engines
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_no_base_copy_is_taken_while_a_key_is_lost(engine, nodes):
-    with cluster(engine, nodes) as sim:
+    with cluster(engine, nodes, journal_keep_bytes=8000) as sim:
         archiver = archived(sim)
         corrupt_value(sim, sim.running, "key:3")
         assert not archiver.take_base()
-        for _ in range(10):
-            sim.run(1)
-            with pytest.raises(ClientError):  # a rebuild of RocksDB's files also ends the timeline
-                SimArchiver(sim)
+        assert sim.call("a", "SET unarchived 1") == b"OK"
+        for _ in range(3):
+            sim.run(5)
+            assert not archiver.take_base()
+        archiver.restart()
+        archiver.catch_up()  # the timeline survives the rebuild of RocksDB's files
         assert sim.call("a", ["SET", "key:3", value_of("key:3")]) == b"OK"
         wait_intact(sim)
-        assert restore(SimArchiver(sim)) == (KEYS, [])
+        sim.run_until(archiver.take_base, "an intact base copy is stored")
+        assert restore(archiver) == (KEYS, [])
 
 
 @on_both_engines

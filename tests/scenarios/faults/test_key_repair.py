@@ -262,20 +262,24 @@ def test_replacing_or_deleting_a_lost_key_clears_it(command):
 
 @pytest.mark.parametrize("shards", [1, 2])
 def test_no_backup_is_taken_of_a_shard_with_a_lost_key(shards):
-    def take_snapshot():
+    def read_snapshot():
+        wire = sim.connect("a")
         if shards == 1:
-            return sim.call("a", "BACKUP BEGIN 0")
-        _, token, shard = next(each for each in sim.call("a", "BACKUP CUT") if each[2] == sim.shard_of("key:5"))
-        return sim.call("a", ["BACKUP", "CLAIM", shard, token])
+            wire("BACKUP BEGIN 0")
+        else:
+            _, token, shard = next(each for each in wire("BACKUP CUT") if each[2] == sim.shard_of("key:5"))
+            wire(["BACKUP", "CLAIM", shard, token])
+        assert type(wire("BACKUP INFO")) is bytes  # which an archiver needs to resume the log
+        return wire("BACKUP READ 0 0")
 
     with cluster(1, shards=shards) as sim:
         store(sim, KEYS)
         corrupt_value(sim, "a", "key:5")
         assert LOST in error(sim.call("a", "GET key:5"))
-        assert "has corrupt data" in error(take_snapshot())
+        assert "has corrupt data" in error(read_snapshot())
         sim.call("a", "DEL key:5")
         wait_intact(sim)
-        assert type(take_snapshot()) is list
+        assert type(read_snapshot()) is bytes
 
 
 def test_a_lost_page_names_its_collection_and_does_not_stop_background_work():
