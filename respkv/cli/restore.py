@@ -121,16 +121,17 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
                 tunables,
             )  # fmt: skip
             with (
+                records.recording(own, completed, job.tally, warn),
                 failing_on_eviction(address),
                 reporting_incomplete(job.tally, f"to complete it, run it again with {own.flags()}", "restore"),
-                records.recording(own, completed, job.tally, warn),
             ):
                 job.copy(file, "the keys")
         job.report()
         if contents.expired_count:
             say(f"{counted(contents.expired_count, 'key')} left out, having expired since that point")
         if contents.users:  # last, because they may change the credentials of --url
-            count = restore_users(contents.users, address, warn, keeps_existing=keeps_existing)
+            with records.keeping_on_failure(own):
+                count = restore_users(contents.users, address, warn, keeps_existing=keeps_existing)
             say(f"{counted(count, 'user')} restored")
     except _FAILURES as error:
         return _failed(error)

@@ -148,7 +148,7 @@ def target(port) -> Iterator[redis.Redis]:
     with redis.Redis(HOST, port) as client:
         client.flushall()
         client.function_flush()
-        client.acl_deluser("alice")
+        client.acl_deluser("alice", "bob")
         yield client
 
 
@@ -407,6 +407,14 @@ def test_a_killed_restore_can_be_abandoned_and_is_not_in_the_backup_of_its_targe
     _, abandon = suggested(cli("restore", source.path, "--url", url, "--replace", status=1))
     assert target.execute_command(*abandon) == 1
     cli("restore", source.path, "--url", url, "--replace")
+
+
+@one_engine
+def test_a_restore_that_fails_at_the_users_keeps_its_point(source, cli, url, target):
+    target.execute_command("ACL SETUSER bob on >secret ~* &* +@all -acl|setuser")
+    words = "restore", source.path, "--users", "--url"
+    assert "run it again with --at '" in cli(*words, f"redis://bob:secret@{url}", status=1)
+    assert "whose point is used again" in cli(*words, url, "--keep-existing")
 
 
 @one_engine
@@ -679,7 +687,7 @@ def test_sigterm_stops_an_archiver_whose_destination_hangs(url, tmp_path):
     with archiver(tmp_path, url) as process:
         wait_until(is_reading, "the archiver reads the label")
         process.terminate()
-        assert process.wait(60) == 0
+        assert process.wait(60) == 1  # it has not stored the last writes
     os.close(writers[0])
 
 

@@ -158,6 +158,18 @@ class RestoreRecords:
         for each in (*completed, own):
             self._delete(each)
 
+    @contextmanager
+    def keeping_on_failure(self, own: RestoreRecord) -> Iterator[None]:
+        """Records `own` again if the block fails, which comes after the keys and may change the credentials."""
+        try:
+            yield
+        except ClientError as error:
+            with suppress(ClientError):
+                self._call(own.database or 0, "HSET", KEY, own.field, msgspec.json.encode(own))
+            raise ClientError(
+                f"{error}; to complete the restore, run it again with {own.flags()}", error.code
+            ) from None
+
     def _delete(self, record: RestoreRecord) -> None:
         self._call(record.database or 0, "HDEL", KEY, record.field)
 
