@@ -1,6 +1,6 @@
 """Chooses the point of a restore: the newest, or a given time.
 
-The newest point is *ambiguous* if the archive has two restorable timelines that no other one continues, as when a copy
+The newest point is *ambiguous* if the archive has two timelines that no other one continues, as when a copy
 of the cluster has been archived too. Their numbers do not say which one the operator means.
 """
 
@@ -60,8 +60,8 @@ def newest_periods(periods: list[Period]) -> list[Period]:
 
 def newest_period(catalog: Catalog, timeline: int | None) -> Period:
     """Returns the period with the newest point. Raises `NotRestorable`, also if that is ambiguous."""
-    *others, last = newest_periods(_periods(catalog, timeline))
-    if others:
+    last = newest_periods(_periods(catalog, timeline))[-1]
+    if timeline is None and (others := _unrelated(catalog, last)):
         raise NotRestorable(
             f"the newest point is ambiguous, because {_not_continued(last, others)}; choose one with --timeline",
             catalog.periods(),
@@ -69,9 +69,15 @@ def newest_period(catalog: Catalog, timeline: int | None) -> Period:
     return last
 
 
-def _not_continued(period: Period, others: list[Period]) -> str:
-    numbers = " or ".join(map(str, sorted({other.timeline for other in others})))
-    return f"timeline {period.timeline} does not continue timeline {numbers}"
+def _unrelated(catalog: Catalog, period: Period) -> list[int]:
+    """Returns the timelines that neither continue `period` nor are continued by it, even if they are not restorable."""
+    if not (others := {log.timeline for log in catalog.listing.logs} - {period.timeline, *period.continues}):
+        return []
+    return sorted(others - {each.number for each in catalog.timelines().values() if period.timeline in each.continues})
+
+
+def _not_continued(period: Period, others: list[int]) -> str:
+    return f"timeline {period.timeline} does not continue timeline {' or '.join(map(str, others))}"
 
 
 def newest_point(catalog: Catalog, timeline: int | None, warn: Warn) -> Point:
@@ -117,8 +123,7 @@ def point_at(catalog: Catalog, time_us: int, timeline: int | None) -> Point:
         if len({period.timeline for period in covering}) > 1:
             raise NotRestorable(f"several timelines cover {when}; choose one with --timeline", covering)
         chosen = covering[-1]
-        lineage = newest_periods([period for period in periods if period.timeline <= chosen.timeline])
-        if others := lineage[:-1]:
+        if timeline is None and (others := [each for each in _unrelated(catalog, chosen) if each < chosen.timeline]):
             raise NotRestorable(
                 f"{when} may belong to a copy of the cluster, because {_not_continued(chosen, others)}; "
                 f"confirm it with --timeline {chosen.timeline}",

@@ -250,6 +250,15 @@ def test_an_ambiguous_newest_point_needs_a_timeline(forked):
     assert trial_timelines(Catalog(forked)) == [1, 2]
 
 
+def test_the_loss_of_a_base_copy_does_not_select_the_other_timeline(forked):
+    for name in forked.destination.sizes():
+        if name.startswith("000001/base/"):
+            forked.destination.delete(name)
+    for choose in (newest, lambda archive: point_at(Catalog(archive), 35 * SECOND, None)):
+        with pytest.raises(NotRestorable, match="timeline 2 does not continue timeline 1"):
+            choose(forked)
+
+
 def test_a_time_that_only_a_possible_copy_covers_needs_its_timeline(forked):
     catalog = Catalog(forked)
     with pytest.raises(NotRestorable, match="confirm it with --timeline 2"):
