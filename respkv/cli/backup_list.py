@@ -57,6 +57,8 @@ def describe_periods(periods: list[Period]) -> Iterator[str]:
             f"    {bases} ({human_bytes(period.base_bytes)}), "
             f"{counted(len(period.logs), 'log object')} ({human_bytes(_log_bytes(period))})"
         )
+        if period.nodes and any(other.nodes != period.nodes for other in periods):
+            yield f"    from the cluster at {', '.join(period.nodes)}"
         earlier = sorted({other.timeline for other in periods if other.timeline < period.timeline})
         for verb, is_continued in (("continues", True), ("does not continue", False)):
             if numbers := [str(number) for number in earlier if (number in period.continues) == is_continued]:

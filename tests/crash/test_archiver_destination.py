@@ -111,6 +111,13 @@ def test_a_stop_fails_if_the_last_writes_cannot_be_stored(node: NodeProcess, dir
         archiver.outcome.result()
 
 
+def test_a_stop_fails_if_the_base_copy_is_gone(node: NodeProcess, directory: FaultyDirectory) -> None:
+    with archiving(directory, node) as archiver:
+        directory.delete(archiver.wait()[0].bases[0].folder.index_name)
+    with pytest.raises(ArchiveError, match="index does not exist"):
+        archiver.outcome.result()
+
+
 def test_an_idle_archiver_stores_an_object_only_every_few_intervals(
     node: NodeProcess, directory: FaultyDirectory
 ) -> None:

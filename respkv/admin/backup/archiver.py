@@ -33,6 +33,7 @@ log = structlog.get_logger()
 
 _UPKEEP_INTERVAL_S: Final = 60.0
 _EXIT_S: Final = 2.0
+_RIVAL_REMEDY: Final = "see `respkv backup list`, and stop the one that belongs to a copy of the cluster"
 
 
 class Archiver:
@@ -74,7 +75,7 @@ class Archiver:
     def _describe_incomplete_stop(self) -> str:
         cause = self._run.members.error or self._run.problem or "it has not caught up"
         if not (until_us := self._reporter.restorable_us):
-            return f"the archiver has stopped before it had a restorable point: {cause}"
+            return f"the archiver has stopped before it could store the last writes: {cause}"
         return f"the archiver has stopped, but writes after {format_time(until_us)} may be missing: {cause}"
 
     def _guarded(self, work: Callable[[], None]) -> None:
@@ -127,7 +128,9 @@ class Archiver:
         run = self._run
         run.check_label()  # the directory may have been emptied, or another one mounted in its place
         upkeep.survey(head.timeline, head.number)
-        rivals = (ArchiveError(f"another archiver is writing timeline {each}; stop it") for each in upkeep.rivals)
+        rivals = (
+            ArchiveError(f"another archiver is writing timeline {each}; {_RIVAL_REMEDY}") for each in upkeep.rivals
+        )
         run.note("rival", next(rivals, None))
         self._use_current_base(upkeep, head)  # first, because verifying a large one takes long
         upkeep.verify_current_base(head.timeline)

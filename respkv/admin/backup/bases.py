@@ -121,17 +121,17 @@ class _Upload:
         self._checksums = [0] * len(snapshot.files)
 
     def run(self, position: LogPosition) -> ShardCopy:
-        snapshot, parts = self._snapshot, self._stored_parts()
+        snapshot, parts, is_verified = self._snapshot, self._stored_parts(), True
         try:
             if is_streamable(snapshot.files):
                 verify_stream(snapshot.files, parts, position)
                 deque(parts, maxlen=0)
             else:
                 deque(parts, maxlen=0)
-                self._verify_stored(position)
+                is_verified = self._verify_stored(position)
         except Damaged as corruption:
             raise snapshot.report(corruption) from None
-        return ShardCopy(snapshot.files, list(self.sizes.values()), position)
+        return ShardCopy(snapshot.files, list(self.sizes.values()), position, is_verified)
 
     def _stored_parts(self) -> Iterator[bytes]:
         """Yields the contents of the files, and stores them in pieces as it advances."""
@@ -152,15 +152,18 @@ class _Upload:
         with self._guard():
             self.sizes[name] = self._archive.write(name, None, deflate(piece))
 
-    def _verify_stored(self, position: LogPosition) -> None:
+    def _verify_stored(self, position: LogPosition) -> bool:
+        """Returns False if neither the node nor this machine can verify the snapshot."""
         shard, checksums = self._snapshot.shard, self._snapshot.verify_on_node()
         if checksums is None:  # as on a node of an earlier release
             try:
                 verify_stream(self._snapshot.files, map(self._read_back, self.sizes), position)
             except (EngineUnavailable, OSError) as error:  # an unverified base copy is better than none
                 log.warning("backup_base_unverified", shard=shard, reason=str(error))
+                return False
         elif checksums != self._checksums:
             raise ClientError(f"the snapshot of shard {shard} has changed while it was read; check its leader's disk")
+        return True
 
     def _read_back(self, name: str) -> bytes:
         try:

@@ -72,6 +72,7 @@ class Period:
         log_objects: those of `logs`, without their headers.
         base_bytes: the stored size of `bases`.
         continues: the timelines that its timeline continues.
+        nodes: as in its last `LogHeader`.
     """
 
     timeline: int
@@ -83,6 +84,7 @@ class Period:
     log_objects: list[LogObject]
     base_bytes: int
     continues: list[int]
+    nodes: tuple[str, ...]
 
     def __contains__(self, time_us: int) -> bool:
         return self.from_us <= time_us <= self.until_us
@@ -299,6 +301,7 @@ class Catalog:
             log_objects=logs,
             base_bytes=sum(sum(folder.sizes.values()) for folder in folders),
             continues=sorted(timeline.continues) if timeline else [],
+            nodes=end.nodes or (),
         )
 
     def period_with(self, timeline: int, time_us: int) -> Period | None:

@@ -1,15 +1,15 @@
 """Decides where an archiver goes on in an archive, and refuses it if another archiver is writing there.
 
-It resumes the timeline whose last entries its cluster has. Otherwise it begins a new one, and records which timelines
-that continues. A copy of the cluster has the same history id, or descends from it, so only the logs tell them apart.
+It resumes the cluster's own timeline if it can. Otherwise it begins a new one, and records which timelines that
+continues. A copy of the cluster has the same history id, or descends from it, so only the logs and the nodes' addresses
+tell them apart.
 
 Before its first object, an archiver watches the timeline that it would resume, or all of them if it would begin one.
-Resuming is thus never refused because of another timeline: one that a copy has begun cannot lock the cluster out.
+The timeline of a copy thus cannot keep the cluster's archiver from resuming.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
@@ -21,18 +21,20 @@ from msgspec.structs import replace
 from respkv.admin.backup.bases import Head
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.nodes import LogReader, Members, OtherHistory
-from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, LogHeader, Retention
+from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, Cursor, LogHeader, Retention
+from respkv.admin.backup.run import now_us
 from respkv.admin.backup.sequencer import Gap, begins_at
 from respkv.admin.backup.timelines import Timeline, read_timelines, wait_for_growth
 from respkv.admin.client import ClientError
+from respkv.fileio.checksum import crc32
 
 log = structlog.get_logger()
 
-_DELETION_DELAY_US: Final = 600 * 10**6  # how late an archiver may delete what has expired
+_UPKEEP_DELAY_US: Final = 600 * 10**6  # how late an archiver may delete or renew a base copy
 
 
 class _Match(Enum):
-    """Whether the cluster has the last entries of a timeline."""
+    """Whether the cluster is at an address that a timeline records, and has its last entries."""
 
     NO = auto()
     PRESUMED = auto()  # its logs are trimmed beyond them
@@ -61,18 +63,17 @@ class Claim:
 
     def take_over(self, sleep: Callable[[float], None]) -> Head:
         """Returns the head from which a starting archiver goes on. Raises `ArchiveError` if another one is writing."""
-        own: list[Timeline] = []
-        head = None
+        continued: list[Timeline] = []
+        head, watched = None, list(self._timelines.values())
         for timeline in reversed(self._timelines.values()):
-            if any(timeline.number in each.continues for each in own):
+            if any(timeline.number in each.continues for each in continued):
                 continue
             match = self._match(timeline)
             if match is _Match.YES and (head := self._head_of(timeline)) is not None:
-                own = [timeline]
+                watched = [timeline]
                 break
             if match is not _Match.NO:
-                own.append(timeline)
-        watched = own if head is not None else list(self._timelines.values())
+                continued.append(timeline)
         if patience_s := max((each.patience_s for each in watched), default=0):
             log.info("backup_waiting", reason="another archiver may be writing", seconds=round(patience_s))
         if (rival := wait_for_growth(self._archive, watched, sleep)) is not None:
@@ -82,7 +83,7 @@ class Claim:
             )
         if head is None and self._timelines:
             log.warning("backup_gap", reason=self._gap_reason or "the last timeline cannot be resumed")
-        return head or self._new_timeline(own)
+        return head or self._new_timeline(continued)
 
     def after(self, head: Head, *, has_gap: bool) -> Head:
         """Returns the head from which the archiver goes on that has written up to `head`."""
@@ -92,10 +93,11 @@ class Claim:
         number = max(self._listing.last_timeline, head.timeline) + 1
         return self._first_head(number, continues, head.header.retention)
 
-    def _new_timeline(self, own: list[Timeline]) -> Head:
-        continues = {number: last for each in own for number, last in each.continues.items()}
-        continues |= {each.number: each.last.last for each in own}
-        return self._first_head(self._listing.last_timeline + 1, continues, self._retention_of(own[0]) if own else None)
+    def _new_timeline(self, continued: list[Timeline]) -> Head:
+        continues = {number: last for each in continued for number, last in each.continues.items()}
+        continues |= {each.number: each.last.last for each in continued}
+        retention = self._retention_of(continued[0]) if continued else None
+        return self._first_head(self._listing.last_timeline + 1, continues, retention)
 
     def _first_head(self, number: int, continues: dict[int, int], retention: Retention | None) -> Head:
         continues = {each: last for each, last in continues.items() if each in self._timelines}
@@ -107,7 +109,7 @@ class Claim:
         found = _Match.YES
         for shard, cursor in timeline.header.cursors.items():
             try:
-                if not begins_at(self._reader.read(shard, cursor.index, self._start.history), cursor):
+                if not self._has_entries(shard, cursor):
                     self._gap_reason = self._gap_reason or f"the log of shard {shard} differs from what is archived"
                     return _Match.NO
             except OtherHistory as error:
@@ -120,14 +122,29 @@ class Claim:
                 if shard in self._start.cursors or self._members.holds(shard):
                     raise
                 return _Match.NO
+        if (nodes := timeline.header.nodes) and set(nodes).isdisjoint(self._members.addresses):
+            self._gap_reason = self._gap_reason or f"timeline {timeline.number} is from a cluster at {nodes[0]}"
+            return _Match.NO
         return found
+
+    def _has_entries(self, shard: int, cursor: Cursor) -> bool:
+        """Compares the entries that `cursor` describes with the cluster's. Raises `Gap` if the last one is trimmed."""
+        page = self._reader.read(shard, cursor.index, self._start.history)
+        if not begins_at(page, cursor):
+            return False
+        index, checksum = cursor.written or (0, 0)
+        if page.base_index < index < cursor.index:
+            page = self._reader.read(shard, index, self._start.history)
+            return index == page.base_index or [crc32(command) for command, _, _ in page.entries[:1]] == [checksum]
+        return True
 
     def _head_of(self, timeline: Timeline) -> Head | None:
         """Returns the newest log object of `timeline`, unless that cannot be resumed."""
         number, last = timeline.number, timeline.last
         # If the first log object of a base copy is lost, its number must not be given to other entries.
         is_cut_short = any(base.timeline == number and base.first_log > last.last for base in self._listing.bases)
-        if timeline.header.history == self._start.history and not is_cut_short:
+        is_continued = any(number in each.continues for each in self._timelines.values())  # this may be an old copy
+        if timeline.header.history == self._start.history and not is_cut_short and not is_continued:
             with suppress(BadObject):
                 header = self._archive.read_log(last.name)[0]
                 retention = self._retention_of(timeline)
@@ -135,12 +152,16 @@ class Claim:
         return None
 
     def _retention_of(self, timeline: Timeline) -> Retention | None:
-        """Version 0.3.0 does not record it. It had kept the oldest base copy, so the next one did not cover it."""
+        """Returns the retention of a timeline, or for version 0.3.0, which does not record it, a lower bound.
+
+        That version would have deleted the oldest base copy had the next been old enough, and renewed an only one.
+        """
         if timeline.header.retention is not None:
             return timeline.header.retention
         numbers = {timeline.number, *timeline.continues}
-        for folder in [each for each in self._listing.bases if each.is_finished and each.timeline in numbers][1:2]:
+        oldest = [each for each in self._listing.bases if each.is_finished and each.timeline in numbers][:2]
+        for folder in oldest[-1:]:
             with suppress(BadObject):
-                until_us = min(timeline.header.until_us, time.time_ns() // 1000)
-                return Retention(max(0, until_us - folder.read_index(self._archive).from_us - _DELETION_DELAY_US))
+                age_us = min(timeline.header.until_us, now_us()) - folder.read_index(self._archive).from_us
+                return Retention(max(0, age_us - _UPKEEP_DELAY_US))
         return None

@@ -25,6 +25,7 @@ log = structlog.get_logger()
 
 OBJECT_BYTES: Final = 16 << 20
 """A log object is stored before the interval has ended once its records have this size."""
+_ADDRESSES_MAX: Final = 5
 
 
 class Follower:
@@ -126,12 +127,18 @@ class Follower:
                 stop_us = sequencer.latest_us
             if stop_us is not None and sequencer.until_us > stop_us and run.has_base(head, sequencer.until_us):
                 self._store(head, sequencer, is_due=True, is_last=True)
+                run.retrying("store", self._check_base)
                 self.is_complete = True
                 return self._report()
             head = self._store(head, sequencer, is_due=self._is_object_due(head))
             if is_caught_up:
                 run.stop.wait(max(0.0, next_at - time.monotonic()))
             run.sleep(POLL_S if is_stopping and is_caught_up else 0)
+
+    def _check_base(self) -> None:
+        """Raises `Missing` if the current base copy has been deleted since the last upkeep pass."""
+        if (base := self._run.base) is not None:
+            self._run.archive.read(base.folder.index_name, object)
 
     def _is_object_due(self, head: Head) -> bool:
         """Whether a log object should be stored even without entries, because each one costs requests."""
@@ -181,6 +188,7 @@ class Follower:
         header = replace(
             header,
             flushes=taken.flushes,
+            nodes=tuple(run.members.addresses[:_ADDRESSES_MAX]),
             stored_us=now_us(),
             heartbeat_us=heartbeat_us,
             is_caught_up=self._has_read_all,

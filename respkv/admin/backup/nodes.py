@@ -80,6 +80,11 @@ class Members:
         node = self.responding.get(address)
         return node is not None and node.shards.get(shard, {}).get("role") == "leader"
 
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses of the members, sorted."""
+        return sorted({f"{each.host}:{each.port}" for each in (*self._known, *self.responding)})
+
     def holds(self, shard: int) -> bool:
         return any(shard in node.shards for node in self.responding.values())
 

@@ -67,6 +67,7 @@ class Cursor(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         index, term, checksum: those of the last entry. The checksum is unknown if it was not read from the log.
+        written: the index and checksum of the last entry with a timestamp, which other entries share with a copy's.
         time_us: every later entry has a later archive time.
         owns_slots: false while the shard is being added or removed.
         intent: the round of the shard's latest intent.
@@ -77,6 +78,7 @@ class Cursor(msgspec.Struct, kw_only=True, omit_defaults=True):
     index: int
     term: int
     checksum: int | None = None
+    written: tuple[int, int] | None = None
     time_us: int
     owns_slots: bool = True
     intent: int | None = None
@@ -93,11 +95,11 @@ class Flush(msgspec.Struct, frozen=True):
 
 
 class Retention(msgspec.Struct, frozen=True):
-    """An archiver's retention period. If it has replaced a longer one, nothing expires before the time `from_us`."""
+    """An archiver's retention period. If it has replaced a longer one, nothing expires before `effective_us`."""
 
     period_us: int
     former_period_us: int = 0
-    from_us: int = 0
+    effective_us: int = 0
 
 
 class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +110,7 @@ class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
         stored_us: the archiver's time of day.
         heartbeat_us: the archiver stores the next object within this time if the cluster answers; 0 if it has stopped.
         is_caught_up: whether the archiver has read every log to its end since it stored the previous object.
+        nodes: the addresses of a few of the cluster's nodes.
         continues: the earlier timelines that this one continues, with the number of the last log object of each.
 
     Version 0.3.0 does not write the fields that may be None.
@@ -121,6 +124,7 @@ class LogHeader(msgspec.Struct, frozen=True, kw_only=True):
     stored_us: int | None = None
     heartbeat_us: int | None = None
     is_caught_up: bool | None = None
+    nodes: tuple[str, ...] | None = None
     continues: dict[int, int] | None = None
     retention: Retention | None = None
 
@@ -155,12 +159,13 @@ class ShardCopy(msgspec.Struct, frozen=True):
     """One shard in a base copy: the name and size of each file, and the stored size of each piece.
 
     The bodies of the pieces, inflated and concatenated, are the concatenation of the files. `position` is the last Raft
-    entry that they contain; earlier versions did not record it.
+    entry that they contain; earlier versions did not record it. `is_verified` says that all their records were intact.
     """
 
     files: list[tuple[FileName, int]]
     pieces: list[int]
     position: LogPosition | None = None
+    is_verified: bool = False
 
 
 class BaseIndex(msgspec.Struct, frozen=True, kw_only=True):

@@ -126,10 +126,10 @@ class Run:
     def note_shortening(self, retention: Retention) -> None:
         warning = ArchiveError(
             f"the retention was {format_duration(retention.former_period_us)} and is now "
-            f"{format_duration(retention.period_us)}, so older points expire at {format_time(retention.from_us)}; "
+            f"{format_duration(retention.period_us)}, so older points expire at {format_time(retention.effective_us)}; "
             "restart with the former --retention to keep them, or with --shorten-now"
         )
-        self.note("retention", warning if now_us() < retention.from_us else None)
+        self.note("retention", warning if now_us() < retention.effective_us else None)
 
     def has_base(self, head: Head, until_us: int) -> bool:
         base = self.base

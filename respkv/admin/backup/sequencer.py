@@ -258,7 +258,7 @@ class Sequencer:
             command, cursor.index, cursor.term = held.raft_entry
             cursor.checksum = crc32(command)
             if held.columns is not None:
-                cursor.time_us = self._stamp(cursor, held)
+                cursor.time_us, cursor.written = self._stamp(cursor, held), (cursor.index, cursor.checksum)
                 self._archive(number, cursor, held, held.columns)
         cursor.time_us = max(cursor.time_us, shard.complete_us)
         return count

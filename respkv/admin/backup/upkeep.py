@@ -39,7 +39,7 @@ def next_retention(previous: Retention | None, period_us: int, now_us: int) -> R
         return Retention(period_us)
     if period_us == previous.period_us:
         return previous
-    former_us = previous.former_period_us if now_us < previous.from_us else previous.period_us
+    former_us = previous.former_period_us if now_us < previous.effective_us else previous.period_us
     if period_us >= former_us:
         return Retention(period_us)
     return Retention(period_us, former_us, now_us + min(SHORTENING_DELAY_US, former_us))
@@ -79,11 +79,15 @@ class Upkeep:
     def _own_part(self, listing: Listing, timeline: int) -> Listing:
         """Returns the objects of `timeline` and of those that it continues, and notes what the others do."""
         ends, own = last_numbers(listing), {timeline}
-        if ends.keys() - own and (found := read_timelines(self._archive, listing).get(timeline)) is not None:
-            own |= found.continues.keys()
+        timelines = read_timelines(self._archive, listing) if ends.keys() - own else {}
+        if timeline in timelines:
+            own |= timelines[timeline].continues.keys()
+        # Of two timelines that continue the same one, either may be that of a copy.
+        own -= {number for each in timelines.values() if each.number not in own for number in each.continues}
+        own.add(timeline)
         before, self._other_ends = self._other_ends, {each: last for each, last in ends.items() if each not in own}
         for each in self._other_ends.keys() - (before or {}).keys():
-            log.warning("backup_timeline_kept", timeline=each, reason=f"timeline {timeline} does not continue it")
+            log.warning("backup_timeline_kept", timeline=each, reason="it may belong to another cluster")
         grown = (each for each, last in self._other_ends.items() if before and last > before.get(each, last))
         self._grown_at |= dict.fromkeys(grown, time.monotonic())
         return Listing(
@@ -145,18 +149,19 @@ class Upkeep:
     def _base_interval_us(self, now_us: int) -> int:
         retention = self._retention
         return min(
-            self._base_every_us, retention.period_us if now_us >= retention.from_us else retention.former_period_us
+            self._base_every_us, retention.period_us if now_us >= retention.effective_us else retention.former_period_us
         )
 
     def _oldest_needed(self, now_us: int) -> tuple[int, int]:
         """Returns the timeline and first log object of the newest intact base copy that covers the retention."""
-        if now_us < self._retention.from_us:
+        if now_us < self._retention.effective_us:
             return 0, 0
         series = self._series()
         oldest = next((folder for folder in self._listing.bases if folder.is_finished), None)
         for base in self._bases[::-1]:
             is_followed = any(is_followed_by(base.folder, each) for each in series)
-            is_covering = is_followed and base.contents.from_us <= now_us - self._retention.period_us
+            is_verified = all(copy.is_verified for copy in base.contents.shards.values())
+            is_covering = is_followed and is_verified and base.contents.from_us <= now_us - self._retention.period_us
             is_known = base.folder is oldest or base.folder.index_name == self._covering  # the oldest replaces no other
             if is_covering and (is_known or self._is_intact(base)):
                 self._covering = "" if base.folder is oldest else base.folder.index_name

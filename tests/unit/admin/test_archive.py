@@ -88,9 +88,9 @@ def write_logs(archive, numbers, timeline=1, **fields):
         archive.write_log(log_name(timeline, number, number), header, [Block(0, b"%d" % number)])
 
 
-def write_base(archive, first_log, timeline=1):
+def write_base(archive, first_log, timeline=1, *, is_verified=True):
     size = archive.write(piece_name(timeline, first_log, 0, 0), None, deflate(b"data"))
-    index = BaseIndex(from_us=first_log * SECOND, shards={0: ShardCopy([("file", 4)], [size])})
+    index = BaseIndex(from_us=first_log * SECOND, shards={0: ShardCopy([("file", 4)], [size], is_verified=is_verified)})
     archive.write(index_name(timeline, first_log), index)
 
 
@@ -199,12 +199,31 @@ def test_a_timeline_expires_only_for_one_that_continues_it(archive, continues, f
     assert (archive.destination.sizes().items() >= sizes.items()) == is_kept
 
 
+def test_a_timeline_that_two_others_continue_expires_for_neither(archive):
+    for timeline in (1, 2, 3):
+        write_logs(
+            archive, range(10 * timeline, 10 * timeline + 9), timeline, continues={1: 18} if timeline > 1 else {}
+        )
+        write_base(archive, 10 * timeline, timeline)
+    surveyed(archive, retention_s=5).delete_unneeded(38 * SECOND)
+    assert periods(archive) == [(10, 18), (20, 28), (30, 38)]
+
+
+def test_a_base_copy_whose_data_was_not_verified_replaces_no_other(archive):
+    write_logs(archive, range(1, 31))
+    for first_log in (1, 10, 20):
+        write_base(archive, first_log, is_verified=first_log == 20)
+    for retention_s, from_s in ((15, 1), (5, 20)):
+        surveyed(archive, retention_s).delete_unneeded(30 * SECOND)
+        assert periods(archive) == [(from_s, 30)]
+
+
 def test_a_shorter_retention_takes_effect_after_a_delay_that_restarts_do_not_end():
     day = SHORTENING_DELAY_US
     shortened = next_retention(Retention(90 * day), 180 * SECOND, now_us=day)
-    assert shortened == Retention(180 * SECOND, 90 * day, from_us=2 * day)
+    assert shortened == Retention(180 * SECOND, 90 * day, effective_us=2 * day)
     assert next_retention(shortened, 180 * SECOND, day + SECOND) == shortened
-    assert next_retention(shortened, 3 * day, day + SECOND).from_us > 2 * day
+    assert next_retention(shortened, 3 * day, day + SECOND).effective_us > 2 * day
     assert next_retention(shortened, 90 * day, day + SECOND) == Retention(90 * day)
     assert next_retention(shortened, 3 * day, 2 * day) == Retention(3 * day)
 
@@ -213,7 +232,7 @@ def test_a_pending_retention_neither_deletes_nor_hastens_base_copies(archive):
     write_logs(archive, range(1, 21))
     write_base(archive, 1)
     write_base(archive, 10)
-    upkeep = Upkeep(archive, Retention(2 * SECOND, 1000 * SECOND, from_us=21 * SECOND), base_every_us=100 * SECOND)
+    upkeep = Upkeep(archive, Retention(2 * SECOND, 1000 * SECOND, effective_us=21 * SECOND), base_every_us=100 * SECOND)
     for now_s, from_s, is_due in ((20, 1, False), (21, 10, True)):
         upkeep.survey(1, 20)
         upkeep.delete_unneeded(now_s * SECOND)
