@@ -177,7 +177,8 @@ class Stage:
 
     def lose_data(self, name: str) -> None:
         """Makes a replica discard its data and its log, as it does when it finds corruption."""
-        self.world.act(self.world.nodes[name], self.replica(name)._start_over)
+        replica = self.replica(name)
+        self.world.act(self.world.nodes[name], lambda: replica._start_over(replica.store.quarantine))
 
 
 SCRIPTS: dict[str, Callable[[Stage], None]] = {}
