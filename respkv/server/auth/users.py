@@ -277,6 +277,8 @@ class SharedUsers(Service):
             self._peer_versions.clear()  # peers may have confirmed the other record with this version
         if adopted and self._may_confirm:
             self._announce_to_all()
+        if adopted and self._replica_is_authoritative():
+            self._mark_known()
         self._start_persisting()
 
     def _start_persisting(self) -> None:
