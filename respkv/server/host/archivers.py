@@ -96,10 +96,10 @@ class Archivers:
         self._is_dirty = True
 
     def _drop_false_starts(self, report: ArchiverReport) -> None:
-        """Drops the archives without a restorable point that `report` replaces, as after a mistyped destination."""
+        """Drops the empty archives that `report` replaces, as after a mistyped destination."""
         for archive, each in list(self._received.items()):
             is_replaced = each.report.run == report.run or self._sender_of(archive) is None
-            if is_replaced and archive != report.archive and not each.report.restorable_ms:
+            if is_replaced and archive != report.archive and not (each.report.restorable_ms or each.report.indexes):
                 self._drop(archive)
 
     def _drop(self, archive: str) -> None:

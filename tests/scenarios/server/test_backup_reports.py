@@ -108,7 +108,7 @@ def test_a_second_archiver_is_refused_while_the_first_is_connected_and_reports(s
 
 def test_the_least_recently_heard_archive_is_dropped(sim: Sim) -> None:
     for archive, index in zip("abcdae", (2, 1, 3, 4, 2, 5), strict=True):
-        sim.call("a", report(archive=archive, restorable_ms=1, indexes={0: index}))
+        sim.call("a", report(archive=archive, indexes={0: index}))
     assert sim["a"].server.archivers.needed_after(0, 1) == 2
     assert sim.call("a", "BACKUP FORGET") == archivers.ARCHIVES_MAX
 
