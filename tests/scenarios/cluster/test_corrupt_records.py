@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.cluster import Sim
+from tests.sim.storage import trim_logs
 from tests.support.one_leader import corrupt_on_disk
 
 LONG = b"x" * 9000
@@ -32,6 +33,7 @@ def test_only_the_commands_of_a_batch_that_need_a_corrupt_record_fail(needs: lis
     with Sim(nodes=1, read_cache_bytes=0) as sim:
         sim.call("a", "INCR good")
         write_corrupt_record(sim)
+        trim_logs(sim, force=True)  # the log would supply the key
         before, reply, after = sim.connect("a").pipeline("INCR good", needs, "INCR good")
         assert (before, after) == (2, 3)
         if needs[-1] == b"y":

@@ -74,6 +74,7 @@ def test_data_whose_sync_failed_is_written_again_after_the_restart():
         sim.run(1)
         sim.restart("a", power=True)
         assert sim.call(sim.leader(), "GET key") == VALUE
+        assert not sim.events("replica_damaged")
 
 
 @finds("match_index_kept")

@@ -13,6 +13,7 @@ from respkv.shard.pipeline.leader import HELD_BYTES_MAX
 from respkv.tunables import Tunables
 from tests.scenarios.shard.support import append, assert_converged, entries_after, last_index, outcomes, stored
 from tests.sim.cluster import Sim
+from tests.sim.storage import trim_logs
 from tests.support.one_leader import corrupt_on_disk
 
 
@@ -184,6 +185,7 @@ def corrupt_a_record(sim):
 def test_on_a_single_replica_only_the_command_that_needs_a_corrupt_record_fails():
     with Sim(nodes=1, engine="bitcask", read_cache_bytes=0) as sim:
         corrupt_a_record(sim)
+        trim_logs(sim, force=True)  # the log would supply the key
         before = append(sim, "a", "12")
         client = sim.send("a", "APPEND log 3", "APPEND bad !", "APPEND log 4")
         after = sim.send("a", "APPEND log 5", "SET plain v")

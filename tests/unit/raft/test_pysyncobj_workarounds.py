@@ -76,9 +76,10 @@ def test_installing_a_snapshot_keeps_the_matching_entries_after_it(make: Make) -
     log = follower.group.log
     index = log.last_index - 4
     follower.group.core.jump_to(2)
-    durable, last = log.durable, log.last_index
+    base, durable, last = log.base_index, log.durable, log.last_index
     follower.group.installed(index, log.term_at(index) or 0, UNKNOWN)
-    assert (log.base_index, log.last_index, log.durable) == (index, last, durable)
+    assert (log.base_index, log.last_index, log.durable) == (base, last, durable)
+    assert follower.group.applied == index
 
 
 def test_an_acknowledgement_of_another_term_is_ignored(make: Make) -> None:
