@@ -36,7 +36,7 @@ class SlotOwnership:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._rewrites: set[tuple[int, int, int]] = set()  # the shard, index and term of the entries that repair keys
+        self._rewrites: set[tuple[int, int, int]] = set()  # the shard, first index and term of each repair of keys
 
     @cached_property
     def _shards(self) -> dict[int, _Shard]:
@@ -58,6 +58,7 @@ class SlotOwnership:
         shard, record = self._shards[number], machine.db.slot_record
         if engine.applied <= shard.applied or node.own_directory is not None:
             return
+        indexes = range(shard.applied + 1, engine.applied + 1)  # more than one if the entry was split into chunks
         shard.applied, shard.is_prepared = engine.applied, engine.has(INTENT_KEY, RECORDS_BUCKET)
         before = shard.record
         if SLOT_RECORD_KEY in columns.keys:
@@ -66,7 +67,7 @@ class SlotOwnership:
             self._hand_over(number, gained=before.importing - record.hidden, lost=record.dropping - before.dropping)
             self._world.logged("handover_applied", "debug", {"shard": number})
         is_staging = SLOT_RECORD_KEY in columns.keys and record.epoch == before.epoch
-        is_rewrite = (number, engine.applied, engine.applied_term) in self._rewrites
+        is_rewrite = any((number, index, engine.applied_term) in self._rewrites for index in indexes)
         for key in columns.keys[columns.fields.count(CLEAR_FIELD) :]:
             slot = slot_of_stored(key)
             is_staged = (is_staging and slot in before.importing) or (is_rewrite and slot in record.hidden)
