@@ -139,7 +139,7 @@ class ArchivedBank(ExitStack):
     def check(self, data: Data, time_us: int) -> None:
         required = {}
         for teller in self.bank.actors:
-            required[teller] = [each for each, at in teller.acknowledged_us.items() if at <= time_us - MARGIN_US]
+            required[teller] = [each for each, at in teller.acknowledged_us.copy().items() if at <= time_us - MARGIN_US]
             late = [each for each in data.get(teller.key, ()) if teller.sent_us[each] >= time_us + MARGIN_US]
             assert not late, f"the restore to {time_us} has later transfers"
         self.bank.check(data, required)
