@@ -225,6 +225,14 @@ class Client:
             raise Broken(f"a transaction that watches nothing was aborted: {operation}")
 
 
+def idle_client(world: World) -> Client:
+    """Adds a client that sends no commands of its own."""
+    client = Client(world, len(world.clients))
+    client.stopped = True
+    world.clients.append(client)
+    return client
+
+
 RUN_ALL = b"""
     local replies, command = {}, {}
     for i = 1, #ARGV + 1 do

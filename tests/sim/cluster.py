@@ -10,6 +10,9 @@ it needs no sleeps and runs with the shipped timeouts. The invariants of `tests.
         sim.kill(sim.leader(0))
         assert sim.call("c", "GET key") == b"value"
 
+The commands of `invoke` and `start_clients` are recorded in the history. A scenario that has a history ends with the
+final checks of the seeded runs (`verify`), so it only has to produce a schedule.
+
 Nodes are named `a`, `b` and so on, and a set of nodes is a string of their names.
 
 Further controls are functions in the modules of this package: `executions` (slow commands, and commands without a
@@ -22,6 +25,7 @@ import itertools
 import json
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -34,13 +38,17 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.raft.messages import PREVOTE
 from respkv.shard.handle import ShardHandle
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from tests.sim import disk, seams
+from tests.sim import disk, final_checks, seams
+from tests.sim.changes import Operator
+from tests.sim.clients import Client, idle_client
 from tests.sim.invariants import Broken
+from tests.sim.linearizable import FOREVER, Operation
 from tests.sim.network import Hold
 from tests.sim.node import SimNode
 from tests.sim.parameters import scripted
 from tests.sim.replica import SimReplica
 from tests.sim.sockets import RedisConnection, SimWire, Socket
+from tests.sim.workload import Workload
 from tests.sim.world import World
 from tests.support.engines import ENGINE
 
@@ -93,9 +101,13 @@ class Sim:
             self._exit = stack.pop_all()
         return self
 
-    def __exit__(self, *error: object) -> None:
-        print(self.world.event_log.last(200, messages=False))  # pytest shows this if the test fails
-        self._exit.close()
+    def __exit__(self, error_type: object, *_error: object) -> None:
+        try:
+            if error_type is None and self.world.history.operations and not self.world.faults_ended:
+                self.verify()
+        finally:
+            print(self.world.event_log.last(200, messages=False))  # pytest shows this if the test fails
+            self._exit.close()
         failures = [repr(logged) for logged in self.events("command_failed")]
         assert self.expects_internal_errors or not failures, failures
 
@@ -273,6 +285,47 @@ class Sim:
         wire.send(*commands)
         return wire
 
+    # -- the history
+
+    def start_clients(self, count: int = 2, **workload: Any) -> None:
+        """Starts clients that send random commands to random nodes. `workload` are fields of `Parameters`."""
+        world = self.world
+        world.parameters = replace(world.parameters, **workload)
+        world.workload = Workload(world.parameters)
+        world.clients += [Client(world, len(world.clients) + number) for number in range(count)]
+
+    def invoke(self, name: str, *commands: str) -> Operation:
+        """Sends a pipeline from a new client, and returns its last operation. No time passes.
+
+        The commands are those of `tests.sim.model`, such as `TRANSACTION - | INCR x | INCR y`. `-` stands for an empty
+        argument. A key's first letter indicates its type (`model.read_of`), and only recorded commands may write it.
+        """
+        client = idle_client(self.world)
+        assert client.connect(self[name]), f"{name} accepts no clients"
+        client.send([[b"" if word == "-" else word.encode() for word in command.split()] for command in commands])
+        return client.waiting[-1]
+
+    def wait_applied(self, operation: Operation, seconds: float = 6.0) -> Any:
+        """Waits for an operation's reply, checks that the operation was applied, and returns the reply."""
+        self.run_until(lambda: operation.completed < FOREVER, f"this succeeds: {operation}", seconds)
+        assert operation.outcome == "applied", f"this has failed: {operation}"
+        return operation.reply
+
+    def execute(self, name: str, *commands: str) -> Any:
+        """Like `invoke`, but returns the last reply."""
+        return self.wait_applied(self.invoke(name, *commands))
+
+    def verify(self) -> None:
+        """Ends the scenario: releases all holds, ends all faults, restarts all nodes, and runs the final checks.
+
+        Every change must complete, the history must be linearizable, replicas must be equal, and nothing may leak.
+        """
+        world = self.world
+        for hold in list(world.network.holds):
+            hold.release()
+        world.delays_handover = False
+        final_checks.run(world, Operator(world))
+
     # -- operations
 
     def operate(self, request: str, through: str = "", *, wait: bool = True) -> dict[str, Any]:
@@ -393,6 +446,11 @@ class Sim:
         The default of each is all. A message is a list that starts with its kind and its shard.
         """
         return self.world.network.hold(sources, targets, lambda each: (not kinds or each[0] in kinds) and where(each))
+
+    def hold_from(self, kind: int, source: str, target: str) -> Hold:
+        """Holds back the next message of this kind and all that follow it, as a stalled TCP connection does."""
+        hold = self.hold(sources=source, targets=target, where=lambda each: hold.messages or each[0] == kind)
+        return hold
 
     def record(self, *kinds: int, sources: str = "", targets: str = "") -> list[Any]:
         """Returns a list that receives the messages that `hold` would select, unless an earlier hold takes them."""

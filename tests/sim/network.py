@@ -53,7 +53,8 @@ class Hold:
         world, messages = self._world, self.messages
         self.discard()
         for source, target, message in messages:
-            world.at(world.now, world.nodes[target], partial(world.nodes[target].deliver, source, message))
+            if node := world.nodes.get(target):
+                world.at(world.now, node, partial(node.deliver, source, message))
 
     def discard(self) -> None:
         """Ends the hold, and loses its messages."""
