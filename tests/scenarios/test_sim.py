@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
 
@@ -12,7 +11,7 @@ import redis
 from respkv.raft.messages import APPEND
 from tests.sim.cluster import Sim
 from tests.sim.invariants import Broken
-from tests.sim.mutations import MUTATIONS, scripted
+from tests.sim.mutations import MUTATIONS, recorded_seeds, scripted
 from tests.sim.storage import files_of, refusal, replace_directory, start_refused
 
 
@@ -103,9 +102,8 @@ def test_a_wait_that_never_ends_fails():
         sim.run_until("gate_closed", seconds=1)
 
 
-def test_every_planted_bug_has_a_script_or_a_scenario():
+def test_every_planted_bug_has_a_recorded_seed_or_a_scenario():
     sources = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
-    found = {
-        name for names in re.findall(r"^@finds\((.*)\)", sources, re.MULTILINE) for name in json.loads(f"[{names}]")
-    }
-    assert MUTATIONS.keys() - scripted() == found
+    arguments = "".join(re.findall(r"^@finds\(([^)]*)\)", sources, re.MULTILINE))
+    assert recorded_seeds().keys() == set(scripted())
+    assert MUTATIONS.keys() - scripted() == set(re.findall(r'"(\w+)"', arguments))
