@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No node reaches a majority of the voters of shard {{ $labels.shard }}.
-          runbook_url: docs/backup.md#lost-majority
+          runbook_url: docs/recovery.md#lost-majority
 
       - alert: RespkvNoLeader
         expr: >-
@@ -19,7 +19,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} has no leader, although a majority of its voters is up.
-          runbook_url: docs/backup.md#lost-majority
+          runbook_url: docs/recovery.md#lost-majority
 
       - alert: RespkvShardAwaitingOutcome
         expr: max by (job, namespace, shard) (respkv_shard_prepared_seconds and respkv_shard_is_leader == 1) > 60
@@ -33,7 +33,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The replicas of shard {{ $labels.shard }} hold different data.
-          runbook_url: docs/backup.md#replicas-differ
+          runbook_url: docs/recovery.md#replicas-differ
 
       - alert: RespkvReplicaCorrupt
         expr: respkv_shard_is_corrupt == 1
@@ -41,7 +41,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} on {{ $labels.instance }} has corrupt data that no repair has replaced.
-          runbook_url: docs/backup.md#corrupt-files
+          runbook_url: docs/recovery.md#corrupt-files
 
       - alert: RespkvWritesRejected
         expr: max by (job, namespace, shard) (respkv_shard_rejects_writes and respkv_shard_is_leader == 1) == 1
@@ -116,7 +116,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Shard {{ $labels.shard }} was corrupt on {{ $labels.instance }}. Check the disk.
-          runbook_url: docs/backup.md#corrupt-files
+          runbook_url: docs/recovery.md#corrupt-files
 
       - alert: RespkvReplicasNotCompared
         expr: >-

@@ -188,7 +188,7 @@ def maintain(directory: Path) -> None:
     site.follow("Rolling restart")
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
-    site.follow("Backup")
+    site.follow("Export")
     site.follow("Copy a directory")
     assert (site["n3"].root / "backup/shard-0").is_dir()
     assert not (site["n3"].root / "backup").is_symlink()
@@ -197,7 +197,7 @@ def maintain(directory: Path) -> None:
             site.run(name, script)
     site.run("any", WAIT_FOR_STATUS)
     assert site["n1"].call("DBSIZE") == 0
-    site.follow("Restore")
+    site.follow("Restore an export")
     site.expect(members=FOUNDERS, voters=FOUNDERS)
 
 
@@ -231,7 +231,7 @@ def restore_a_lost_key(directory: Path) -> None:
         return not any(value in file.read_bytes() for file in node.root.glob("var/lib/respkv/journal/*.journal"))
 
     in_database_3("MSET", "cart:7", value, "cart:8", "old")
-    site.follow("Backup")
+    site.follow("Export")
     in_database_3("SET", "cart:8", "new")
     wait_until(is_trimmed, "the journal no longer has the value")
     site.run("n1", "systemctl stop respkv")
@@ -274,7 +274,7 @@ def upgrade_and_roll_back(directory: Path) -> None:
     site = start_cluster(directory, "bf34db6")
     site.follow("Upgrade the nodes")
     assert site.status()["version"] == 1
-    site.follow("Roll back to commit bf34db6")
+    site.follow("Roll back to the development build")
     site["n1"].check_keys()
     with pytest.raises(ClientError, match="unknown subcommand"):
         site.status()
@@ -331,7 +331,7 @@ def test_every_section_with_commands_is_in_a_scenario() -> None:
     assert all(steps(block) for blocks in found.values() for block in blocks)
 
 
-@pytest.mark.parametrize("page", ["tutorial.md", "operations.md", "backup.md", "upgrading.md", "security.md"])
+@pytest.mark.parametrize("page", sorted({"tutorial.md", *RUNBOOK_PAGES} - {"scaling.md"}))
 def test_every_sh_block_is_executed(page: str) -> None:
     found = {title: blocks for title, blocks in sections(page).items() if title != "1. Install"}
     assert found == executed_sections([page])

@@ -28,7 +28,7 @@ from tests.support.secure_site import SecureSite
 
 RELEASE = "0268fc1"
 # The tools of these releases cannot present a client certificate. `test_upgrade_runbooks` follows them without TLS.
-WITH_OLD_TOOLS = {"Roll back to commit bf34db6", "From the 0.1.0 release"}
+WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
 # This one needs redis-cli. `restore_a_lost_key` follows it.
@@ -143,7 +143,7 @@ def restore_and_grow(site: SecureSite, backed_up: int) -> None:
     site.run("n1", f"cat > /etc/respkv/respkv.toml <<END\nbind = '$HOST'\n{site.settings}END\nsystemctl start respkv")
     site.run("any", WAIT_FOR_STATUS)
     assert site["n1"].call("DBSIZE") == 0
-    site.follow("Restore", members="n1")
+    site.follow("Restore an export", members="n1")
 
     def add_two_nodes() -> None:
         site["n3"].set_address(3)
@@ -175,7 +175,7 @@ def every_runbook(directory: Path) -> None:
     resize(site)
     undo_a_flushall(site)
     backed_up = len(site.application.acknowledged)
-    site.follow("Add or remove shards", meanwhile=lambda: site.follow("Backup"))
+    site.follow("Add or remove shards", meanwhile=lambda: site.follow("Export"))
     replace_and_recover(site)
     restore_and_grow(site, backed_up)
     assert set(executed_sections()) - site.followed == WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_REDIS_CLI

@@ -1,6 +1,6 @@
 """A `Site` with host names, mutual TLS on every port, no default user, and an application that keeps writing.
 
-The manual's commands are adapted as docs/security.md says, with the tutorial's TLS options and users in place of
+The manual's commands are adapted as docs/operations.md says, with the tutorial's TLS options and users in place of
 `requirepass`, and in no other way. Neither `redis-cli` nor `curl` works on these machines.
 """
 
@@ -94,7 +94,7 @@ class SecureSite(Site):
         new.replace(new.with_suffix(".crt"))
 
     def replace_authority(self) -> None:
-        """Follows the table in "Rotate certificates"."""
+        """Follows the steps in "Rotate certificates"."""
         old, self.authority = self.authority, self._new_authority()
         self._reload_authorities(old, self.authority)
         for machine in self._machines.values():

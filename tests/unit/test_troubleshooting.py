@@ -1,20 +1,22 @@
-"""Checks that docs/troubleshooting.md quotes real messages, and lists every warning event and error prefix."""
+"""Checks that docs/troubleshooting.md quotes whole messages, and explains every warning event and error prefix."""
 
 from __future__ import annotations
 
 import ast
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
+from tests.docs.text import DOCS
+from tests.support.markdown import section
 from tests.support.source import log_events, modules
 
-PAGE = Path(__file__).parents[2] / "docs" / "troubleshooting.md"
+PAGE = DOCS / "troubleshooting.md"
 # These mean what they mean in Redis, and need nothing from an operator.
 ORDINARY_PREFIXES = {
     "BUSYGROUP",
-    "ERR",
+    "BUSYKEY",
     "EXECABORT",
+    "IDONTKNOW",
     "INVALIDOBJ",
     "NOGROUP",
     "NOPROTO",
@@ -25,20 +27,24 @@ ORDINARY_PREFIXES = {
 }
 
 
-def fragments(heading: str = "") -> set[str]:
-    """Returns the code spans in the first column of the tables, in the section `heading` or on the whole page."""
-    sections = [section for section in PAGE.read_text().split("\n## ") if section.startswith(heading)]
-    cells = re.findall(r"^\|([^|]*)\|", "\n".join(sections), re.MULTILINE)
-    return {fragment for cell in cells for fragment in re.findall("`([^`]+)`", cell)}
+def first_cells(text: str) -> list[str]:
+    """Returns the first cell of each row in the bodies of a text's tables."""
+    return re.findall(r"^\| (?!--- )([^|]*) \|.*\n(?!\| ---)", text, re.MULTILINE)
+
+
+def listed_events() -> set[str]:
+    return {event for cell in first_cells(section(PAGE, "Log events")) for event in re.findall("`([^`]+)`", cell)}
 
 
 def literals(node: ast.AST) -> Iterator[str]:
-    """Yields the string literals and the constant parts of f-strings in `node`, except docstrings."""
+    """Yields the string literals in `node`, except docstrings. Each field of an f-string becomes `<>`."""
     match node:
         case ast.Expr(value=ast.Constant()):
             pass
         case ast.Constant(value=str(text)):
             yield text
+        case ast.JoinedStr(values=parts):
+            yield "".join(part.value if isinstance(part, ast.Constant) else "<>" for part in parts)
         case _:
             for child in ast.iter_child_nodes(node):
                 yield from literals(child)
@@ -53,24 +59,31 @@ def error_prefixes() -> Iterator[str]:
                     yield from re.findall(r"^([A-Z]+) ", next(literals(text), ""))
 
 
-def test_every_quoted_fragment_is_in_the_code() -> None:
-    code = "\0".join(text for module in modules().values() for text in literals(module))
-    assert "no leader for the shard" in fragments()
-    assert {fragment for fragment in fragments() if fragment not in code} == set()
+def test_every_row_quotes_a_whole_message_or_its_first_sentence() -> None:
+    def comparable(text: str) -> str:
+        """Omits the error prefix, which the code may add later, and the names of the variable parts."""
+        return re.sub(r"<\w+>", "<>", re.sub(r"^[A-Z]+ ", "", text.replace("`", "")))
+
+    messages = {comparable(text) for module in modules().values() for text in literals(module)}
+    messages |= {"".join(message.partition(". ")[:2]).rstrip() for message in messages}
+    quotes = first_cells(PAGE.read_text().replace(section(PAGE, "Log events"), ""))
+    assert "`CLUSTERDOWN no leader for the shard of this key`" in quotes
+    assert [quote for quote in quotes if comparable(quote) not in messages] == []
 
 
 def test_every_warning_and_error_event_is_listed() -> None:
     serious = {event.name for event in log_events() if event.level not in ("debug", "info")}
     assert serious >= {"no_leader", "node_cannot_start", "config_remark", "change_requested"}
-    assert serious - fragments("Log events") == set()
+    assert serious - listed_events() == set()
 
 
 def test_every_listed_event_is_logged() -> None:
     chosen_level = {"script_says"}  # the script selects the logger's method, so `log_events` does not find the call
-    assert fragments("Log events") - {event.name for event in log_events()} == chosen_level
+    assert listed_events() - {event.name for event in log_events()} == chosen_level
 
 
 def test_every_error_prefix_is_listed() -> None:
     prefixes = set(error_prefixes())
     assert prefixes >= {"CLUSTERDOWN", "TIMEOUT", "MISCONF", *ORDINARY_PREFIXES}
-    assert prefixes - ORDINARY_PREFIXES - fragments() == set()
+    text = section(PAGE, "Errors that clients see") + section(DOCS / "clients.md", "Errors and retries")
+    assert prefixes - ORDINARY_PREFIXES - set(re.findall(r"`([A-Z]+)\b", text)) == set()
