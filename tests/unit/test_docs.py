@@ -122,6 +122,12 @@ def test_pages_that_the_code_names_exist(source: str) -> None:
     assert not broken, "\n".join(broken)
 
 
+def test_the_user_pages_stay_within_their_word_limit() -> None:
+    """Counts as `wc -w docs/*.md` does, so the reference and the internals are exempt."""
+    words = {page.name: len(page.read_text().split()) for page in DOCS.glob("*.md")}
+    assert sum(words.values()) <= 25_000, f"say each fact once, and leave details to the reference: {words}"
+
+
 def test_the_index_links_to_every_page() -> None:
     index = DOCS / "README.md"
     linked = {index, *(target for target, _ in links(index))}
