@@ -34,10 +34,10 @@ from respkv.server.clients.registry import ClientRegistry
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.commands.backup import BackupSnapshots
 from respkv.server.commands.client_lines import client_line
-from respkv.server.dispatch.batched import BatchedRoute
-from respkv.server.dispatch.batched_transactions import BatchedTransactions
+from respkv.server.dispatch.batched.route import BatchedRoute
+from respkv.server.dispatch.batched.transactions import BatchedTransactions
 from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.general import GeneralRoute

@@ -9,7 +9,7 @@ import pytest
 
 import respkv.commands
 from respkv.commands.core.table import COMMANDS
-from respkv.server.dispatch.keyed import keyed_commands
+from respkv.server.dispatch.batched.keyed import keyed_commands
 from tests.support.running import respkv
 from tests.support.wire import Wire
 

@@ -16,10 +16,10 @@ from respkv.server.clients import gate
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait
-from respkv.server.dispatch.cross_shard import CrossShardRoute, _Submission
-from respkv.server.dispatch.cross_shard_read import OptimisticRead
+from respkv.server.dispatch.cross_shard.reads import OptimisticRead
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute, _Submission
+from respkv.server.dispatch.exec_plan import ExecPlan
 from respkv.server.dispatch.hooks import Hooks
-from respkv.server.dispatch.plan import ExecPlan
 from respkv.server.limits.pause import Pause
 from respkv.server.routing import SlotRouter
 from respkv.server.server import Server

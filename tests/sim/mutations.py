@@ -33,7 +33,8 @@ from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK, Ack, Append
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator
-from respkv.server.dispatch import batched, general
+from respkv.server.dispatch import general
+from respkv.server.dispatch.batched import route as batched
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.batcher import ClientBatch

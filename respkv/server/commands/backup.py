@@ -27,7 +27,7 @@ from respkv.reply import OK, Reply, RespError
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.host.archivers import Archivers
 from respkv.server.host.log_pages import LogPages

@@ -41,7 +41,7 @@ from respkv.resp.encoder import encode
 from respkv.server.clients.gate import Gate
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handler, Handlers
 from respkv.server.host.replicas import LocalReplicas

@@ -1,6 +1,6 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
-`respkv.server.dispatch.general` queues the commands, `respkv.server.dispatch.plan` decides which parts of a transaction
+`respkv.server.dispatch.general` queues the commands, `respkv.server.dispatch.exec_plan` decides which parts of a transaction
 are atomic, and `respkv.shard.state.watches` decides when EXEC returns null.
 """
 
@@ -19,11 +19,11 @@ from respkv.server.auth.access import Access
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.exec_call import ExecCall, MultiStepCall
+from respkv.server.dispatch.exec_plan import ExecPlan
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
-from respkv.server.dispatch.plan import ExecPlan
 from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
 from respkv.server.events.monitor import Monitors
 from respkv.server.metrics.timekeeper import Timekeeper

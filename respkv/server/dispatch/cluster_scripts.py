@@ -14,7 +14,7 @@ from respkv.commands.core.table import spec_keys
 from respkv.reply import Reply
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard, is_restricted_script
 from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
 from respkv.server.session.request import Request

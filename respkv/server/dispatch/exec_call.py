@@ -18,9 +18,9 @@ from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
+from respkv.server.dispatch.exec_plan import ExecPlan
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
-from respkv.server.dispatch.plan import ExecPlan
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
 from respkv.shard.handle import ShardHandle

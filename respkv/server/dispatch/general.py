@@ -40,8 +40,8 @@ from respkv.server.dispatch.blocking import BlockedCall, ShardWait, Submit
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.cluster_scripts import ClusterScripts
 from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.dispatch.cross_shard import CrossShardRoute
-from respkv.server.dispatch.cross_shard_wait import CrossShardWait
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
+from respkv.server.dispatch.cross_shard.waiting import CrossShardWait
 from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.fanout import FanOutCall
 from respkv.server.dispatch.handlers import Handlers

@@ -20,11 +20,11 @@ from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
-from respkv.server.dispatch.batched import BatchedRoute, UnpipelinedWrite
-from respkv.server.dispatch.batched_transactions import BatchedTransactions
+from respkv.server.dispatch.batched.keyed import KeyedCommand
+from respkv.server.dispatch.batched.route import BatchedRoute, UnpipelinedWrite
+from respkv.server.dispatch.batched.script_batch import ScriptBatch
+from respkv.server.dispatch.batched.transactions import BatchedTransactions
 from respkv.server.dispatch.general import GeneralRoute, may_block
-from respkv.server.dispatch.keyed import KeyedCommand
-from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from respkv.keyspace.view import ReadView
 from respkv.net.schema import Message
 from respkv.peers import codec
-from respkv.server.dispatch.cross_shard_read import OptimisticRead
+from respkv.server.dispatch.cross_shard.reads import OptimisticRead
 from respkv.shard.cross_shard.messages import ANNOUNCING_ROUNDS_FROM, Executed, ReplySizes
 from respkv.tunables import Tunables
 from tests.scenarios.cluster.rounds import Node

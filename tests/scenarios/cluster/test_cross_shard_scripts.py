@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from respkv.server.dispatch.script_batch import ScriptBatch
-from respkv.server.dispatch.spanning_scripts import LOCAL_EXECUTIONS_TO_FORGET
+from respkv.server.dispatch.batched.script_batch import ScriptBatch
+from respkv.server.dispatch.cross_shard.spanning_scripts import LOCAL_EXECUTIONS_TO_FORGET
 from respkv.shard.cross_shard.messages import CoordinatorAlive, Executed, Outcome
 from respkv.shard.cross_shard.round import HOLD_S_MAX
 from respkv.shard.protocol.cross_shard import NEEDS_COORDINATOR

@@ -15,7 +15,7 @@ from respkv.keyspace.system import PAGES_BUCKET
 from respkv.net.schema import BadMessage
 from respkv.node.core import TICK_S
 from respkv.peers import codec
-from respkv.server.dispatch import cross_shard
+from respkv.server.dispatch.cross_shard import route as cross_shard
 from respkv.shard.cross_shard.messages import Available, Execute, Executed, Outcome, Probe, Unavailable
 from respkv.shard.protocol.transaction import exec_args
 from tests.scenarios.cluster.rounds import Node

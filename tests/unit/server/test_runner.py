@@ -22,7 +22,7 @@ from respkv.server.clients.flow_control import BUSY
 from respkv.server.clients.reply_queue import PushedMessages
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.slow_path import MONITORED
-from respkv.server.dispatch.batched import BatchedRoute
+from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.stats import Stats

@@ -12,7 +12,7 @@ from respkv.reply import Reply
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.shard.pipeline.callers import finish
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
 

@@ -23,7 +23,7 @@ from respkv.commands.waiting import Wait, undo_pop_command, with_keys, with_stre
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.server.dispatch.blocking import Arrival, ShardWait
 from respkv.server.dispatch.call import Call
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard
 from respkv.shard.cross_shard.steps import StreamStart, step_args
 from respkv.shard.pipeline.undelivered import log_undelivered

@@ -32,10 +32,10 @@ from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.batched.keyed import KeyedCommand, keyed_commands
+from respkv.server.dispatch.batched.script_batch import ScriptBatch
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks, for_shard
-from respkv.server.dispatch.keyed import KeyedCommand, keyed_commands
-from respkv.server.dispatch.script_batch import ScriptBatch
 from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_oversized_value, has_writes_in_flight, read_local
 from respkv.server.limits.fairness import FOREVER
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper

@@ -27,7 +27,7 @@ from respkv.server.auth.access import Access
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.cluster_scripts import ClusterScripts
 from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.dispatch.cross_shard import CrossShardRoute
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import check_admission

@@ -20,9 +20,9 @@ from respkv.reply import QUEUED, Reply, RespError
 from respkv.resp.encoder import OK, encode
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
-from respkv.server.dispatch.batched import BatchedRoute
+from respkv.server.dispatch.batched.keyed import KeyedCommand
+from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.dispatch.hooks import Hooks, for_shard
-from respkv.server.dispatch.keyed import KeyedCommand
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
 from respkv.server.routing import SlotRouter

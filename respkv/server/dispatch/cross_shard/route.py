@@ -25,10 +25,10 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.dispatch.cross_shard_read import OptimisticRead, SplitRead
+from respkv.server.dispatch.cross_shard.reads import OptimisticRead, SplitRead
+from respkv.server.dispatch.cross_shard.spanning_scripts import SpanningScripts
 from respkv.server.dispatch.hooks import for_shard, noloop_mark
 from respkv.server.dispatch.shards import check_admission
-from respkv.server.dispatch.spanning_scripts import SpanningScripts
 from respkv.server.events.flushes import FLUSHES, flush_logger
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request

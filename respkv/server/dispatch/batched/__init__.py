@@ -1,0 +1,1 @@
+"""The batched route, which executes simple key commands, transactions and scripts in bulk."""
