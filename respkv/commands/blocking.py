@@ -83,6 +83,7 @@ def blmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_MOVE_KEYS,
     group="list",
     since="6.2.0",
+    routing="moves_element",
     summary="Move an element between lists, blocking if the source is empty",
     syntax="source:key#0 destination:key#1 (wherefrom: LEFT | RIGHT) (whereto: LEFT | RIGHT) timeout:double",
 )
@@ -100,6 +101,7 @@ def blmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_specs=_MOVE_KEYS,
     group="list",
     since="2.2.0",
+    routing="moves_element",
     summary="Move the last element of a list to the head of another, blocking if the source is empty",
     syntax="source:key#0 destination:key#1 timeout:double",
     history=_TIMEOUT_HISTORY,

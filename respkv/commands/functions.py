@@ -80,7 +80,13 @@ def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return reply
 
 
-@_function_write("FUNCTION|LOAD", arity=-3, summary="Load a function library", syntax="[REPLACE] function-code")
+@_function_write(
+    "FUNCTION|LOAD",
+    arity=-3,
+    routing="is_once_per_shard may_replace",
+    summary="Load a function library",
+    syntax="[REPLACE] function-code",
+)
 def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     *options, code = args[2:]
     for option in options:
@@ -89,7 +95,14 @@ def function_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ctx.scripts.libraries.load(code, replace=bool(options))
 
 
-@_function_write("FUNCTION|DELETE", arity=3, flags="write noscript", summary="Delete a library", syntax="library-name")
+@_function_write(
+    "FUNCTION|DELETE",
+    arity=3,
+    flags="write noscript",
+    routing="is_once_per_shard",
+    summary="Delete a library",
+    syntax="library-name",
+)
 def function_delete(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ctx.scripts.libraries.delete(args[2])
     return OK
@@ -99,6 +112,7 @@ def function_delete(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "FUNCTION|FLUSH",
     arity=-2,
     flags="write noscript",
+    routing="is_repeatable",
     summary="Delete all libraries",
     complexity="O(N) for N functions",
     syntax="[async: ASYNC | SYNC]",
@@ -122,6 +136,7 @@ def function_dump(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_function_write(
     "FUNCTION|RESTORE",
     arity=-3,
+    routing="is_once_per_shard may_replace",
     summary="Load the libraries from a FUNCTION DUMP payload",
     complexity="O(N) for N functions",
     syntax="serialized-value [policy: FLUSH | APPEND | REPLACE]",
@@ -197,6 +212,7 @@ def function_stats(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=2,
     flags="noscript allow_busy",
     fan_out=fanout.ONE_SUCCEEDS,
+    routing="covers_all_shards",
     summary="Abort the running function and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )

@@ -23,6 +23,7 @@ _SYNTAX: Final = "numkeys:integer [key...] [arg...]"
 _TIPS: Final = "request_policy:all_nodes response_policy:all_succeeded"
 
 _script_call = partial(command, group="scripting", complexity="Varies by script")
+# SCRIPT LOAD, FLUSH and KILL cover all shards: shard 0 coordinates scripts that use several, so any may run one.
 _script = partial(command, flags="noscript", group="scripting", since="2.6.0")
 
 
@@ -106,6 +107,7 @@ def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=3,
     flags="noscript stale",
     fan_out=fanout.EVERYWHERE,
+    routing="covers_all_shards",
     summary="Cache a script for EVALSHA",
     complexity="O(N) for N bytes",
     syntax="script",
@@ -119,6 +121,7 @@ def script_load(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "SCRIPT|EXISTS",
     arity=-3,
     fan_out=fanout.IN_ALL,
+    routing="changes_nothing",
     summary="Check which scripts are cached",
     complexity="O(N) for N scripts",
     syntax="sha1...",
@@ -133,6 +136,7 @@ def script_exists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=3,
     since="8.0.0",
     fan_out=fanout.ONE_SUCCEEDS,
+    routing="changes_nothing",
     summary="Return the source of a cached script by its SHA-1",
     syntax="sha1",
 )
@@ -144,6 +148,7 @@ def script_show(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "SCRIPT|FLUSH",
     arity=-2,
     fan_out=fanout.EVERYWHERE,
+    routing="covers_all_shards",
     summary="Clear the script cache",
     complexity="O(N) for N scripts",
     syntax="[async: ASYNC | SYNC]@6.2.0",
@@ -162,6 +167,7 @@ def script_flush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=2,
     flags="noscript allow_busy",
     fan_out=fanout.ONE_SUCCEEDS,
+    routing="covers_all_shards",
     summary="Abort the running script and discard its writes",
     tips="request_policy:all_shards response_policy:one_succeeded",
 )

@@ -23,8 +23,6 @@ from respkv.reply import PairMap, RespError
 _SECONDS_END: Final = (1 << 63) / 1000
 _TIMEOUT_FIRST: Final = frozenset(("blmpop", "bzmpop"))  # their timeout is the first argument, not the last
 _KEY_COUNT_AT: Final = {"lmpop": 1, "zmpop": 1, "blmpop": 2, "bzmpop": 2}  # the index of `numkeys`
-_MOVES: Final = frozenset(("blmove", "brpoplpush"))  # these wait for the source key only
-_READS: Final = frozenset(("xread", "xreadgroup"))  # these read all their keys, and wait only with BLOCK
 _POPPED_TYPES: Final = {"list": LIST, "sorted-set": SORTED_SET}
 
 
@@ -44,7 +42,7 @@ def wait_of(args: Sequence[bytes]) -> Wait | None:
     spec = resolve(args)
     if "blocking" not in spec.flags:
         return None
-    if spec.name in _READS:
+    if spec.routing.reads_streams:
         reading = reading_of(args)
         if reading.block_ms is None:
             return None
@@ -52,7 +50,8 @@ def wait_of(args: Sequence[bytes]) -> Wait | None:
     keys = spec_keys(spec, args)
     if not keys:  # the key count is wrong, so the command fails immediately
         return None
-    return Wait(keys[:1] if spec.name in _MOVES else keys, seconds(args[1 if spec.name in _TIMEOUT_FIRST else -1]))
+    timeout_s = seconds(args[1 if spec.name in _TIMEOUT_FIRST else -1])
+    return Wait(keys[:1] if spec.routing.moves_element else keys, timeout_s)
 
 
 class Condition(NamedTuple):
@@ -112,7 +111,7 @@ def conditions_of(args: Sequence[bytes], wait: Wait) -> dict[bytes, Condition]:
     XREAD's `$` and `+` must already be replaced with explicit IDs (`resolve_stream_ids`).
     """
     spec = resolve(args)
-    if spec.name not in _READS:
+    if not spec.routing.reads_streams:
         return dict.fromkeys(wait.keys, Condition(_POPPED_TYPES[spec.group]))
     reading = reading_of(args)
     if wait.needs_group:
@@ -150,8 +149,8 @@ def group_deleted_error(has_stream: bool) -> RespError:
 
 def for_key(args: Sequence[bytes], key: bytes) -> list[bytes]:
     """Rewrites a blocking pop so that it names only `key`. BLMOVE, BRPOPLPUSH, XREAD and XREADGROUP are unchanged."""
-    name = resolve(args).name
-    return list(args) if name in _MOVES or name in _READS else with_keys(args, [key])
+    routing = resolve(args).routing
+    return list(args) if routing.moves_element or routing.reads_streams else with_keys(args, [key])
 
 
 def with_keys(args: Sequence[bytes], keys: Sequence[bytes]) -> list[bytes]:
@@ -186,10 +185,10 @@ def undo_pop_command(args: Sequence[bytes], reply: object) -> list[bytes] | None
 
     Returns None if nothing was popped, or if the command moves an element or reads a stream.
     """
-    name = resolve(args).name
-    if name in _MOVES or name in _READS or isinstance(reply, RespError) or not isinstance(reply, list):
+    spec = resolve(args)
+    if spec.routing.moves_element or spec.routing.reads_streams or not isinstance(reply, list):
         return None
-    key, found, *score = reply
+    name, (key, found, *score) = spec.name, reply
     if name in {"blpop", "brpop"}:
         return [b"LPUSH" if name == "blpop" else b"RPUSH", key, found]
     if name == "blmpop":

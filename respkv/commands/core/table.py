@@ -12,8 +12,8 @@ A *command family* is a `functools.partial` of `command` with the fields that re
 reads or the subcommands of CLIENT. It is defined in the module of its members. Each member passes its arity and its own
 fields, and overrides those that differ.
 
-Names are unique, and `COMMANDS` finds the upper-case and lower-case spellings with one lookup. Checking permissions and
-routing commands to shards are not done here.
+Names are unique, and `COMMANDS` finds the upper-case and lower-case spellings with one lookup. The server routes a
+command by its declaration, and never by its name.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from respkv import errors
 from respkv.commands.core.fanout import FanOut
+from respkv.commands.core.routing import Routing
 
 Fn = TypeVar("Fn", bound=Callable[..., Any])
 Kind = Literal["data", "server"]
@@ -63,6 +64,7 @@ _GROUP_CATEGORY: Final = {
     "string": "string",
     "transactions": "transaction",
 }
+_GROUP_ROUTING: Final = {"scripting": "uses_scripts", "search": "uses_indexes covers_all_shards"}
 
 
 class Growth(IntEnum):
@@ -167,6 +169,7 @@ class Spec:
     tips: tuple[str, ...]
     keys_of: Callable[[Sequence[bytes]], list[bytes]] | None
     fan_out: FanOut | None
+    routing: Routing
     is_write: bool
     is_readonly: bool
     needs_documents: bool
@@ -206,6 +209,7 @@ def command(
     group_category: bool = True,
     tips: str = "",
     fan_out: FanOut | None = None,
+    routing: str = "",
     syntax: str = "",
     history: tuple[str, ...] = (),
     deprecated: str = "",
@@ -214,7 +218,8 @@ def command(
 ) -> Callable[[Fn], Fn]:
     """Registers the decorated function as the command `name`. `"CLIENT|LIST"` declares a subcommand of CLIENT.
 
-    - `flags`, `access`, `categories` and `tips` are space-separated words.
+    - `flags`, `access`, `categories`, `tips` and `routing` are space-separated words. The last are fields of
+      `Routing`, in addition to those that the group or the flag `blocking` implies.
     - `keys` is (first, last, step) as in COMMAND INFO, and forms one `KeySpec` with `access`. A command with several
       key specs passes `key_specs`.
     - ACL categories are derived from the group and flags, as in Redis. `categories` adds more, and
@@ -229,6 +234,7 @@ def command(
     full_name = name.lower()
     words = frozenset(flags.split())
     is_about_scripts = kind == "data" and group == "scripting"
+    routed = f"{routing} {_GROUP_ROUTING.get(group, '')} {'may_block' if 'blocking' in words else ''}"
     deprecated_since, _, replaced_by = deprecated.partition(" ")
     if not key_specs and keys[0]:
         first, last, step = keys
@@ -257,6 +263,7 @@ def command(
             tips=tuple(tips.split()),
             keys_of=keys_of,
             fan_out=fan_out,
+            routing=Routing(**dict.fromkeys(routed.split(), True)),
             is_write="write" in words or (is_about_scripts and not words & {"readonly", "allow_busy"}),
             is_readonly="readonly" in words or (is_about_scripts and "allow_busy" in words),
             needs_documents=group in DOCUMENT_GROUPS,

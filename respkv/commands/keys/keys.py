@@ -307,6 +307,7 @@ def randomkey(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="generic",
     since="1.0.0",
     categories="dangerous",
+    routing="is_measured is_once_per_shard",
     summary="List the keys that match a pattern",
     fan_out=fanout.KEYS,
     complexity="O(N) for N keys in total",
@@ -348,6 +349,7 @@ def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     group="server",
     since="1.0.0",
     categories="keyspace",
+    routing="is_once_per_shard",
     summary="Count the keys",
     fan_out=fanout.DBSIZE,
     tips="request_policy:all_shards response_policy:agg_sum",
@@ -370,6 +372,7 @@ _keyspace_flush = partial(
     complexity="O(N) for N keys",
     tips="request_policy:all_shards response_policy:all_succeeded",
     fan_out=fanout.FLUSH,
+    routing="flushes is_repeatable",
     syntax="[async: ASYNC@4.0.0 | SYNC@6.2.0]",
     history=("4.0.0 Accepts `ASYNC`", "6.2.0 Accepts `SYNC`"),
 )

@@ -13,7 +13,7 @@ from respkv import errors
 from respkv.commands.core.args import double, integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.results import store
-from respkv.commands.core.table import KeySpec, command
+from respkv.commands.core.table import KeySpec, Spec, command
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.sets import SetValue
@@ -29,7 +29,6 @@ _FLAGS = ("RO", "access")
 _PATTERN_KEYS = KeySpec(0, 0, 0, _FLAGS, "The keys that the `BY` and `GET` patterns derive from each element")
 _STORE_KEY = KeySpec(0, 0, 0, ("OW", "update"), "The key after `STORE`, which has no fixed position")
 _COMPLEXITY = "O(N+M*log(M)) for N elements of which M are returned"
-SORTS: Final = frozenset(("sort", "sort_ro"))
 _ARGUMENTS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 _SHORT_DIGITS: Final = 300  # a number with fewer digits cannot overflow a double
 
@@ -52,15 +51,15 @@ def _options(args: Sequence[bytes], *, may_store: bool) -> Iterator[tuple[bytes,
         at += 1 + count
 
 
-def indirect_key_option(command_name: str, args: Sequence[bytes]) -> str | None:
+def indirect_key_option(spec: Spec, args: Sequence[bytes]) -> str | None:
     """Returns the first option, BY or GET, that makes SORT read keys that are not among its arguments.
 
     Returns None if there is none, if an earlier option is invalid, or if the command is not SORT or SORT_RO.
     """
-    if command_name not in SORTS:
+    if not spec.routing.derives_keys:
         return None
     try:
-        for name, word in _options(args, may_store=command_name == "sort"):
+        for name, word in _options(args, may_store=spec.is_write):
             if name == b"GET" or (name == b"BY" and b"*" in word):
                 return str(name, "ascii")
     except RespError:
@@ -249,6 +248,7 @@ def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
     since="1.0.0",
     categories="set sortedset list dangerous",
     complexity=_COMPLEXITY,
+    routing="derives_keys",
     summary="Sort a list, set or sorted set, optionally by the values of other keys",
     syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
     "[order: ASC | DESC] [sorting=ALPHA] [STORE destination:key#2]",
@@ -272,6 +272,7 @@ def sort(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="7.0.0",
     categories="set sortedset list dangerous",
     complexity=_COMPLEXITY,
+    routing="derives_keys",
     summary="Sort as SORT does, without the STORE option",
     syntax="key [BY pattern#1] [LIMIT (offset_count: offset:integer count:integer)] [GET pattern#1]... "
     "[order: ASC | DESC] [sorting=ALPHA]",

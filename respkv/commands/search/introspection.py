@@ -66,7 +66,7 @@ class _TagValues(IndexRead):
 
 _INFO: Final = _Info()
 _TAG_VALUES: Final = _TagValues()
-_read = partial(command, flags="readonly module", group="search", since="8.0.0")
+_read = partial(command, flags="readonly module", group="search", routing="is_polled", since="8.0.0")
 
 
 @_read("FT._LIST", arity=1, fan_out=_Listing(), summary="List the search indexes", complexity="O(N) for N indexes")

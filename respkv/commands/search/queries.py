@@ -64,7 +64,9 @@ class SearchCommand(_QueryCommand):
 
 _SEARCH: Final = SearchCommand("respkv.search.searching")
 _AGGREGATE: Final = _QueryCommand("respkv.search.aggregate")
-_query = partial(command, arity=-3, flags="readonly", group="search", since="8.0.0", complexity="O(N)")
+_query = partial(
+    command, arity=-3, flags="readonly", group="search", routing="is_polled", since="8.0.0", complexity="O(N)"
+)
 
 
 @_query("FT.SEARCH", fan_out=_SEARCH, summary="Find documents", syntax="index query [option...]")

@@ -123,6 +123,7 @@ def touch_consumer(
     group="stream",
     since="5.0.0",
     key_specs=(KeySpec(4, -1, 1, ("RO", "access"), keyword="STREAMS"),),
+    routing="reads_streams",
     summary="Read stream entries as a member of a consumer group, optionally blocking",
     complexity="O(M) for M entries returned",
     syntax="GROUP (group_consumer: group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] "

@@ -394,6 +394,7 @@ def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:
     group="stream",
     since="5.0.0",
     key_specs=(KeySpec(1, -1, 1, ("RO", "access"), keyword="STREAMS"),),
+    routing="reads_streams",
     summary="Read the stream entries after given IDs, optionally blocking",
     complexity=_RANGE_COMPLEXITY,
     syntax="[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS (streams: key... id...)",

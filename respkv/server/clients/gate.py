@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Final
 
 import structlog
 
@@ -30,8 +29,6 @@ from respkv.shard.handle import ShardHandle
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
-
-_ROUTED_SERVER_COMMANDS: Final = frozenset(("exec", "watch", "backup|begin"))
 
 
 def _has_requests_in_flight(handle: ShardHandle) -> bool:
@@ -93,7 +90,7 @@ class Gate:
         if self._closure is None:
             return False
         is_routed = spec.kind == "data" and connection.session.transaction is None  # MULTI only queues it
-        if not (is_routed or spec.name in _ROUTED_SERVER_COMMANDS):
+        if not (is_routed or spec.routing.waits_for_gate):
             return False
         self._held[connection] = None
         connection.flow.pause(HELD)

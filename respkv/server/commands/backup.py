@@ -117,6 +117,7 @@ def backup(call: Call) -> Reply:
 @_backup(
     "BACKUP|BEGIN",
     arity=3,
+    routing="waits_for_gate",
     summary="Take a snapshot of a shard and list its files with their lengths",
     syntax="shard:integer",
 )
@@ -168,6 +169,7 @@ def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapsho
 @_backup(
     "BACKUP|CUT",
     arity=2,
+    routing="is_cross_shard",
     summary="Take snapshots of all shards at one point in time and list the node, token and shard of each",
 )
 def backup_cut(call: Call, route: CrossShardRoute) -> Later:

@@ -30,6 +30,7 @@ def cluster_keyslot(call: Call) -> Reply:
 @_cluster(
     "CLUSTER|COUNTKEYSINSLOT",
     arity=3,
+    routing="inspects_replicas",
     summary="Count the keys of a slot in this node's replica",
     syntax="slot:integer",
     complexity="O(1) in database 0, otherwise O(N) for N keys in the slot",
@@ -45,6 +46,7 @@ def cluster_countkeysinslot(call: Call, router: SlotRouter) -> Reply:
 @_cluster(
     "CLUSTER|GETKEYSINSLOT",
     arity=4,
+    routing="inspects_replicas",
     summary="List keys of a slot in this node's replica",
     tips="nondeterministic_output",
     complexity="O(N) for N keys returned",
@@ -124,6 +126,7 @@ def _parse_slot(text: bytes) -> int:
     flags="loading stale",
     group="cluster",
     since="8.2.0",
+    routing="inspects_replicas",
     summary="Count the keys of slots",
     tips="nondeterministic_output request_policy:all_shards",
     complexity="O(N) for N slots, O(N*log(N)) with ORDERBY",

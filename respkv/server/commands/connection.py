@@ -32,6 +32,7 @@ _connection = partial(command, kind="server", group="connection", since="1.0.0")
     "PING",
     arity=-1,
     flags="fast",
+    routing="runs_while_subscribed",
     summary="Check that the server responds",
     tips="request_policy:all_shards response_policy:all_succeeded",
     syntax="[message]",
@@ -140,6 +141,7 @@ def is_printable(text: bytes) -> bool:
     "SELECT",
     arity=2,
     flags="fast loading stale",
+    routing="selects_database",
     summary="Select the database of this connection",
     syntax="index:integer",
 )
@@ -149,7 +151,13 @@ def select(call: Call, live: Live) -> Reply:
     return OK
 
 
-@_connection("QUIT", arity=-1, flags="fast loading stale noscript no_auth allow_busy", summary="Close this connection")
+@_connection(
+    "QUIT",
+    arity=-1,
+    flags="fast loading stale noscript no_auth allow_busy",
+    routing="is_never_queued runs_while_subscribed",
+    summary="Close this connection",
+)
 def quit_(call: Call) -> Reply:
     call.connection.close_after_replies()
     return OK
@@ -160,6 +168,7 @@ def quit_(call: Call) -> Reply:
     arity=1,
     flags="fast loading stale noscript no_auth allow_busy",
     since="6.2.0",
+    routing="is_never_queued runs_while_subscribed",
     summary="Reset this connection to its initial state",
 )
 def reset(call: Call, outbox: Outbox) -> Reply:

@@ -72,6 +72,7 @@ _tasks: set[asyncio.Task[None]] = set()  # the event loop holds only weak refere
     group="server",
     since="1.0.0",
     complexity="Depends on the subcommand",
+    routing="inspects_replicas",
     summary="Test and inspect this node",
     doc_flags="syscmd",
 )

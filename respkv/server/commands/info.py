@@ -60,6 +60,7 @@ _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
     group="server",
     since="1.0.0",
     categories="dangerous",
+    routing="inspects_replicas",
     summary="Show information and statistics about this node",
     tips="nondeterministic_output request_policy:all_shards response_policy:special",
     syntax="[section...]",

@@ -37,7 +37,7 @@ _memory = partial(
 )
 
 
-@_memory("MEMORY|STATS", arity=2, summary="Show a breakdown of memory usage")
+@_memory("MEMORY|STATS", arity=2, routing="inspects_replicas", summary="Show a breakdown of memory usage")
 def memory_stats(
     call: Call, replicas: LocalReplicas, clients: ClientRegistry, peers: Peers, process: ProcessInfo
 ) -> Reply:

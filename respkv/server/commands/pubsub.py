@@ -30,7 +30,9 @@ _KINDS: Final = {
 }  # fmt: skip
 _SHARD_CHANNELS: Final = (KeySpec(1, -1, 1, ("not_key",)),)
 
-_subscription = partial(command, kind="server", flags="pubsub noscript loading stale", group="pubsub")
+_subscription = partial(
+    command, kind="server", flags="pubsub noscript loading stale", group="pubsub", routing="runs_while_subscribed"
+)
 _publication = partial(command, kind="server", flags="pubsub loading stale fast", group="pubsub")
 _pubsub = partial(command, kind="server", flags="pubsub loading stale", group="pubsub")
 

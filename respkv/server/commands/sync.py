@@ -62,6 +62,7 @@ def replconf(call: Call) -> Reply:
     arity=1,
     flags="admin noscript no_async_loading no_multi",
     since="1.0.0",
+    routing="may_block",
     summary="Send an RDB file of all shards to `redis-cli --rdb`",
     complexity="",
 )

@@ -1,7 +1,7 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
-`respkv.server.dispatch.general` queues the commands, `respkv.server.dispatch.exec_plan` decides which parts of a transaction
-are atomic, and `respkv.shard.state.watches` decides when EXEC returns null.
+`respkv.server.dispatch.general` queues the commands, `respkv.server.dispatch.exec_plan` decides which parts of a
+transaction are atomic, and `respkv.shard.state.watches` decides when EXEC returns null.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ WATCHED_MAX: Final = 16_384
 _transaction = partial(command, kind="server", flags="noscript loading stale fast allow_busy", group="transactions")
 
 
-@_transaction("MULTI", arity=1, since="1.2.0", summary="Begin a transaction")
+@_transaction("MULTI", arity=1, since="1.2.0", routing="is_never_queued", summary="Begin a transaction")
 def multi(call: Call) -> Reply:
     if call.session.transaction is not None:
         raise errors.multi_nested()
@@ -50,6 +50,7 @@ def multi(call: Call) -> Reply:
     "DISCARD",
     arity=1,
     since="2.0.0",
+    routing="is_never_queued",
     summary="Discard the commands queued since MULTI",
     complexity="O(N) for N commands",
 )
@@ -67,6 +68,7 @@ def discard(call: Call) -> Reply:
     flags="noscript loading stale skip_slowlog",
     group="transactions",
     since="1.2.0",
+    routing="is_never_queued waits_for_gate runs_transaction",
     summary="Run the commands queued since MULTI",
     complexity="Depends on the queued commands",
 )
@@ -145,6 +147,7 @@ def _batch(call: Call) -> PipelineBatch:
     access="RO",
     since="2.2.0",
     complexity="O(1) for each key",
+    routing="is_never_queued waits_for_gate",
     summary="Watch keys, so that EXEC aborts if any of them changes",
     syntax="key...",
 )

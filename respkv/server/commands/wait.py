@@ -45,6 +45,7 @@ _durability = partial(
     "WAIT",
     arity=3,
     since="3.0.0",
+    routing="may_block",
     summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )

@@ -36,7 +36,7 @@ class ClusterScripts:
     def may_span(self, session: Session, request: Request) -> bool:
         """Whether the request is a script of the cluster view that may use more than one shard."""
         spec, route = request.spec, self._cross_shard
-        if not session.cluster_view or spec.group != "scripting" or route.router.only_handle is not None:
+        if not session.cluster_view or not spec.routing.uses_scripts or route.router.only_handle is not None:
             return False
         if not runs_scripts(request.args) or not route.is_upgraded():
             return False
@@ -57,9 +57,11 @@ class ClusterScripts:
         One with a command such as FLUSHALL never takes it, because that would apply to the shards of all nodes.
         """
         is_sharded = self._cross_shard.router.only_handle is None
-        if not any(self.may_span(session, each) or (is_sharded and each.spec.group == "search") for each in requests):
+        if not any(
+            self.may_span(session, each) or (is_sharded and each.spec.routing.uses_indexes) for each in requests
+        ):
             return False
-        return not any(each.is_keyless_fan_out and each.spec.group != "search" for each in requests)
+        return not any(each.is_keyless_fan_out and not each.spec.routing.uses_indexes for each in requests)
 
     def checked(self, request: Request, reply: Reply) -> Reply:
         """Returns the client's reply to a script that was tried on the shard of its declared keys."""

@@ -28,31 +28,19 @@ from respkv.commands.core.fanout import SCAN, FanOut, Part, SlotOf
 from respkv.commands.core.table import Spec
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
-from respkv.server.events.flushes import FLUSHES
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 
-_ONCE_PER_SHARD: Final = frozenset(("dbsize", "keys", "function|load", "function|delete", "function|restore"))
-# A script may execute on any shard, because shard 0 coordinates those that use several.
-_ON_ALL_SHARDS: Final = frozenset(("script|load", "script|flush", "script|kill", "function|kill"))
 _POSITIONS: Final = 1 << 42  # `respkv.keyspace.cursor` uses the lower bits of a cursor
 _TAGS: Final = 1 << 11  # with 53 bits in all, a cursor still fits into a JavaScript number
 
 
 def _is_repeatable_write(request: Request) -> bool:
     """Whether the command is a write that has the same effect and reply when a shard executes it again."""
-    name, args = request.spec.name, request.args
-    if name == "function|load":
-        return b"REPLACE" in map(bytes.upper, args[2:-1])
-    if name == "function|restore":
-        return len(args) > 3 and args[3].upper() in (b"FLUSH", b"REPLACE")
-    return name in FLUSHES or name == "function|flush"
-
-
-def _covers_all_shards(spec: Spec) -> bool:
-    """Whether a cluster client sends the command to only one node, as it does with all FT commands."""
-    return spec.name in _ON_ALL_SHARDS or spec.group == "search"
+    routing = request.spec.routing
+    replaces = routing.may_replace and not {b"REPLACE", b"FLUSH"}.isdisjoint(map(bytes.upper, request.args[2:]))
+    return routing.is_repeatable or replaces
 
 
 class ViewRouter:
@@ -158,9 +146,9 @@ class ViewRouter:
     def check(self, session: Session, request: Request) -> None:
         """Raises READONLY or CLUSTERDOWN if this node cannot do what a client means by a keyless command."""
         router, spec = self._router, request.spec
-        if not session.cluster_view or _covers_all_shards(spec) or spec.name == "swapdb":  # SWAPDB always fails
+        if not session.cluster_view or spec.routing.covers_all_shards or spec.routing.names_database:  # SWAPDB fails
             return
-        if spec.name in FLUSHES and router.master_of(router.node) is not None:
+        if spec.routing.flushes and router.master_of(router.node) is not None:
             raise RespError("READONLY You can't write against a read only replica.")
         is_under_way = spec.fan_out is SCAN and request.args[1] != b"0"  # a new map would come too late
         if len(router.owning_handles) > 1 and not is_under_way and self._is_outdated(session, spec):
@@ -172,7 +160,7 @@ class ViewRouter:
 
     def _is_outdated(self, session: Session, spec: Spec) -> bool:
         """Whether the client may have a map with which the command would miss a shard, or apply to one twice."""
-        known, is_once = session.known_masters, spec.name in _ONCE_PER_SHARD
+        known, is_once = session.known_masters, spec.routing.is_once_per_shard
         # A former master would count its new master's keys again. Some clients retry without reloading the map, and
         # others connect only now, with a map from before the change.
         keeps_refusing = spec.is_readonly and not session.readonly and self._router.node not in self._router.masters()
@@ -185,9 +173,9 @@ class ViewRouter:
 
     def _shards_for(self, session: Session, spec: Spec) -> list[int]:
         router = self._router
-        if spec.group == "scripting" and router.node not in router.masters():  # every node manages scripts
+        if spec.routing.uses_scripts and router.node not in router.masters():  # every node manages scripts
             return list(router.ownership.owning)
-        if spec.name in _ONCE_PER_SHARD and len(router.owning_handles) > 1:
+        if spec.routing.is_once_per_shard and len(router.owning_handles) > 1:
             return router.listed_shards()
         return self.expected_shards(session)
 
@@ -205,13 +193,13 @@ class ViewRouter:
         """
         router, spec, args, strategy = self._router, request.spec, request.args, request.spec.fan_out
         assert strategy is not None
-        is_partial = session.cluster_view and not _covers_all_shards(spec)
+        is_partial = session.cluster_view and not spec.routing.covers_all_shards
         shards = self._shards_for(session, spec) if is_partial else list(router.ownership.owning)
         if is_partial and _is_repeatable_write(request):
             shards = sorted({*shards, *self._shards_in_any_map(session)})
         if is_partial and strategy is SCAN:
             return self._split_scan(args, shards)
-        if is_partial and spec.name in _ONCE_PER_SHARD and spec.is_readonly and len(router.owning_handles) > 1:
+        if is_partial and spec.routing.is_once_per_shard and spec.is_readonly and len(router.owning_handles) > 1:
             strategy = _Adjusted(strategy, lambda reply: self._if_still_listed(shards, reply))
         return strategy, strategy.split(args, slot_of, router.topology.slots, shards)
 

@@ -19,7 +19,6 @@ from itertools import chain
 from respkv import errors
 from respkv.commands.core.fanout import FanOut, Part
 from respkv.commands.core.table import Spec, spec_keys
-from respkv.commands.keys.sort import SORTS
 from respkv.config import Config
 from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
@@ -29,9 +28,9 @@ from respkv.server.dispatch.cluster_scripts import ClusterScripts
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks
-from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns, parse_database
+from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import check_admission
-from respkv.server.events.flushes import FLUSHES, flush_logger
+from respkv.server.events.flushes import flush_logger
 from respkv.server.session.request import Request
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.runs import sent_by
@@ -48,7 +47,7 @@ class ShardWork:
 
     def add(self, spec: Spec, args: list[bytes]) -> int:
         """Adds a command and returns the index of its reply in the shard's result."""
-        self.is_write = self.is_write or spec.is_write or spec.group in ("scripting", "search")
+        self.is_write = self.is_write or spec.is_write or spec.routing.uses_scripts or spec.routing.uses_indexes
         self.commands.append(args)
         return len(self.commands) - 1
 
@@ -112,10 +111,10 @@ class ExecPlan:
         for position, request in enumerate(requests):
             try:
                 access.check_queued(connection, request.spec, request.args, database)
-                if request.spec.name in SORTS:
+                if request.spec.routing.derives_keys:
                     check_sort_patterns(router, session, request, database)
                 self._assign(position, request, bool(keys[position]), database)
-                if request.spec.name == "select":
+                if request.spec.routing.selects_database:
                     with suppress(RespError):  # SELECT reports the error when it runs
                         database = parse_database(config, session, "select", request.args[1])
             except RespError as error:
@@ -169,9 +168,9 @@ class ExecPlan:
         if spec.kind == "server":
             self.local.append(position)
             return
-        if spec.name in CROSS_DATABASE:
+        if spec.routing.names_database:
             check_databases(self._config, self._session, request)
-        if spec.name in FLUSHES:
+        if spec.routing.flushes:
             self.flushes.append((position, flush_logger(self._session, spec.name, database)))
         if has_keys or spec.fan_out is None or self.is_cross_shard:
             shard = next(iter(self.work)) if self.work else self._view.default_shard(self._session)

@@ -11,7 +11,7 @@ from respkv.server.clients.flow_control import HELD
 from respkv.server.dispatch.call import Call, internal_error
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.shards import has_writes_in_flight
-from respkv.server.events.flushes import FLUSHES, flush_logger
+from respkv.server.events.flushes import flush_logger
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import Caller, finish
@@ -34,7 +34,7 @@ class FanOutCall(Caller):
         self._router = router
         self._holds = False
         name = call.spec.name
-        self._log = flush_logger(call.session, name, call.session.database) if name in FLUSHES else None
+        self._log = flush_logger(call.session, name, call.session.database) if call.spec.routing.flushes else None
 
     @property
     def client(self) -> Connection:

@@ -54,7 +54,7 @@ from respkv.server.dispatch.hooks import (
     is_restricted_script,
 )
 from respkv.server.dispatch.index_query import IndexQueryCall
-from respkv.server.dispatch.scope import CROSS_DATABASE, check_databases, check_sort_patterns, parse_database
+from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
     NOT_LOCAL,
     LargeValue,
@@ -77,13 +77,7 @@ log = structlog.get_logger()
 
 # A web page can make a browser send an HTTP request to our port. As in Redis, these words close the connection.
 _CROSS_PROTOCOL: Final = frozenset((b"post", b"host:"))
-_NOT_QUEUED: Final = frozenset(("multi", "exec", "discard", "watch", "quit", "reset"))
 _QUEUED: Final = encode(QUEUED, 2)
-
-
-def may_block(spec: Spec | None) -> bool:
-    """Returns whether a command may wait indefinitely for other clients, for replicas or for an export."""
-    return spec is not None and ("blocking" in spec.flags or spec.name in ("wait", "sync"))
 
 
 class GeneralRoute:
@@ -135,7 +129,7 @@ class GeneralRoute:
         except RespError as error:
             call = error.with_traceback(None)
         else:
-            if batch.replies and may_block(call.spec):  # earlier replies must not wait with it
+            if batch.replies and call.spec.routing.may_block:  # earlier replies must not wait with it
                 return False
             if (batch.pending or connection.reply_queue) and self._is_cross_shard(call):
                 return False  # it must follow the client's earlier commands on every shard
@@ -169,10 +163,10 @@ class GeneralRoute:
         session, transaction = call.session, call.session.transaction
         if transaction is None:
             if call.spec.kind != "data":
-                return call.spec.name == "backup|cut"
-            is_script = session.cluster_view and call.spec.group == "scripting"
+                return call.spec.routing.is_cross_shard
+            is_script = session.cluster_view and call.spec.routing.uses_scripts
             return (self._scripts if is_script else self._cross_shard).takes_command(session, call)
-        if call.spec.name != "exec":
+        if not call.spec.routing.runs_transaction:
             return False
         if session.cluster_view:
             return self._scripts.takes_transaction(session, transaction.requests)
@@ -226,7 +220,7 @@ class GeneralRoute:
             if not session.user.everything:
                 self._access.check(connection, spec, call.args, TOPLEVEL if transaction is None else MULTI)
             check_subscriber(session, spec)
-            if transaction is not None and spec.name not in _NOT_QUEUED:
+            if transaction is not None and not spec.routing.is_never_queued:
                 self._queue(transaction, connection, spec, call.args)
                 return QUEUED
         except RespError as error:
@@ -284,7 +278,7 @@ class GeneralRoute:
                 check_admission(handle, spec, args)
             elif request.is_keyless_fan_out:
                 self._view.check(session, request)
-        elif spec.name == "select":
+        elif spec.routing.selects_database:
             with suppress(RespError):  # SELECT reports the error when it runs
                 transaction.database = parse_database(self._config.config, session, "select", args[1])
         try:
@@ -299,7 +293,7 @@ class GeneralRoute:
         session, spec, hooks = call.connection.session, call.spec, self._hooks
         shown = list(call.args)  # monitors see the client's spelling
         hooks.track_keys(session, call)
-        is_script = spec.group == "scripting" and spec.kind == "data"
+        is_script = spec.routing.uses_scripts and spec.kind == "data"
         if is_script:  # it is shown before the commands that it calls
             hooks.show(session, spec, shown)
         is_shown_after = spec.kind == "server"  # even if it fails, because the error is the handler's own
@@ -341,7 +335,7 @@ class GeneralRoute:
 
     def _route_by_keys(self, call: Call) -> Reply | Later:
         spec, args, session, router = call.spec, call.args, call.connection.session, self._router
-        if spec.name in CROSS_DATABASE:
+        if spec.routing.names_database:
             check_databases(self._config.config, session, call)
         keys = spec_keys(spec, args)
         check_keys(keys)
@@ -372,7 +366,7 @@ class GeneralRoute:
         if keys and not is_stale:
             self._router.check_owner(session, slot_of(keys[0]), is_read=is_read)
         flags = 0
-        if spec.group == "scripting" and self._scripts.may_span(session, call):
+        if spec.routing.uses_scripts and self._scripts.may_span(session, call):
             if self._scripts.takes_command(session, call):
                 return self._cross_shard.execute(call)
             flags = TENTATIVE
@@ -415,7 +409,7 @@ class GeneralRoute:
         if spec.is_write:
             for shard, _ in parts:
                 check_admission(router.handles[shard], spec, call.args)
-        if spec.group == "search" and spec.is_readonly:
+        if spec.routing.is_polled:
             IndexQueryCall(call, strategy, router, self._gate, self._timekeeper).submit(parts)
         else:
             self._timekeeper.is_remote = True
@@ -428,7 +422,7 @@ def _rejection(connection: Connection, spec: Spec | None, error: RespError) -> R
     session = connection.session
     if session.transaction is not None:
         session.transaction.abort()
-    if spec is not None and spec.name == "exec":
+    if spec is not None and spec.routing.runs_transaction:
         session.end_transaction()
         connection.update_slow_path()
         error = errors.exec_abort_because(error)

@@ -6,7 +6,6 @@ They implement CLIENT PAUSE, CLIENT REPLY, client-side caching, MONITOR and the 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from respkv import errors
 from respkv.commands.core.table import Spec, spec_keys
@@ -20,10 +19,6 @@ from respkv.shard.protocol.operations import uses_indexes
 from respkv.shard.protocol.runs import AS_OP, CLUSTERED, sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.scripts import Scripts, runs_scripts
-
-_WHILE_SUBSCRIBED: Final = frozenset(
-    ("ping", "subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ssubscribe", "sunsubscribe", "quit", "reset")
-)
 
 
 class Hooks:
@@ -46,7 +41,7 @@ class Hooks:
             return False
         if not pause.everything:
             transaction = session.transaction
-            queued = transaction.requests if request.spec.name == "exec" and transaction is not None else ()
+            queued = transaction.requests if request.spec.routing.runs_transaction and transaction is not None else ()
             read_only = [self._declares_no_writes(each.args) for each in (request, *queued) if pause.holds(each.spec)]
             if None in read_only:
                 pause.recheck_later(connection)
@@ -58,7 +53,7 @@ class Hooks:
     def is_read(self, request: Request) -> bool:
         """Returns whether a data command cannot write: it is read-only, or runs a script with the `no-writes` flag."""
         spec = request.spec
-        return spec.is_readonly or (spec.group == "scripting" and bool(self._declares_no_writes(request.args)))
+        return spec.is_readonly or (spec.routing.uses_scripts and bool(self._declares_no_writes(request.args)))
 
     def _declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
         """Returns whether the command runs a script with the `no-writes` flag, or None if the script is unknown."""
@@ -77,7 +72,7 @@ class Hooks:
         spec, args = request.spec, request.args
         if session.tracker is None or spec.kind != "data":
             return
-        if self._script_may_read(args) if spec.group == "scripting" else spec.is_readonly:
+        if self._script_may_read(args) if spec.routing.uses_scripts else spec.is_readonly:
             self._tracking.remember(self._tracking.trackers[session.id], spec_keys(spec, args))
 
     def invalidate_read(self, connection: Connection, request: Request) -> None:
@@ -111,7 +106,7 @@ def enables_replies(session: Session, request: Request) -> bool:
 
 def check_subscriber(session: Session, spec: Spec) -> None:
     """Raises RespError if the client is a RESP2 subscriber and the command is not allowed in that state."""
-    if session.subscriptions is not None and session.protocol == 2 and spec.name not in _WHILE_SUBSCRIBED:
+    if session.subscriptions is not None and session.protocol == 2 and not spec.routing.runs_while_subscribed:
         raise errors.while_subscribed(spec.name)
 
 
@@ -131,7 +126,7 @@ def is_restricted_script(session: Session, spec: Spec) -> bool:
 
     The shard's leader then has to check each command that the script calls.
     """
-    return spec.group == "scripting" and not session.user.everything
+    return spec.routing.uses_scripts and not session.user.everything
 
 
 def noloop_mark(session: Session) -> bytes:

@@ -24,7 +24,7 @@ from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import BatchedRoute, UnpipelinedWrite
 from respkv.server.dispatch.batched.script_batch import ScriptBatch
 from respkv.server.dispatch.batched.transactions import BatchedTransactions
-from respkv.server.dispatch.general import GeneralRoute, may_block
+from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
 
@@ -107,13 +107,13 @@ class CommandRunner:
                     continue
                 if not is_idle or len(parsed) != 1 or len(chunk) > SMALL_READ_BYTES or connection.protocol_error:
                     others.append((connection, parsed, len(chunk)))
-                    keep_order = keep_order or (bool(parsed) and may_block(find(parsed[-1][0])))
+                    keep_order = keep_order or (bool(parsed) and _may_block(parsed[-1]))
                     continue
                 args = parsed[0]
                 command = lookup(args[0])
                 if command is None or (keep_order and command.spec.is_write):
                     others.append((connection, parsed, len(chunk)))
-                    keep_order = keep_order or may_block(find(args[0]))
+                    keep_order = keep_order or _may_block(args)
                 elif command.spec.is_write:
                     writes.append((connection, command, args))
                 else:
@@ -242,6 +242,11 @@ class CommandRunner:
             reply_bytes += len(replies[-1])
         connection.enqueue(batch)
         return commands[len(replies) :]
+
+
+def _may_block(args: list[bytes]) -> bool:
+    spec = find(args[0])
+    return spec is not None and spec.routing.may_block
 
 
 def _has_many_bursts_in_flight(connection: Connection) -> bool:

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from respkv import errors
-from respkv.acl.databases import NAMING_DATABASES
 from respkv.acl.user import User
 from respkv.commands.core.args import database, integer_or_error
 from respkv.commands.core.table import Spec
@@ -21,8 +20,6 @@ from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 
-CROSS_DATABASE: Final = NAMING_DATABASES - {"select"}
-"""The commands other than SELECT that may name another database."""
 _SINGLE_DATABASE_ERRORS: Final = {
     "select": "SELECT is not allowed in cluster mode",
     "move": "MOVE is not allowed in cluster mode",
@@ -70,7 +67,7 @@ def sort_pattern_error(user: User, spec: Spec, args: Sequence[bytes], selected: 
     The derived keys are not checked against ACL key patterns, so the user must be allowed to read every key of the
     `selected` database.
     """
-    option = indirect_key_option(spec.name, args)
+    option = indirect_key_option(spec, args)
     if option is not None and not user.reads_every_key(spec, args, selected):
         return errors.sort_denied(option, "due to insufficient ACL permissions")
     return None
@@ -78,7 +75,7 @@ def sort_pattern_error(user: User, spec: Spec, args: Sequence[bytes], selected: 
 
 def check_sort_patterns(router: SlotRouter, session: Session, request: Request, selected: int) -> None:
     """Raises RespError if the request is a SORT with a BY or GET pattern that the client may not use."""
-    option = indirect_key_option(request.spec.name, request.args)
+    option = indirect_key_option(request.spec, request.args)
     if option is None:
         return
     if session.cluster_view or not (router.only_handle is not None or router.may_span(session)):

@@ -9,7 +9,6 @@ from typing import Any, Final, cast
 
 from respkv import errors
 from respkv.commands.core.table import Spec
-from respkv.commands.keys.sort import SORTS
 from respkv.config.live import Live
 from respkv.keyspace.db import Db
 from respkv.reply import Reply, RespError
@@ -84,7 +83,7 @@ class ScriptBridge:
         if user is None:
             return None
         denial = self._access.denial_in_script(user, spec, args, database)
-        if denial is not None or spec.name not in SORTS:
+        if denial is not None or not spec.routing.derives_keys:
             return denial
         return sort_pattern_error(self._access.users[user], spec, args, database)
 

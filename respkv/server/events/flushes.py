@@ -29,7 +29,6 @@ from respkv.shard.state.executor import ScriptFlush
 
 log = structlog.get_logger()
 
-FLUSHES: Final = frozenset(("flushall", "flushdb"))
 SCRIPT_FLUSHED: Final = 94
 
 
@@ -73,7 +72,7 @@ class ScriptFlushLog(Service):
 
     def notify(self, shard: int, peer: str, request: int, flush: ScriptFlush) -> None:
         """Reports a flush to the node that forwarded the script, or logs it if that is not possible."""
-        notice = ScriptFlushed(shard, request, *flush)  # type: ignore[arg-type]  # the command is one of `FLUSHES`
+        notice = ScriptFlushed(shard, request, *flush)  # type: ignore[arg-type]  # only these two commands flush
         if not self._messenger.send(peer, notice):
             log_script_flush(shard, peer, flush)
 

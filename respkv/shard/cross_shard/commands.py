@@ -74,7 +74,7 @@ def execute(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]
     """Executes the command `args`, whose key arguments `keys` may be on several shards. Raises RespError."""
     if spec.name in _COMMANDS:
         return _COMMANDS[spec.name](shards, spec, args, keys)
-    if spec.group == "search" and spec.is_write:
+    if spec.routing.uses_indexes and spec.is_write:
         _drop_partial_indexes(shards)
     if spec.fan_out is not None:
         return shards.fan_out(spec, args)
@@ -143,7 +143,7 @@ def _rename(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]
 
 
 def _sort(shards: Shards, spec: Spec, args: list[bytes], keys: Sequence[bytes]) -> Deferred:
-    if indirect_key_option(spec.name, args) is None:
+    if indirect_key_option(spec, args) is None:
         return _with_copies(shards, spec, args, keys)
     derived = _on(shards, keys[0], step_args(IndirectKeys(args)))
     shards.wait()

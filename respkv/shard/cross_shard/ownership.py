@@ -11,7 +11,7 @@ from respkv.keyspace.hash_slot import slot_of
 
 def changes_data(spec: Spec) -> bool:
     """Whether a command may change a shard. SCRIPT EXISTS and SCRIPT SHOW are routed as writes, but only read."""
-    return spec.is_write and spec.name not in ("script|exists", "script|show")
+    return spec.is_write and not spec.routing.changes_nothing
 
 
 class Ownership(NamedTuple):

@@ -202,7 +202,7 @@ class _ClientShards:
         """
         spec = resolve(args)
         shards = self.transaction.ownership.shards_of(spec, args)
-        if len(shards) <= 1 and indirect_key_option(spec.name, args) is None:
+        if len(shards) <= 1 and indirect_key_option(spec, args) is None:
             return self.submit(min(shards, default=COORDINATOR_SHARD), args)
         try:
             return commands.execute(self, spec, args, spec_keys(spec, args))
@@ -242,7 +242,7 @@ class _ClientShards:
         spec, transaction = resolve(args), self.transaction
         shards = transaction.ownership.shards_of(spec, args)
         transaction.used |= shards & {COORDINATOR_SHARD}
-        return not shards <= {COORDINATOR_SHARD} or indirect_key_option(spec.name, args) is not None
+        return not shards <= {COORDINATOR_SHARD} or indirect_key_option(spec, args) is not None
 
     def call(self, args: list[bytes], database: int) -> Reply:
         self.transaction.check_script_call(args)

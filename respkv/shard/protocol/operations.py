@@ -210,7 +210,7 @@ def uses_only_named_keys(args: list[bytes]) -> bool:
         spec = resolve(args)
     except RespError:  # the command will be rejected
         return True
-    return bool(spec.key_specs) and spec.group != "scripting" and indirect_key_option(spec.name, args) is None
+    return bool(spec.key_specs) and not spec.routing.uses_scripts and indirect_key_option(spec, args) is None
 
 
 def uses_indexes(args: list[bytes]) -> bool:
@@ -219,7 +219,7 @@ def uses_indexes(args: list[bytes]) -> bool:
     if args[0] in TRANSACTIONS:
         return any(map(uses_indexes, transaction_of(args).commands))
     spec = COMMANDS.get(args[0])
-    return spec is not None and spec.group == "search"
+    return spec is not None and spec.routing.uses_indexes
 
 
 @cache

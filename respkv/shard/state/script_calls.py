@@ -15,7 +15,7 @@ import msgspec
 from respkv import errors
 from respkv.commands.core.args import database
 from respkv.commands.core.table import COMMANDS, Spec, resolve, spec_keys
-from respkv.commands.keys.sort import SORTS, indirect_key_option
+from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.db import Db
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import DATABASES_MAX, check_keys
@@ -278,7 +278,7 @@ class Script(msgspec.Struct, eq=False):
 
     def _require_own_keyspace(self, spec: Spec) -> None:
         """Raises RespError if the command would count, search or delete the keys of other masters than the client's."""
-        if spec.group == "search" and self.server.is_sharded:  # the result of one shard would pass for the whole
+        if spec.routing.uses_indexes and self.server.is_sharded:  # the result of one shard would pass for the whole
             raise errors.generic(f"{spec.name.upper()} is not allowed from a script on cluster-port; send it directly")
         if spec.name in _WHOLE_KEYSPACE and self.host.other_shards is not None and not self.server.has_one_master():
             name = spec.name.upper()
@@ -296,13 +296,13 @@ class Script(msgspec.Struct, eq=False):
             self.host.require_documents()
         if "blocking" in spec.flags and _has_block_option(words):
             raise errors.generic(f"{spec.name} command is not allowed with BLOCK option from scripts")
-        if self.reads or self.restriction is not None or self.host.user is not None or spec.name in SORTS:
+        if self.reads or self.restriction is not None or self.host.user is not None or spec.routing.derives_keys:
             self._permit(spec, words)
         return spec
 
     def _run(self, spec: Spec, words: list[bytes]) -> Reply:
         """Executes a command that is not a data command, such as SELECT, TIME or PUBLISH. Raises RespError."""
-        if spec.name == "select":
+        if spec.routing.selects_database:
             if self.host.clustered and words[1] != b"0" and self.server.has_one_database():
                 raise errors.generic("SELECT is not allowed in cluster mode")
             self.db = self.host.db.database(database(words[1], DATABASES_MAX))
@@ -320,8 +320,8 @@ class Script(msgspec.Struct, eq=False):
 
     def _permit(self, spec: Spec, words: list[bytes]) -> None:
         """Raises RespError if ACL rules, read-only mode or a lack of memory or disk space forbid the command."""
-        if spec.name in SORTS and self.server.is_sharded and self.host.other_shards is None:
-            option = indirect_key_option(spec.name, words)
+        if spec.routing.derives_keys and self.server.is_sharded and self.host.other_shards is None:
+            option = indirect_key_option(spec, words)
             if option is not None:
                 raise self._needs_other_shard(errors.sort_denied(option, "in Cluster mode"))
         if self.host.user is not None:

@@ -110,7 +110,7 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
 )  # fmt: skip
 def test_options_that_read_undeclared_keys_are_recognized(line: str, option: str) -> None:
     args = line.encode().split()
-    assert indirect_key_option(COMMANDS[args[0]].name, args) == (option or None)
+    assert indirect_key_option(COMMANDS[args[0]], args) == (option or None)
 
 
 def test_patterns_do_not_read_reserved_keys(shard: OneShard) -> None:

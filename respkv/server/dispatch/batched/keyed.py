@@ -7,10 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from respkv.commands.core.table import COMMANDS, Spec
-from respkv.server.dispatch.scope import CROSS_DATABASE
 
 _UNLIMITED: Final = 1 << 62
-_SCRIPT_NAMES: Final = (b"EVAL", b"eval", b"EVALSHA", b"evalsha", b"FCALL", b"fcall")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -45,9 +43,9 @@ def keyed_commands(renamed: Container[bytes], *, has_documents: bool) -> dict[by
     until the cluster version allows them (`has_documents`), which the general route then refuses.
     """
     scripts = {
-        name: KeyedCommand(COMMANDS[name], name.upper(), 4, _UNLIMITED, 0, key_index=3, is_script=True)
-        for name in _SCRIPT_NAMES
-        if name.lower() not in renamed
+        name: KeyedCommand(spec, name.upper(), 4, _UNLIMITED, 0, key_index=3, is_script=True)
+        for name, spec in COMMANDS.items()
+        if spec.routing.uses_scripts and spec.key_specs and spec.is_write and name.lower() not in renamed
     }
     return scripts | {
         name: KeyedCommand(
@@ -59,6 +57,6 @@ def keyed_commands(renamed: Container[bytes], *, has_documents: bool) -> dict[by
         )
         for name, spec in COMMANDS.items()
         if spec.kind == "data" and spec.fn is not None and spec.first == 1 and spec.last in (1, -1)
-        if "movablekeys" not in spec.flags and not spec.subcommands and spec.name not in CROSS_DATABASE
+        if "movablekeys" not in spec.flags and not spec.subcommands and not spec.routing.names_database
         if name.lower() not in renamed and (has_documents or not spec.needs_documents)
     }

@@ -65,7 +65,7 @@ class SplitRead:
                 parts = router.split(spec.fan_out, args, router.owning_handles)
             elif len(shards := set(map(router.shard_of, spec_keys(spec, args)))) == 1:
                 parts = [(shards.pop(), args)]
-            elif spec.name == "xread" and (reads := _by_stream(args)):
+            elif spec.routing.reads_streams and (reads := _by_stream(args)):
                 parts = [(router.shard_of(key), read) for key, read in reads]
             else:
                 return None

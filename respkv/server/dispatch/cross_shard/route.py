@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core.table import Spec, resolve
-from respkv.commands.keys.sort import SORTS, indirect_key_option
+from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
@@ -29,7 +29,7 @@ from respkv.server.dispatch.cross_shard.reads import OptimisticRead, SplitRead
 from respkv.server.dispatch.cross_shard.spanning_scripts import SpanningScripts
 from respkv.server.dispatch.hooks import for_shard, noloop_mark
 from respkv.server.dispatch.shards import check_admission
-from respkv.server.events.flushes import FLUSHES, flush_logger
+from respkv.server.events.flushes import flush_logger
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
@@ -52,9 +52,6 @@ from respkv.system.clock import Clock
 
 RETRY_S: Final = 0.05  # the pause before a transaction is resubmitted because one of its shards is unavailable
 RECHECK_S: Final = 0.001
-_INSPECTING: Final = frozenset(
-    ("info", "debug", "memory|stats", "cluster|countkeysinslot", "cluster|getkeysinslot", "cluster|slot-stats")
-)
 
 Done = Callable[[Any], None]
 """Receives the list of a transaction's replies, a null array if a watched key has changed, or one error for all."""
@@ -92,12 +89,14 @@ class CrossShardRoute:
         KEYS takes this route only so that its parts are measured before they are transferred.
         """
         spec = request.spec
-        if spec.first == spec.last > 0 and spec.keys_of is None and spec.name not in SORTS:  # it uses exactly one key
+        if (
+            spec.first == spec.last > 0 and spec.keys_of is None and not spec.routing.derives_keys
+        ):  # it uses exactly one key
             return False
-        if spec.group == "search":  # also in the cluster view, so that all shards have the same definitions
+        if spec.routing.uses_indexes:  # also in the cluster view, so that all shards have the same definitions
             return spec.is_write
         is_keyless_read = spec.fan_out is not None and not spec.key_specs and not changes_data(spec)
-        if is_keyless_read and not (spec.name == "keys" and self.is_upgraded()):
+        if is_keyless_read and not (spec.routing.is_measured and self.is_upgraded()):
             return False
         return self.takes_transaction(session, [request], ())
 
@@ -110,7 +109,7 @@ class CrossShardRoute:
         for request in requests:
             spec, args = request.spec, request.args
             if spec.kind == "data":
-                if runs_scripts(args) or indirect_key_option(spec.name, args) is not None:
+                if runs_scripts(args) or indirect_key_option(spec, args) is not None:
                     return True
                 shards |= router.ownership.shards_of(spec, args)
                 if len(shards) > 1:
@@ -129,7 +128,7 @@ class CrossShardRoute:
 
         These commands inspect the local replicas without regard to locks, and a shard applies its part after the reply.
         """
-        if call.spec.name not in _INSPECTING or not self._service.is_about_to_apply():
+        if not call.spec.routing.inspects_replicas or not self._service.is_about_to_apply():
             return False
         call.connection.flow.pause(HELD)
         asyncio.get_running_loop().call_later(RECHECK_S, call.connection.resume, HELD)
@@ -145,7 +144,7 @@ class CrossShardRoute:
         spec, session = call.spec, call.session
         if spec.is_write:
             self.check_admission(spec, call.args)
-        log_flush = flush_logger(session, spec.name, session.database) if spec.name in FLUSHES else None
+        log_flush = flush_logger(session, spec.name, session.database) if spec.routing.flushes else None
         answer = call.later_exclusive()
 
         def done(reply: Reply) -> None:
@@ -196,7 +195,7 @@ class CrossShardRoute:
             commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
         submission = _Submission(self, connection, commands, watched, done, on_overdue)
         split: SplitRead | None
-        if not is_exec and command_of(commands[0])[1][0] == b"KEYS":
+        if not is_exec and resolve(command_of(commands[0])[1]).routing.is_measured:
             split = SplitRead.of_keyspace(self.router, commands[0])
         else:
             split = None if watched else SplitRead.of(self.router, commands)
@@ -251,7 +250,7 @@ class _Submission:
         shards = {router.shard_of(client_key(each.key)[1]) for each in self._watched}
         for args in commands:
             spec = resolve(args)
-            if indirect_key_option(spec.name, args) is not None:
+            if indirect_key_option(spec, args) is not None:
                 return None
             shards |= router.ownership.shards_of(spec, args)
         self._declared = shards or {COORDINATOR_SHARD}

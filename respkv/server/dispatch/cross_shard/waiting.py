@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final
+from typing import Any
 
 from respkv import errors
 from respkv.commands.streams.streams import reading_of
@@ -31,8 +31,6 @@ from respkv.shard.protocol.blocking import PEEK_OP
 from respkv.shard.protocol.operations import can_run
 from respkv.shard.protocol.runs import sent_by
 
-_MOVES: Final = ("blmove", "brpoplpush")
-
 
 class CrossShardWait:
     """One blocked command. `answer` is called once with its reply, unless the client disconnects first.
@@ -47,15 +45,14 @@ class CrossShardWait:
         self._connection, self._session = call.connection, call.session
         self._database = call.session.database
         self.args = call.args
-        self._name = call.spec.name
+        self._spec = call.spec
         self._keys = list(wait.keys)
         self._route = route
         self._router = router = route.router
         self._answer = answer
         self._arrival = arrival
-        self._is_stream_read = call.spec.group == "stream"
         self._leading: list[bytes] = []
-        is_pop = not self._is_stream_read and self._name not in _MOVES
+        is_pop = not (call.spec.routing.reads_streams or call.spec.routing.moves_element)
         if is_pop and can_run(with_keys(self.args, self._keys[:1])):  # BLMPOP or BZMPOP may lack its direction
             first = router.shard_of(self._keys[0])
             self._leading = list(takewhile(lambda key: router.shard_of(key) == first, self._keys))
@@ -72,7 +69,7 @@ class CrossShardWait:
             handle.blocked.undelivered.track_pop(
                 pop, handle.write, pop, done, self._connection, on_failure=done, on_overdue=self._fail
             )
-        elif self._name == "xread" and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):
+        elif self._spec.is_readonly and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):  # XREAD
             steps = [step_args(StreamStart(*stream)) for stream in self._streams()]
             commands = [sent_by(self._database, b"", step) for step in steps]
             self._route.submit(self._connection, commands, (), self._on_stream_starts)
@@ -167,11 +164,11 @@ class CrossShardWait:
 
     def _waiting_for(self, indexes: list[int]) -> list[bytes]:
         """Returns a blocking command that waits for the same data as this one, but only on its keys at `indexes`."""
-        if self._is_stream_read:
+        if self._spec.routing.reads_streams:
             streams = self._streams()
             return with_streams(self.args, [streams[index] for index in indexes])
         keys = [self._keys[index] for index in indexes]
-        return [b"BLPOP", *keys, b"0"] if self._name in _MOVES else with_keys(self.args, keys)
+        return [b"BLPOP", *keys, b"0"] if self._spec.routing.moves_element else with_keys(self.args, keys)
 
     def _wake(self) -> None:
         """Stops waiting, because a key may have data or the wait must end."""
