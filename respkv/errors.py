@@ -386,13 +386,8 @@ def index_changed(name: str) -> RespError:
     return RespError(f"{_INDEX_NOT_READY}{name} was changed during the query; try again")
 
 
-def query_running() -> RespError:
-    """A shard's reply to a slow query. The client's node polls again, so no client sees it."""
-    return RespError("TRYAGAIN the query is still running")
-
-
 def needs_second_pass() -> RespError:
-    """The shards' results do not decide a ranking. Outside of transactions and scripts, no client sees it."""
+    """The error for a search in a transaction or script whose ranking the shards' results do not decide."""
     return generic(
         "Ranking this search over several shards takes a second pass, which a transaction or script cannot do; "
         "send it as a separate command, or use SORTBY"

@@ -223,6 +223,7 @@ class ServerComponents:
             Cuts: self.cross_shard.cuts,
             DebugFlags: self.debug_flags,
             Exports: self.exports,
+            Gate: self.gate,
             Hooks: self.hooks,
             Journal: self.journal,
             Live: self.config,

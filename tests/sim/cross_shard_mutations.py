@@ -10,9 +10,8 @@ from unittest.mock import Mock
 from msgspec.structs import replace as changed
 
 from respkv.reply import NULL_ARRAY
-from respkv.server.dispatch.call import Call
-from respkv.server.dispatch.exec_call import ExecCall
 from respkv.server.dispatch.general import GeneralRoute
+from respkv.server.dispatch.multi_step import MultiStepCall
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.messages import Executed, Outcome
 from respkv.shard.cross_shard.pacer import RoundPacer
@@ -339,13 +338,14 @@ def earlier_commands_not_awaited(replace: Replace) -> None:
 
 @found_in(scripts.mixed_pipelines, "a client's later commands overtake its cross-shard command")
 def later_commands_not_held(replace: Replace) -> None:
-    replace(Call, "later_exclusive", Call.later)
+    _hold_only_if(replace, lambda call: call.spec.kind == "server")
 
 
 @found_in(scripts.mixed_pipelines, "a client's later commands overtake its cross-shard EXEC")
 def commands_after_exec_not_held(replace: Replace) -> None:
-    def initialize(original: Any, self: ExecCall, *args: Any, **options: Any) -> None:
-        original(self, *args, **options)
-        self.exclusive = False
+    _hold_only_if(replace, lambda call: not call.spec.routing.runs_transaction)
 
-    _wrap(replace, ExecCall, "__init__", initialize)
+
+def _hold_only_if(replace: Replace, condition: Callable[[MultiStepCall], bool]) -> None:
+    is_holding = MultiStepCall.is_holding.fget
+    replace(MultiStepCall, "is_holding", property(lambda self: condition(self) and is_holding(self)))

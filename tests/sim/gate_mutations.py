@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -16,10 +15,9 @@ from respkv.server.clients import gate
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.blocking import BlockedCall, ShardWait
-from respkv.server.dispatch.cross_shard.reads import OptimisticRead
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute, _Submission
-from respkv.server.dispatch.exec_plan import ExecPlan
 from respkv.server.dispatch.hooks import Hooks
+from respkv.server.dispatch.multi_step import MultiStepCall
 from respkv.server.limits.pause import Pause
 from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
@@ -152,14 +150,17 @@ def unpause_bypasses_gate(replace: Replace) -> None:
 # --- commands between two steps ---
 
 
-def _ignore_gate(replace: Replace, place: type, name: str, gate_of: Callable[[Any], Gate]) -> None:
-    """Makes the gate appear open during each call of a method. `gate_of` takes the method's instance."""
+def _ignore_gate(replace: Replace, place: type, name: str) -> None:
+    """Makes a method that returns `Steps` skip its waits for the gate."""
 
-    def method(self: Any, *args: Any, **options: Any) -> None:
-        own_gate = gate_of(self)
-        closure, own_gate._closure = own_gate._closure, None
-        original(self, *args, **options)
-        own_gate._closure = closure
+    def method(*args: Any, **options: Any) -> Any:
+        steps, result = original(*args, **options), None
+        try:
+            while True:
+                step = steps.send(result)
+                result = None if getattr(step, "__func__", None) is Gate.run else (yield step)
+        except StopIteration as end:
+            return end.value
 
     original = getattr(place, name)
     replace(place, name, method)
@@ -167,22 +168,22 @@ def _ignore_gate(replace: Replace, place: type, name: str, gate_of: Callable[[An
 
 @found_in(scripts.script_needs_another_shard, "a transaction is resubmitted through a closed gate")
 def resubmission_ignores_gate(replace: Replace) -> None:
-    _ignore_gate(replace, _Submission, "_send", lambda submission: submission._route.gate)
+    _ignore_gate(replace, _Submission, "_coordinate")
 
 
 @found_in(scripts.blocked_read_is_woken, "a blocked cross-shard command is attempted through a closed gate")
 def blocked_attempt_ignores_gate(replace: Replace) -> None:
-    _ignore_gate(replace, CrossShardRoute, "submit", lambda route: route.gate)
+    _ignore_gate(replace, CrossShardRoute, "transact")
 
 
 @found_in(scripts.read_awaits_validation, "a cross-shard read is validated through a closed gate")
 def validation_ignores_gate(replace: Replace) -> None:
-    _ignore_gate(replace, OptimisticRead, "_continue", lambda read: read._gate)
+    _ignore_gate(replace, MultiStepCall, "proceed")
 
 
 @found_in(scripts.read_awaits_validation, "a cross-shard read keeps its shards after slots have moved")
 def cross_shard_read_not_rerouted(replace: Replace) -> None:
-    replace(OptimisticRead, "_continue", lambda self, step: self._gate.run(step))
+    replace(MultiStepCall, "proceed", MultiStepCall.begin)
 
 
 @found_in(scripts.undelivered_element, "the push that returns an element is routed before it waits for the gate")
@@ -218,7 +219,7 @@ def unsubmitted_parts_not_awaited(replace: Replace) -> None:
 
 @found_in(scripts.exec_misses_the_gate, "EXEC submits its parts after slots have moved", timeout_ms=5000, **REPLICATED)
 def outdated_parts_submitted(replace: Replace) -> None:
-    replace(ExecPlan, "is_outdated", property(lambda _self: False))
+    replace(MultiStepCall, "have_slots_moved", property(lambda _self: False))
 
 
 # --- blocked clients ---

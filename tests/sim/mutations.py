@@ -33,7 +33,7 @@ from respkv.raft.log import ShardLog
 from respkv.raft.messages import ACK, Ack, Append
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator
-from respkv.server.dispatch import general
+from respkv.server.dispatch import general, shards
 from respkv.server.dispatch.batched import route as batched
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.applier import Applier
@@ -278,7 +278,7 @@ def log_not_reset(replace: Callable[..., None]) -> None:
 
 @mutation("a read does not wait for earlier writes of its pipeline")
 def own_writes_unseen(replace: Callable[..., None]) -> None:
-    for module in (general, batched):
+    for module in (general, batched, shards):
         replace(module, "has_writes_in_flight", lambda connection, batch, handle: False)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import struct
 from typing import Any
 
-from respkv import errors
 from respkv.reply import ByProtocol, Simple
 from respkv.search import searching
 from tests.support import aggregation
@@ -18,10 +17,12 @@ class Shards(aggregation.Shards):
     passes = 0
 
     def _answer(self, args: list[bytes]) -> Any:
-        self.passes, reply = 1, super()._answer(args)
-        if reply == errors.needs_second_pass():
-            self.passes, reply = 2, super()._answer(args, searching.statistics_for_second_pass(self.results))
-        return reply
+        self.passes = 1
+        try:
+            return super()._answer(args)
+        except searching.Undecided as undecided:
+            self.passes = 2
+            return super()._answer(args, undecided.statistics)
 
 
 def vector(*components: float) -> bytes:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.args import integer, scan_cursor
@@ -27,6 +27,12 @@ SlotOf = Callable[[bytes], int]
 Part = tuple[int, list[bytes]]
 
 _SCAN_COUNT: Final = 10
+
+
+class NextPass(NamedTuple):
+    """The parts to execute next, because the replies so far do not decide the result."""
+
+    parts: list[Part]
 
 
 class FanOut:
@@ -57,6 +63,12 @@ class FanOut:
             return self.join(args, parts, replies, slot_of)
         error = next(filter(errors.is_outcome_unknown, failed), failed[0])
         return errors.partly_applied(error) if self.is_write and len(failed) < len(replies) else error
+
+    def merge_pass(
+        self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf
+    ) -> Reply | NextPass:
+        """Replaces `merge` for a polled command outside of transactions and scripts, where it may take more passes."""
+        return self.merge(args, parts, replies, slot_of)
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         """Combines the replies when no part has failed."""

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
+from respkv import errors
 from respkv.commands.core.context import Context
-from respkv.commands.core.fanout import Part
+from respkv.commands.core.fanout import NextPass, Part, SlotOf
 from respkv.commands.core.table import command
 from respkv.commands.search.reads import IndexHeader, IndexRead
 from respkv.keyspace.db import Db
@@ -50,19 +51,27 @@ class _QueryCommand(IndexRead):
         return reply
 
 
-class SearchCommand(_QueryCommand):
+class _SearchCommand(_QueryCommand):
     """FT.SEARCH, which may take a second pass (`respkv.search.searching`)."""
 
     def _parse(self, args: list[bytes], header: IndexHeader | None) -> Any:
         return self._module.parse(args, None if header is None else header.statistics)
 
-    def second_pass(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any]) -> list[Part]:
-        """Returns the parts to execute next, after `join` has returned `errors.needs_second_pass`."""
-        statistics = self._module.statistics_for_second_pass([self._decode(result) for _, result in replies])
-        return IndexHeader(args[1], statistics, checksum=replies[0][0]).parts(args, [shard for shard, _ in parts])
+    def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
+        merged = self.merge_pass(args, parts, replies, slot_of)
+        return errors.needs_second_pass() if isinstance(merged, NextPass) else merged
+
+    def merge_pass(
+        self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf
+    ) -> Reply | NextPass:
+        try:
+            return super().merge(args, parts, replies, slot_of)
+        except self._module.Undecided as undecided:
+            header = IndexHeader(args[1], undecided.statistics, checksum=replies[0][0])
+            return NextPass(header.parts(args, [shard for shard, _ in parts]))
 
 
-_SEARCH: Final = SearchCommand("respkv.search.searching")
+_SEARCH: Final = _SearchCommand("respkv.search.searching")
 _AGGREGATE: Final = _QueryCommand("respkv.search.aggregate")
 _query = partial(
     command, arity=-3, flags="readonly", group="search", routing="is_polled", since="8.0.0", complexity="O(N)"

@@ -10,8 +10,8 @@ Each shard returns every hit that could be on the page (`shard`), and the client
 broken by key. A request that exceeds a limit (`limits`) fails; its result is never truncated.
 """
 
-from respkv.search.searching.merge import reply, statistics_for_second_pass
+from respkv.search.searching.merge import Undecided, reply
 from respkv.search.searching.request import Request, parse
 from respkv.search.searching.shard import ShardResult, run
 
-__all__ = ["Request", "ShardResult", "parse", "reply", "run", "statistics_for_second_pass"]
+__all__ = ["Request", "ShardResult", "Undecided", "parse", "reply", "run"]

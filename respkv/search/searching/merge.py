@@ -8,7 +8,6 @@ from typing import Final
 
 import msgspec
 
-from respkv import errors
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.index import scoring
 from respkv.search.query.tree import Nearest
@@ -20,16 +19,19 @@ _decode_fields: Final = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 _ID, _SCORE, _SORT_KEY, _FIELDS, _VALUES = map(Simple, b"id score sortkey extra_attributes values".split())
 
 
-def statistics_for_second_pass(results: list[ShardResult]) -> bytes:
-    return msgspec.msgpack.encode(scoring.combined([result.statistics for result in results]))
+class Undecided(Exception):
+    """The shards' results do not decide the page. `statistics` are those for the second pass, encoded."""
+
+    def __init__(self, results: list[ShardResult]) -> None:
+        self.statistics = msgspec.msgpack.encode(scoring.combined([result.statistics for result in results]))
 
 
 def reply(request: Request, results: list[ShardResult]) -> Reply:
-    """Takes one result from each shard. Raises RespError if the page exceeds a limit or needs a second pass."""
+    """Takes one result from each shard. Raises RespError if the page exceeds a limit, and Undecided."""
     total = sum(result.total for result in results)
     statistics = request.statistics or scoring.combined([result.statistics for result in results])
     if _may_lack_hits(request, results, statistics):
-        raise errors.needs_second_pass()
+        raise Undecided(results)
     hits = sorted([hit for result in results for hit in result.hits], key=attrgetter("key"))
     if isinstance(request.query, Nearest):
         total = min(total, request.query.count)

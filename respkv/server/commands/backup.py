@@ -9,7 +9,6 @@ needs read access to all keys, and permission for BEGIN (`respkv.acl.databases`)
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Generator
 from functools import partial
 from pathlib import Path
@@ -26,15 +25,15 @@ from respkv.keyspace.system import LAYOUT
 from respkv.reply import OK, Reply, RespError
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.shared_port import require_own_port
-from respkv.server.dispatch.call import LATER, Call, Later, internal_error
-from respkv.server.dispatch.cross_shard.route import CrossShardRoute
-from respkv.server.dispatch.shards import has_writes_in_flight
+from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute, only_reply
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
+from respkv.server.dispatch.shards import entrance
 from respkv.server.host.archivers import Archivers
 from respkv.server.host.log_pages import LogPages
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
-from respkv.shard.pipeline.callers import awaited
 from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import LogPosition, Snapshot
 from respkv.storage.errors import Damaged
@@ -122,29 +121,20 @@ def backup(call: Call) -> Reply:
     syntax="shard:integer",
 )
 def backup_begin(
-    call: Call, replicas: LocalReplicas, clients: ClientRegistry, snapshots: BackupSnapshots
-) -> Reply | Later:
+    call: MultiStepCall, replicas: LocalReplicas, clients: ClientRegistry, snapshots: BackupSnapshots
+) -> Steps[Reply]:
     replica = replicas.of(integer(call.args[2]))
     if not replica.group.leader:
         raise _not_leader(replica)
-    term, handle = replica.group.term, replica.handle
-    answer = call.later_exclusive()
-
-    def begin(barrier: asyncio.Future[Reply]) -> None:
-        try:
-            if isinstance(failure := barrier.result(), RespError):
-                answer(failure)
-            elif not replica.group.leader or replica.group.term != term:  # another leader has answered the read
-                answer(_not_leader(replica))
-            else:
-                answer(_take_snapshot(call, clients, snapshots, replica))
-        except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
-            answer(internal_error(call.connection, call.args, fault))
-
+    term = replica.group.term
     # Once a linearizable read has been answered here, the data files hold every write acknowledged before it.
-    submit = handle.submit if has_writes_in_flight(call.connection, call.batch, handle) else handle.query
-    awaited(partial(submit, [b"DBSIZE"])).add_done_callback(begin)
-    return LATER
+    barrier = yield call.gather([(entrance(call, replica.handle), [b"DBSIZE"])])
+    yield call.sleep(0)  # the reply may come in the middle of applying an entry
+    if failure := first_error(barrier):
+        return failure
+    if (replica.group.leader, replica.group.term) != (True, term):  # another leader has answered the read
+        return _not_leader(replica)
+    return _take_snapshot(call, clients, snapshots, replica)
 
 
 def _not_leader(replica: Replica) -> RespError:
@@ -172,18 +162,12 @@ def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapsho
     routing="is_cross_shard",
     summary="Take snapshots of all shards at one point in time and list the node, token and shard of each",
 )
-def backup_cut(call: Call, route: CrossShardRoute) -> Later:
+def backup_cut(call: MultiStepCall, route: CrossShardRoute) -> Steps[Reply]:
     if route.router.only_handle is not None:
         raise errors.generic("the cluster has only one shard; use BACKUP BEGIN 0")
     if not route.router.has_transactions():
         raise errors.generic("BACKUP CUT needs cluster version 2; run `respkv change upgrade`")
-    answer = call.later_exclusive()
-
-    def done(result: Reply) -> None:
-        answer(result[0] if type(result) is list else result)
-
-    route.submit(call.connection, [step_args(TakeSnapshot())], (), done)
-    return LATER
+    return only_reply((yield from route.transact(call, [step_args(TakeSnapshot())])))
 
 
 @_backup(

@@ -16,7 +16,6 @@ import os
 import signal
 import time
 from collections.abc import Callable, Container, Coroutine, Generator
-from functools import partial
 from typing import Any, TypeVar
 
 import structlog
@@ -38,15 +37,13 @@ from respkv.keyspace.system import check_keys, prefix_of
 from respkv.keyspace.values import STRING
 from respkv.reply import OK, BigNumber, Encoded, Reply, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode
-from respkv.server.clients.gate import Gate
 from respkv.server.commands.containers import help_reply
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handler, Handlers
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.routing import SlotRouter
-from respkv.shard.pipeline.callers import awaited, gather
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.machine import Machine
@@ -164,31 +161,19 @@ def _packed_threshold(call: Call) -> Reply:
     return OK
 
 
-def _populate(call: Call, route: CrossShardRoute) -> Later:
-    count, *rest = call.args[2:]
-    prefix, value_bytes = rest[0] if rest else b"key", at_least(0, rest[1], _NEGATIVE) if rest[1:] else 0
-    if value_bytes > VALUE_BYTES_MAX:
-        raise errors.generic(f"a value may have at most {VALUE_BYTES_MAX} bytes")
-    return _start(
-        call,
-        _create_keys(call, route.router, route.gate, at_least(0, count, _NEGATIVE), prefix, value_bytes),
-        "not all keys were created",
-    )
-
-
-async def _create_keys(
-    call: Call, router: SlotRouter, gate: Gate, count: int, prefix: bytes, value_bytes: int
-) -> Reply:
+def _populate(call: MultiStepCall, router: SlotRouter) -> Steps[Reply]:
     """Implements DEBUG POPULATE: creates `count` keys from `prefix:0` on in the client's database, unless they exist.
 
     Key `prefix:N` gets the value `value:N`, truncated or zero-padded to `value_bytes` unless that is 0.
     """
+    rest = call.args[3:]
+    prefix, value_bytes = rest[0] if rest else b"key", at_least(0, rest[1], _NEGATIVE) if rest[1:] else 0
+    if value_bytes > VALUE_BYTES_MAX:
+        raise errors.generic(f"a value may have at most {VALUE_BYTES_MAX} bytes")
+    count = at_least(0, call.args[2], _NEGATIVE)
     batch_size = max(1, min(_BATCH_KEYS, _BATCH_BYTES // max(1, value_bytes)))
     for first in range(0, count, batch_size):
-        while gate.is_closed:
-            opened = asyncio.Event()
-            gate.run(opened.set)
-            await opened.wait()
+        yield from call.begin()
         writes = []
         for number in range(first, min(first + batch_size, count)):
             key, value = b"%b:%d" % (prefix, number), b"value:%d" % number
@@ -196,9 +181,8 @@ async def _create_keys(
                 value = value[:value_bytes].ljust(value_bytes, b"\0")
             command = sent_by(call.session.database, b"", [b"SETNX", key, value])
             writes.append((router.handle_of(key).write, command))
-        for reply in await awaited(partial(gather, writes)):
-            if isinstance(reply, RespError):
-                return reply
+        if failure := first_error((yield call.gather(writes))):
+            return failure
     return OK
 
 

@@ -6,9 +6,9 @@ transaction are atomic, and `respkv.shard.state.watches` decides when EXEC retur
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final, cast
+from typing import Final
 
 from respkv import errors
 from respkv.commands.core.table import COMMANDS, command
@@ -16,15 +16,15 @@ from respkv.config.live import Live
 from respkv.keyspace.system import prefix_of
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
-from respkv.server.clients.batches import PipelineBatch
-from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
-from respkv.server.dispatch.exec_call import ExecCall, MultiStepCall
+from respkv.server.dispatch.exec_call import ExecCall
 from respkv.server.dispatch.exec_plan import ExecPlan
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
-from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
+from respkv.server.dispatch.shards import check_admission, entrance
 from respkv.server.events.monitor import Monitors
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
@@ -73,7 +73,7 @@ def discard(call: Call) -> Reply:
     complexity="Depends on the queued commands",
 )
 def exec_(
-    call: Call,
+    call: MultiStepCall,
     live: Live,
     router: SlotRouter,
     cross_shard: CrossShardRoute,
@@ -83,7 +83,7 @@ def exec_(
     monitors: Monitors,
     timekeeper: Timekeeper,
     handlers: Handlers,
-) -> Reply | Later:
+) -> Steps[Reply]:
     queue, watched = call.session.transaction, call.session.watched
     if queue is None:
         raise errors.exec_without_multi()
@@ -111,7 +111,7 @@ def exec_(
                 monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
-    return ExecCall(call, _batch(call), plan, queue.bytes, router.handles, timekeeper, handlers).start()
+    return (yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run())
 
 
 def _abort_error(router: SlotRouter) -> RespError:
@@ -132,14 +132,6 @@ def _end(call: Call) -> None:
     call.connection.update_slow_path()
 
 
-def _batch(call: Call) -> PipelineBatch:
-    """Returns the batch of pipelined commands that contains the call.
-
-    EXEC and WATCH always have one, as they never run inside a transaction.
-    """
-    return cast("PipelineBatch", call.batch)
-
-
 @_transaction(
     "WATCH",
     arity=-2,
@@ -151,7 +143,12 @@ def _batch(call: Call) -> PipelineBatch:
     summary="Watch keys, so that EXEC aborts if any of them changes",
     syntax="key...",
 )
-def watch(call: Call, router: SlotRouter) -> Reply | Later:
+def watch(call: MultiStepCall, router: SlotRouter) -> Steps[Reply]:
+    """Fetches each key's content checksum and version from its shard's leader.
+
+    The version is a number that stays valid until the key is written. EXEC sends both back to the leader, which uses
+    them to decide whether the key has changed.
+    """
     session = call.session
     if session.transaction is not None:
         raise errors.watch_inside_multi()
@@ -160,7 +157,13 @@ def watch(call: Call, router: SlotRouter) -> Reply | Later:
     if len(session.watched) + len(keys) > WATCHED_MAX:
         raise errors.too_many_watched(WATCHED_MAX)
     stored = {shard: [prefix + key for key in named] for shard, named in _by_shard(call, router, keys).items()}
-    return Watching(call, _batch(call), stored).start()
+    results = yield call.gather([(entrance(call, handle), [WATCH_OP, *own]) for handle, own in stored.items()])
+    if failure := first_error(results):
+        return failure
+    for own, result in zip(stored.values(), results, strict=True):
+        for key, fingerprint, version in zip(own, result[::2], result[1::2], strict=True):
+            session.watched[key] = Watched(key, fingerprint, version)
+    return OK
 
 
 def _by_shard(call: Call, router: SlotRouter, keys: Sequence[bytes]) -> dict[ShardHandle, list[bytes]]:
@@ -171,42 +174,6 @@ def _by_shard(call: Call, router: SlotRouter, keys: Sequence[bytes]) -> dict[Sha
     for key in keys:
         found.setdefault(router.owning_shard(call.session, [key]), []).append(key)
     return found
-
-
-class Watching(MultiStepCall):
-    """One WATCH call: fetches each key's content checksum and version from its shard's leader.
-
-    The version is a number that stays valid until the key is written. EXEC sends both back to the leader, which uses
-    them to decide whether the key has changed.
-    """
-
-    def __init__(self, call: Call, batch: PipelineBatch, keys: dict[ShardHandle, list[bytes]]) -> None:
-        super().__init__(call, batch)
-        self._keys = keys
-        self._results: list[Any] = [None] * len(keys)
-
-    def put(self, token: int, value: Reply) -> None:
-        self._results[token] = value
-
-    def run(self) -> Generator[None, None, Reply]:
-        call = self.call
-        self.pending += 1
-        for token, (handle, keys) in enumerate(self._keys.items()):
-            operation = [WATCH_OP, *keys]
-            if has_writes_in_flight(call.connection, self._batch, handle):
-                handle.write(self, token, operation)  # ordered after this client's earlier writes
-            else:
-                handle.read(self, token, operation)
-        self.pending -= 1
-        if self.pending:
-            yield
-        for result in self._results:
-            if isinstance(result, RespError):
-                return result
-        for keys, result in zip(self._keys.values(), self._results, strict=True):
-            for key, fingerprint, version in zip(keys, result[::2], result[1::2], strict=True):
-                call.session.watched[key] = Watched(key, fingerprint, version)
-        return OK
 
 
 @_transaction("UNWATCH", arity=1, since="2.2.0", summary="Stop watching all keys")

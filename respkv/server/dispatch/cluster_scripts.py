@@ -16,7 +16,7 @@ from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard, is_restricted_script
-from respkv.server.dispatch.shards import check_admission, has_writes_in_flight
+from respkv.server.dispatch.shards import check_admission, entrance
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
@@ -56,10 +56,9 @@ class ClusterScripts:
 
         One with a command such as FLUSHALL never takes it, because that would apply to the shards of all nodes.
         """
-        is_sharded = self._cross_shard.router.only_handle is None
-        if not any(
-            self.may_span(session, each) or (is_sharded and each.spec.routing.uses_indexes) for each in requests
-        ):
+        if self._cross_shard.router.only_handle is not None:
+            return False
+        if not any(self.may_span(session, each) or each.spec.routing.uses_indexes for each in requests):
             return False
         return not any(each.is_keyless_fan_out and not each.spec.routing.uses_indexes for each in requests)
 
@@ -78,7 +77,6 @@ class ClusterScripts:
         if needs_log:
             check_admission(handle, spec, args)
         handle.command_counts[session.cluster_view] += 1
-        answer, client, batch = call.later(), call.connection, call.batch
-        enter = handle.write if needs_log or has_writes_in_flight(client, batch, handle) else handle.read
-        submit(enter, args, lambda reply: answer(self.checked(call, reply)), client, handles=batch.handles)
+        answer, enter, handles = call.later(), entrance(call, handle, needs_log=needs_log), call.batch.handles
+        submit(enter, args, lambda reply: answer(self.checked(call, reply)), call.connection, handles=handles)
         return LATER

@@ -106,7 +106,6 @@ class ExecPlan:
             self.work.clear()
             self._work_of(COORDINATOR_SHARD).watched += watched
         self.first = list(self.work)
-        self._shard_of_slot = router.shard_of_slot
         database = session.database
         for position, request in enumerate(requests):
             try:
@@ -151,11 +150,6 @@ class ExecPlan:
     def others(self) -> list[int]:
         """The shards that execute after those in `first`."""
         return [shard for shard in self.work if shard not in self.first]
-
-    @property
-    def is_outdated(self) -> bool:
-        """Whether slots have moved since the plan was made."""
-        return self._shard_of_slot is not self._router.shard_of_slot
 
     def _work_of(self, shard: int) -> ShardWork:
         work = self.work.get(shard)

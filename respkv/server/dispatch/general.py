@@ -43,7 +43,6 @@ from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.cross_shard.waiting import CrossShardWait
 from respkv.server.dispatch.documents import DocumentsCheck
-from respkv.server.dispatch.fanout import FanOutCall
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
     Hooks,
@@ -53,7 +52,8 @@ from respkv.server.dispatch.hooks import (
     for_shard,
     is_restricted_script,
 )
-from respkv.server.dispatch.index_query import IndexQueryCall
+from respkv.server.dispatch.index_query import IndexQuery
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
     NOT_LOCAL,
@@ -409,12 +409,16 @@ class GeneralRoute:
         if spec.is_write:
             for shard, _ in parts:
                 check_admission(router.handles[shard], spec, call.args)
+        steps = MultiStepCall.of(call, router, self._gate)
         if spec.routing.is_polled:
-            IndexQueryCall(call, strategy, router, self._gate, self._timekeeper).submit(parts)
-        else:
-            self._timekeeper.is_remote = True
-            FanOutCall(call, strategy, router).submit(parts)
-        return LATER
+            return steps.start(IndexQuery(steps, strategy, self._timekeeper).run())
+        self._timekeeper.is_remote = True
+        return steps.start(_merge_parts(steps, strategy, parts))
+
+
+def _merge_parts(call: MultiStepCall, strategy: FanOut, parts: list[Part]) -> Steps[Reply]:
+    call.holds_client = strategy.iterates_keyspace
+    return strategy.merge(call.args, parts, (yield from call.ask(parts)), slot_of)
 
 
 def _rejection(connection: Connection, spec: Spec | None, error: RespError) -> RespError:

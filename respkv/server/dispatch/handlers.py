@@ -7,21 +7,29 @@ annotated with the class of a component, and receives the node's instance of tha
 
     def client_unpause(call: Call, pause: Pause) -> Reply: ...
 
+A handler that waits for shards is a generator, whose first parameter is a `MultiStepCall`. It starts once the gate is
+open, and again from the beginning if it raises SlotsMoved.
+
 Signatures are read at startup, so a handler that needs an unknown component fails then, not when it is called.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cache
-from typing import get_type_hints
+from functools import cache, partial
+from inspect import isgeneratorfunction
+from typing import Any, get_type_hints
 
 from respkv.commands.core.table import Spec, all_specs
 from respkv.reply import Reply
+from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.multi_step import MultiStepCall
 from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.server.routing import SlotRouter
 
-Handler = Callable[..., Reply | Later]
+Handler = Callable[..., Any]
+_Bound = tuple[Callable[..., Reply | Later], tuple[object, ...]]
 
 
 class Handlers:
@@ -33,11 +41,11 @@ class Handlers:
     def __init__(self, timekeeper: Timekeeper, components: Mapping[type, object]) -> None:
         self._timekeeper = timekeeper
         self._components: dict[type, object] = {Handlers: self, **components}
-        self._bound: dict[Spec, tuple[Handler, tuple[object, ...]]] = {}
+        self._bound: dict[Spec, _Bound] = {}
         for container in all_specs():
             for spec in (container, *container.subcommands.values()):
                 if spec.kind == "server" and spec.fn is not None:
-                    self._bound[spec] = spec.fn, self._components_of(spec.fn)
+                    self._bound[spec] = self._bind(spec.fn)
 
     def run(self, call: Call) -> Reply | Later:
         """Executes a server command. Raises RespError."""
@@ -47,13 +55,23 @@ class Handlers:
 
     def invoke(self, handler: Handler, call: Call) -> Reply | Later:
         """Calls a handler that is not in the command table, such as that of a DEBUG subcommand."""
-        return handler(call, *self._components_of(handler))
+        bound, components = self._bind(handler)
+        return bound(call, *components)
 
-    def _components_of(self, handler: Handler) -> tuple[object, ...]:
+    def _bind(self, handler: Handler) -> _Bound:
+        """Returns the function to call, and its arguments after the `Call`."""
         try:
-            return tuple(self._components[needed] for needed in _component_classes(handler))
+            components = tuple(self._components[needed] for needed in _component_classes(handler))
+            if isgeneratorfunction(handler):
+                return _start_steps, (self._components[SlotRouter], self._components[Gate], handler, components)
         except KeyError as missing:
             raise TypeError(f"{handler.__name__} needs {missing}; list it in ServerComponents") from None
+        return handler, components
+
+
+def _start_steps(call: Call, router: SlotRouter, gate: Gate, handler: Handler, components: tuple[object, ...]) -> Later:
+    steps = MultiStepCall.of(call, router, gate)
+    return steps.start(steps.repeating(partial(handler, steps, *components)))
 
 
 @cache

@@ -15,8 +15,9 @@ from respkv.commands.core.table import Growth, Spec
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import Reply, RespError
 from respkv.server.clients.connection import Connection
+from respkv.server.dispatch.call import Call
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import Caller
+from respkv.shard.pipeline.callers import Caller, Entrance
 from respkv.storage.engine import LargeValueReader
 from respkv.storage.errors import Damaged
 
@@ -64,6 +65,11 @@ def has_writes_in_flight(connection: Connection, batch: Caller, handle: ShardHan
     if not connection.reply_queue:
         return False
     return any(handle in earlier.handles for earlier in connection.reply_queue if earlier.pending)
+
+
+def entrance(call: Call, handle: ShardHandle, *, needs_log: bool = False) -> Entrance:
+    """Returns the shard's `read`, or its `write` if the operation `needs_log` or must follow the client's writes."""
+    return handle.write if needs_log or has_writes_in_flight(call.connection, call.batch, handle) else handle.read
 
 
 def read_local(

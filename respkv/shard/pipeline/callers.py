@@ -136,36 +136,49 @@ def submit(
     finish(caller)
 
 
+Keep = Callable[[int, Any], Any] | None
+"""Gets the index of an operation and its reply, as soon as that arrives. Returns the value to keep in its place."""
+
+
 class _Replies(Caller):
     """Collects the replies for `gather`."""
 
-    __slots__ = ("_client", "_on_replies", "_replies")
+    __slots__ = ("_client", "_keep", "_on_replies", "_replies")
 
-    def __init__(self, count: int, on_replies: Callable[[list[Any]], object], client: Any) -> None:
-        super().__init__()
+    def __init__(self, count: int, on_replies: OnReply, client: Any, size: int, keep: Keep) -> None:
+        super().__init__(size)
         self._replies: list[Reply] = [None] * count
         self._on_replies = on_replies
         self._client = client
+        self._keep = keep
 
     @property
     def client(self) -> Any:
         return self._client
 
     def put(self, token: int, value: Reply) -> None:
-        self._replies[token] = value
+        self._replies[token] = value if self._keep is None else self._keep(token, value)
 
     def done(self) -> None:
         self._on_replies(self._replies)
 
 
 def gather(
-    operations: Sequence[tuple[Entrance, list[bytes]]], on_replies: Callable[[list[Any]], object], client: Any = ""
+    operations: Sequence[tuple[Entrance, list[bytes]]],
+    on_replies: OnReply,
+    client: Any = "",
+    handles: list[Any] | None = None,
+    size: int = 0,
+    keep: Keep = None,
 ) -> None:
     """Submits several operations, each given as `(handle.write, args)` or `(handle.read, args)`, to any shards.
 
     `on_replies` is called once, with the reply or error of each in the same order, possibly before this returns.
+    `handles` is as for `submit`, and `size` is what each operation counts for in its shard's back-pressure.
     """
-    caller = _Replies(len(operations), on_replies, client)
+    caller = _Replies(len(operations), on_replies, client, size, keep)
+    if handles is not None:
+        caller.handles = handles
     caller.pending = 1  # a read may be answered before the next operation is submitted
     for token, (enter, args) in enumerate(operations):
         enter(caller, token, args)

@@ -21,6 +21,7 @@ from typing import Annotated, ClassVar, Final
 import msgspec
 
 from respkv.keyspace.system import BUCKETS, DATABASES_MAX
+from respkv.reply import RespError
 from respkv.storage.record import OVERHEAD_BYTES
 
 BY_OP: Final = b"\0by"
@@ -71,6 +72,13 @@ AS_OP: Final = b"\0as"
 
 QUERY_OP: Final = b"\0query"
 """`QUERY_OP, ticket, command...` wraps a read of a search index (`respkv.shard.state.slow_queries`), or its `AS_OP`."""
+QUERY_RUNNING: Final = RespError("TRYAGAIN the query is still running")
+"""The reply to `QUERY_OP` that asks for a poll. No client sees it. Released nodes compare its bytes."""
+
+
+def query_args(ticket: bytes, sent: list[bytes]) -> list[bytes]:
+    """Wraps a read of a search index in `QUERY_OP`, inside the wrapping that `sent` has from `sent_by`."""
+    return wrap_like(sent, [QUERY_OP, ticket, *command_of(sent)[1]])
 
 
 class Puts(msgspec.Struct, array_like=True, tag=0, gc=False):

@@ -46,6 +46,7 @@ from respkv.shard.protocol.runs import (
     BY_OP,
     CLUSTERED,
     QUERY_OP,
+    QUERY_RUNNING,
     TENTATIVE,
     LargePut,
     Ops,
@@ -450,7 +451,7 @@ class Executor:
         except ReadTooSlow:
             if is_read and db.engine.expiring_count:  # in the background, keys expire by the last entry's timestamp
                 raise
-            return errors.query_running()
+            return QUERY_RUNNING
 
     def _exec(self, args: list[bytes], _db: Db) -> Reply:
         transaction = transaction_of(args)

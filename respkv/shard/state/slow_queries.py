@@ -1,7 +1,7 @@
 """Runs a leader's slow queries in the background, one at a time, so that they delay neither writes nor other reads.
 
 The client's node sends a query in `QUERY_OP`. Without a ticket, the shard tries it for `READ_S`, and otherwise replies
-`errors.query_running`. The node then polls with a *ticket* until it gets the reply. The first poll starts the query on
+`QUERY_RUNNING`. The node then polls with a *ticket* until it gets the reply. The first poll starts the query on
 the applied state. That is recent enough, because a poll is a linearizable read.
 
 A ticket is a random name of `NAME_BYTES` for the client's command, followed by the number of the node's attempt. A new
@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from respkv import errors
 from respkv.keyspace.suspension import Suspender
 from respkv.reply import Reply
+from respkv.shard.protocol.runs import QUERY_RUNNING
 
 ABANDONED_AFTER_S: Final = 5.0
 NAME_BYTES: Final = 16
@@ -58,7 +58,7 @@ class SlowQueries:
         return len(self._queries)
 
     def poll(self, ticket: bytes, args: list[bytes], run_failed: Callable[[], Reply]) -> Reply:
-        """Returns a query's reply, or `errors.query_running`. If the query has failed, it calls `run_failed`."""
+        """Returns a query's reply, or `QUERY_RUNNING`. If the query has failed, it calls `run_failed`."""
         name = ticket[:NAME_BYTES]
         query = self._queries.get(name)
         if query is None or query.ticket != ticket:
@@ -66,7 +66,7 @@ class SlowQueries:
         query.polled_at = self._now()
         if not query.is_done:
             self._on_work()
-            return errors.query_running()
+            return QUERY_RUNNING
         reply = run_failed() if query.has_failed else query.reply
         self._queries.pop(name, None)
         return reply

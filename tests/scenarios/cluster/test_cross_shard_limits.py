@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from respkv.keyspace.view import ReadView
 from respkv.net.schema import Message
 from respkv.peers import codec
-from respkv.server.dispatch.cross_shard.reads import OptimisticRead
+from respkv.server.dispatch.cross_shard import reads
 from respkv.shard.cross_shard.messages import ANNOUNCING_ROUNDS_FROM, Executed, ReplySizes
 from respkv.tunables import Tunables
 from tests.scenarios.cluster.rounds import Node
@@ -42,8 +42,14 @@ def tunables() -> Tunables:
 @contextmanager
 def gathered_parts() -> Iterator[list[Any]]:
     """Yields the list that collects the shards' replies to reads without locks."""
-    parts, on_read = [], OptimisticRead._on_read
-    with patch.object(OptimisticRead, "_on_read", lambda self, got: (parts.extend(got.values()), on_read(self, got))):
+    parts, original = [], reads._ask
+
+    def ask(*args: Any) -> Any:
+        results = yield from original(*args)
+        parts.extend(results)
+        return results
+
+    with patch.object(reads, "_ask", ask):
         yield parts
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from respkv.search.index import scoring
 from respkv.search.searching import limits
-from respkv.server.dispatch.index_query import IndexQueryCall
+from respkv.server.dispatch.index_query import IndexQuery
 from tests.scenarios.search.support import slow_down_queries
 from tests.sim.cluster import Sim
 
@@ -53,11 +53,11 @@ def between_passes(sim: Sim, monkeypatch, change: Callable[[], object]) -> Any:
     """Returns the reply to `SEARCH`, whose second pass begins after `change`."""
     held = []
     with monkeypatch.context() as patch:
-        patch.setattr(IndexQueryCall, "_begin_second_pass", lambda *arguments: held.append(arguments))
+        patch.setattr(IndexQuery, "_pause", lambda *_: (step for step in [held.append]))
         wire = sim.send("b", SEARCH)
         sim.run_until(lambda: held)
     change()
-    sim.act("b", lambda: IndexQueryCall._begin_second_pass(*held[0]))
+    sim.act("b", held[0])
     return wire.reply()
 
 

@@ -16,9 +16,7 @@ from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import BUSY, HELD, READ_AHEAD_COMMANDS, WRITE_BLOCKED, YIELDED
 from respkv.server.clients.reply_writer import ReplyWriter
-from respkv.server.dispatch.call import Call
-from respkv.server.dispatch.exec_call import MultiStepCall
-from respkv.server.dispatch.fanout import FanOutCall
+from respkv.server.dispatch.multi_step import MultiStepCall
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.session.session import REPLY_OFF
 
@@ -102,19 +100,15 @@ def test_a_flush_brings_the_bytes_in_flight_back_to_zero(writer: ReplyWriter) ->
     assert (client.reply_queue.command_bytes, writer.queued) == (0, [(client, OK + OK)])
 
 
-def test_later_reads_wait_for_a_log_entry_of_a_fan_out_or_multi_step_command(writer: ReplyWriter) -> None:
+def test_later_reads_wait_for_a_log_entry_of_a_multi_step_command(writer: ReplyWriter) -> None:
     """A read by MGET or EXEC may turn out to need a log entry only after the command has been submitted."""
-    client, unused = connect(writer), cast("Any", None)
-    idle_steps = type("Idle", (MultiStepCall,), {"run": lambda self: iter(())})
-    for start in (
-        lambda call: FanOutCall(call, unused, unused),
-        lambda call: idle_steps(call, call.batch),
-    ):
-        batch, handle = PipelineBatch(client, 0, [b""], [[b"MGET"]]), cast("Any", object())
-        caller = start(Call(COMMANDS[b"MGET"], [], client, batch, 0))
-        assert not has_writes_in_flight(client, batch, handle)
-        caller.handles.append(handle)
-        assert has_writes_in_flight(client, batch, handle)
+    client, unused, handle = connect(writer), cast("Any", None), cast("Any", object())
+    batch, callers = PipelineBatch(client, 0, [b""], [[b"MGET"]]), []
+    call = MultiStepCall(COMMANDS[b"MGET"], [], client, batch, 0, router=unused, gate=unused, shard_of_slot=())
+    call.gather([(lambda caller, *_: callers.append(caller), [])])(lambda _replies: None)
+    assert not has_writes_in_flight(client, batch, handle)
+    callers[0].handles.append(handle)
+    assert has_writes_in_flight(client, batch, handle)
 
 
 def test_the_backlog_runs_and_reading_resumes_only_after_every_pause_reason_is_cleared(writer: ReplyWriter) -> None:

@@ -8,12 +8,12 @@ For the rate-limit script of the benchmarks, that saves 55% of the bytecode inst
 
 from __future__ import annotations
 
+from respkv.commands.core.table import resolve
 from respkv.reply import Reply
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.flow_control import HELD
+from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
-from respkv.shard.pipeline.callers import finish
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
 
 
@@ -47,13 +47,5 @@ class ScriptBatch(CrossClientBatch):
     def _resubmit(self, connection: Connection, args: list[bytes]) -> None:
         """Executes a script across shards, in a batch of its own so that the other clients need not wait for it."""
         batch = connection.reply_queue[0] = PipelineBatch(connection, 0, [b""], [args])
-        batch.pending = 1
-        connection.flow.pause(HELD)
-
-        def done(reply: Reply) -> None:
-            connection.flow.clear(HELD)
-            batch.put(0, reply)
-            finish(batch)
-
         self._route.spanning_scripts.note_spanning([hash(args[1])])
-        self._route.submit_one(connection, args, done)
+        self._route.start(Call(resolve(args), args, connection, batch, 0))

@@ -9,8 +9,6 @@ A shard with a large part replies only with its size at first. The read is repea
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from respkv.commands.core.fanout import Part
@@ -18,12 +16,10 @@ from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import size_of, too_large
-from respkv.server.clients.connection import Connection
-from respkv.server.clients.gate import Gate
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.commands import join_stream_reads, split_stream_read
 from respkv.shard.cross_shard.stats import CrossShardStats
-from respkv.shard.pipeline.callers import gather
 from respkv.shard.protocol.cross_shard import (
     STAMPED_OP,
     STEP_OP,
@@ -110,101 +106,45 @@ def _by_stream(args: list[bytes]) -> list[tuple[bytes, list[bytes]]]:
         return []
 
 
-class OptimisticRead:
-    """Executes the reads in `split` without locks.
+def read_without_locks(call: MultiStepCall, split: SplitRead, stats: CrossShardStats) -> Steps[Reply]:
+    """Returns the list of replies, an error, or None if a key changed during each attempt. Raises SlotsMoved."""
+    tunables = call.router.handles[0].tunables
+    attempts, announces_size = 0, len(split.parts) > 1
+    while attempts < READ_ATTEMPTS:
+        waits = call.waits
+        reads = [exec_args([], own, STAMPED_OP, announces_size=announces_size) for own in split.parts.values()]
+        results = yield from _ask(call, split, reads)
+        if failure := first_error(each if isinstance(each, RespError) else each[2] for each in results):
+            return failure
+        parts = [replies for _, _, replies in results]
+        if int in map(type, parts):
+            if sum(part if type(part) is int else size_of(part) for part in parts) > tunables.reply_bytes_max:
+                return too_large(tunables)
+            announces_size = False
+            continue
+        # Without a wait, this node leads all the shards and has read them at the same instant.
+        if split.is_atomic and call.waits != waits:
+            checks = [
+                [VALIDATE_OP, b"%d" % index, b"%d" % read_at_ms, *(key for args in own for key in keys_of(args))]
+                for own, (index, read_at_ms, _) in zip(split.parts.values(), results, strict=True)
+            ]
+            unchanged = yield from _ask(call, split, checks)
+            if failure := first_error(unchanged):
+                return failure
+            if not all(unchanged):
+                attempts += 1
+                continue
+        replies = split.join(dict(zip(split.parts, parts, strict=True)))
+        stats.commands += len(replies) * split.is_atomic
+        return too_large(tunables) if size_of(replies) > tunables.reply_bytes_max else replies
+    return None
 
-    `done` is called with the list of replies, or with an error. If a key changes during each of `READ_ATTEMPTS`
-    attempts, or if slots move meanwhile, `fall_back` is called instead, to execute the reads with locks.
-    """
 
-    def __init__(
-        self,
-        router: SlotRouter,
-        gate: Gate,
-        stats: CrossShardStats,
-        connection: Connection,
-        split: SplitRead,
-        done: Callable[[Reply], None],
-        fall_back: Callable[[], None],
-    ) -> None:
-        self._router = router
-        self._handles = router.handles
-        self._tunables = router.handles[0].tunables
-        self._slot_table = router.shard_of_slot  # by which `split` was made
-        self._gate = gate
-        self._stats = stats
-        self._connection = connection
-        self._split = split
-        self._done = done
-        self._fall_back = fall_back
-        self._attempts = 0
-        self._is_measured = False  # the parts are known to fit into one reply
-        self._replies: dict[int, Any] = {}
-        self._is_submitting = False
-
-    def attempt(self) -> None:
-        self._attempts += 1
-        parts, announces_size = self._split.parts, not self._is_measured and len(self._split.parts) > 1
-        reads = {shard: exec_args([], own, STAMPED_OP, announces_size=announces_size) for shard, own in parts.items()}
-        self._is_submitting = True
-        self._read(reads, self._on_read)
-        self._is_submitting = False
-
-    def _read(self, reads: dict[int, list[bytes]], on_results: Callable[[dict[int, Any]], None]) -> None:
-        """Sends one read to each of several shards, and calls `on_results` with their replies by shard."""
-        operations = []
-        for shard, args in reads.items():
-            self._handles[shard].command_counts[0] += 1
-            operations.append((self._handles[shard].read, args))
-        gather(operations, lambda replies: on_results(dict(zip(reads, replies, strict=True))), self._connection)
-
-    def _on_read(self, results: dict[int, Any]) -> None:
-        for result in results.values():
-            failure = result if isinstance(result, RespError) else result[2]
-            if isinstance(failure, RespError):
-                self._done(failure)
-                return
-        self._replies = {shard: replies for shard, (_, _, replies) in results.items()}
-        if int in map(type, self._replies.values()):
-            self._on_sizes()
-        elif self._is_submitting or not self._split.is_atomic:
-            self._succeed()  # while submitting, this node leads all the shards and has read them at the same instant
-        else:
-            self._continue(partial(self._validate, results))
-
-    def _on_sizes(self) -> None:
-        """Refuses the read if its parts are too large together, and otherwise fetches them."""
-        parts, self._replies = self._replies.values(), {}
-        if sum(part if type(part) is int else size_of(part) for part in parts) > self._tunables.reply_bytes_max:
-            self._done(too_large(self._tunables))
-        else:
-            self._is_measured, self._attempts = True, self._attempts - 1
-            self._continue(self.attempt)
-
-    def _continue(self, step: Callable[[], None]) -> None:
-        """Takes the next step once the gate is open, or falls back if the reads may be split wrongly by then."""
-        self._gate.run(lambda: step() if self._router.shard_of_slot is self._slot_table else self._fall_back())
-
-    def _validate(self, results: dict[int, Any]) -> None:
-        checks = {
-            shard: [VALIDATE_OP, b"%d" % index, b"%d" % read_at_ms, *self._keys_on(shard)]
-            for shard, (index, read_at_ms, _) in results.items()
-        }
-        self._read(checks, self._on_validated)
-
-    def _keys_on(self, shard: int) -> list[bytes]:
-        return [key for args in self._split.parts[shard] for key in keys_of(args)]
-
-    def _on_validated(self, results: dict[int, Any]) -> None:
-        failure = next((result for result in results.values() if isinstance(result, RespError)), None)
-        if failure is not None:
-            self._done(failure)
-        elif all(results.values()):
-            self._succeed()
-        else:
-            self._continue(self.attempt if self._attempts < READ_ATTEMPTS else self._fall_back)
-
-    def _succeed(self) -> None:
-        replies = self._split.join(self._replies)
-        self._stats.commands += len(replies) * self._split.is_atomic
-        self._done(too_large(self._tunables) if size_of(replies) > self._tunables.reply_bytes_max else replies)
+def _ask(call: MultiStepCall, split: SplitRead, reads: list[list[bytes]]) -> Steps[list[Any]]:
+    """Sends one of `reads` to each shard of `split`."""
+    yield from call.proceed()
+    handles = [call.router.handles[shard] for shard in split.parts]
+    for handle in handles:
+        handle.command_counts[0] += 1
+    results: list[Any] = yield call.gather([(handle.read, args) for handle, args in zip(handles, reads, strict=True)])
+    return results

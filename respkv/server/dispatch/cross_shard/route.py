@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -21,15 +22,14 @@ from respkv.commands.core.table import Spec, resolve
 from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
-from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate
-from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.dispatch.cross_shard.reads import OptimisticRead, SplitRead
+from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.cross_shard.reads import SplitRead, read_without_locks
 from respkv.server.dispatch.cross_shard.spanning_scripts import SpanningScripts
 from respkv.server.dispatch.hooks import for_shard, noloop_mark
+from respkv.server.dispatch.multi_step import MultiStepCall, SlotsMoved, Step, Steps
 from respkv.server.dispatch.shards import check_admission
-from respkv.server.events.flushes import flush_logger
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
@@ -53,10 +53,8 @@ from respkv.system.clock import Clock
 RETRY_S: Final = 0.05  # the pause before a transaction is resubmitted because one of its shards is unavailable
 RECHECK_S: Final = 0.001
 
-Done = Callable[[Any], None]
-"""Receives the list of a transaction's replies, a null array if a watched key has changed, or one error for all."""
 Overdue = Callable[[RespError], None]
-"""Receives the `-TIMEOUT` of a transaction in flight, whose outcome then still goes to its `Done`."""
+"""Receives the `-TIMEOUT` of a transaction in flight, which then still waits for its outcome."""
 
 
 class CrossShardRoute:
@@ -89,10 +87,8 @@ class CrossShardRoute:
         KEYS takes this route only so that its parts are measured before they are transferred.
         """
         spec = request.spec
-        if (
-            spec.first == spec.last > 0 and spec.keys_of is None and not spec.routing.derives_keys
-        ):  # it uses exactly one key
-            return False
+        if spec.first == spec.last > 0 and spec.keys_of is None and not spec.routing.derives_keys:
+            return False  # it uses exactly one key
         if spec.routing.uses_indexes:  # also in the cluster view, so that all shards have the same definitions
             return spec.is_write
         is_keyless_read = spec.fan_out is not None and not spec.key_specs and not changes_data(spec)
@@ -141,70 +137,54 @@ class CrossShardRoute:
 
     def execute(self, call: Call) -> Later:
         """Executes a single command that does not block. Raises RespError."""
-        spec, session = call.spec, call.session
-        if spec.is_write:
-            self.check_admission(spec, call.args)
-        log_flush = flush_logger(session, spec.name, session.database) if spec.routing.flushes else None
-        answer = call.later_exclusive()
+        if call.spec.is_write:
+            self.check_admission(call.spec, call.args)
+        return self.start(call)
 
-        def done(reply: Reply) -> None:
-            if log_flush is not None:
-                log_flush(reply)
-            answer(reply)
+    def start(self, call: Call) -> Later:
+        """Executes a single command that has been admitted."""
+        steps = MultiStepCall.of(call, self.router, self.gate)
+        return steps.start(self.run_command(steps, call.args))
 
-        self.submit_one(call.connection, call.args, done)
-        return LATER
+    def run_command(self, call: MultiStepCall, args: list[bytes], on_overdue: Overdue | None = None) -> Steps[Reply]:
+        """Executes one command atomically in the client's database, and returns its reply."""
+        commands = [sent_by(call.session.database, b"", args)]
+        return only_reply((yield from self.transact(call, commands, is_exec=False, on_overdue=on_overdue)))
 
-    def submit_one(
+    def transact(
         self,
-        connection: Connection,
-        args: list[bytes],
-        done: Callable[[Reply], None],
-        *,
-        on_overdue: Overdue | None = None,
-    ) -> None:
-        """Executes one command atomically in the client's database. `done` gets its reply, possibly at once."""
-
-        def unpack(result: Any) -> None:
-            done(result[0] if type(result) is list else result)
-
-        commands = [sent_by(connection.session.database, b"", args)]
-        self.submit(connection, commands, (), unpack, is_exec=False, on_overdue=on_overdue)
-
-    def submit(
-        self,
-        connection: Connection,
+        call: MultiStepCall,
         commands: list[list[bytes]],
-        watched: Collection[Watched],
-        done: Done,
+        watched: Collection[Watched] = (),
         *,
         is_exec: bool = True,
         on_overdue: Overdue | None = None,
-    ) -> None:
-        """Executes `commands` atomically unless a `watched` key has changed. `done` may be called at once.
+    ) -> Steps[Any]:
+        """Executes `commands` atomically. Returns their replies, null if a `watched` key has changed, or one error.
 
         A command for a database other than 0 must be prefixed with the database's number, by `sent_by`. `is_exec` is
         false for a single command outside MULTI.
         """
-        if self.gate.is_closed:
-            self.gate.run(
-                partial(self.submit, connection, commands, watched, done, is_exec=is_exec, on_overdue=on_overdue)
-            )
-            return
-        if mark := noloop_mark(connection.session):
+        yield from call.begin()
+        if mark := noloop_mark(call.session):
             commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
-        submission = _Submission(self, connection, commands, watched, done, on_overdue)
+        submission = _Submission(self, call, commands, watched, on_overdue)
         split: SplitRead | None
-        if not is_exec and resolve(command_of(commands[0])[1]).routing.is_measured:
+        if not is_exec and call.spec.routing.is_measured:
             split = SplitRead.of_keyspace(self.router, commands[0])
         else:
             split = None if watched else SplitRead.of(self.router, commands)
         if split is not None and self.is_upgraded():
-            OptimisticRead(
-                self.router, self.gate, self.stats, connection, split, done, fall_back=submission.start
-            ).attempt()
-        else:
-            submission.start(is_exec=is_exec)
+            with suppress(SlotsMoved):
+                if (result := (yield from read_without_locks(call, split, self.stats))) is not None:
+                    return result
+        return (yield from submission.run(is_exec=is_exec))
+
+
+def only_reply(result: Any) -> Reply:
+    """Returns the reply to the only command of a transaction, or the transaction's error."""
+    reply: Reply = result[0] if type(result) is list else result
+    return reply
 
 
 class _Submission:
@@ -213,119 +193,81 @@ class _Submission:
     def __init__(
         self,
         route: CrossShardRoute,
-        connection: Connection,
+        call: MultiStepCall,
         commands: list[list[bytes]],
         watched: Collection[Watched],
-        done: Done,
         on_overdue: Overdue | None,
     ) -> None:
         self._route = route
-        self._connection = connection
+        self._call = call
         self._commands = commands
-        self._watched = watched
-        self._done = done
+        self._watched = list(watched)
         self._on_overdue = on_overdue
         self._coordinator = route.router.handles[COORDINATOR_SHARD]
         self._deadline = route.now() + self._coordinator.timeout_s
-        self._is_retried = False
-        self._operation: list[bytes] = []
-        self._scripts: list[int] = []  # their hashes
-        self._declared: set[int] = set()  # the shards that a transaction with scripts is known to use
 
-    def start(self, *, is_exec: bool = True) -> None:
-        """Submits the transaction, or if `is_exec` is false, the single command that it consists of."""
+    def run(self, *, is_exec: bool) -> Steps[Any]:
+        """Executes the transaction, or if `is_exec` is false, the single command that it consists of.
+
+        One with scripts is first tried on the shard of its declared keys, if that is likely to own all of its keys.
+        """
+        route, session, spanning = self._route, self._call.session, self._route.spanning_scripts
         unwrapped = [command_of(command)[1] for command in self._commands]
-        self._scripts = [hash(args[1]) for args in unwrapped if runs_scripts(args)]
-        handle = self._only_shard(unwrapped) if self._scripts else None
-        if handle is None:
-            self._coordinate()
-        elif is_exec:
-            self._try_on(handle, exec_args(list(self._watched), self._commands), 0, self._done)
-        else:
-            self._try_on(handle, unwrapped[0], self._connection.session.database, lambda reply: self._done([reply]))
+        scripts = [hash(args[1]) for args in unwrapped if runs_scripts(args)]
+        declared = self._declared_shards(unwrapped) if scripts else set()
+        is_logged_anyway = declared == {COORDINATOR_SHARD} and not all(map(can_read, unwrapped))
+        if len(declared) == 1 and route.may_stay_local(scripts) and not is_logged_anyway:
+            args = exec_args(self._watched, self._commands) if is_exec else unwrapped[0]
+            operation = for_shard(session, args, 0 if is_exec else session.database, TENTATIVE)
+            reply = yield self._submit(route.router.handles[min(declared)], operation, is_read=can_read(operation))
+            if not asks_for_coordinator(reply):
+                if not isinstance(reply, RespError):
+                    spanning.note_local(scripts)
+                return reply if is_exec else [reply]
+            spanning.note_spanning(scripts)
+        reply = yield from self._coordinate()
+        if isinstance(reply, RespError):
+            return reply
+        used, result = reply
+        if len(used) > 1:
+            route.stats.commands += len(self._commands)
+        if len(declared) == 1:  # decides where these scripts are sent next time
+            (spanning.note_local if declared.issuperset(used) else spanning.note_spanning)(scripts)
+        return result
 
-    def _only_shard(self, commands: list[list[bytes]]) -> ShardHandle | None:
-        """Returns the shard that is likely to own all keys of a transaction with scripts, if there is one."""
-        route, router = self._route, self._route.router
+    def _declared_shards(self, commands: list[list[bytes]]) -> set[int]:
+        """Returns the shards that a transaction with scripts is known to use, or none if a SORT may use any."""
+        router = self._route.router
         shards = {router.shard_of(client_key(each.key)[1]) for each in self._watched}
         for args in commands:
             spec = resolve(args)
             if indirect_key_option(spec, args) is not None:
-                return None
+                return set()
             shards |= router.ownership.shards_of(spec, args)
-        self._declared = shards or {COORDINATOR_SHARD}
-        if len(shards) > 1 or not route.may_stay_local(self._scripts):
-            return None
-        if self._declared == {COORDINATOR_SHARD} and not all(map(can_read, commands)):
-            return None  # it goes through shard 0's log either way
-        return router.handles[min(self._declared)]
+        return shards or {COORDINATOR_SHARD}
 
-    def _try_on(self, handle: ShardHandle, args: list[bytes], database: int, done: Done) -> None:
-        """Executes `args`, a script or an encoded transaction, on the shard that `handle` submits commands to.
+    def _coordinate(self) -> Steps[Any]:
+        """Executes the transaction on shard 0. Returns the shards that it has used and its result, or an error."""
+        route, call = self._route, self._call
+        encoded = exec_args(self._watched, self._commands, CROSS_OP, explains_refusal=True)
+        operation = for_shard(call.session, encoded, 0)
+        deadline, is_retried = self._deadline + len(encoded[1]) / BYTES_PER_TICK * TICK_INTERVAL_S, False
+        while True:
+            yield from call.begin()
+            cause: str | None = "the new cluster has not finished starting"
+            if route.is_upgraded():
+                reply = yield self._submit(self._coordinator, operation)
+                cause = unavailable_cause(reply) if isinstance(reply, RespError) else None
+                if cause is None:
+                    return reply
+                if not is_retried and route.now() >= deadline:  # the time has gone into executing it
+                    deadline = route.now() + self._coordinator.timeout_s
+                is_retried = True
+            if route.now() + RETRY_S >= deadline:
+                return errors.cluster_down(cause or "a shard of this transaction is unavailable")
+            yield call.sleep(RETRY_S)
 
-        If a script needs another shard, everything is rolled back and sent to shard 0 instead.
-        """
-
-        def on_reply(reply: Any) -> None:
-            if asks_for_coordinator(reply):
-                self._route.spanning_scripts.note_spanning(self._scripts)
-                self._coordinate()
-            else:
-                if not isinstance(reply, RespError):
-                    self._route.spanning_scripts.note_local(self._scripts)
-                done(reply)
-
-        operation = for_shard(self._connection.session, args, database, TENTATIVE)
-        self._submit(handle, operation, on_reply, is_read=can_read(operation))
-
-    def _coordinate(self) -> None:
-        """Encodes the transaction for shard 0, and makes the first attempt."""
-        operation = exec_args(list(self._watched), self._commands, CROSS_OP, explains_refusal=True)
-        self._operation = for_shard(self._connection.session, operation, 0)
-        self._deadline += len(operation[1]) / BYTES_PER_TICK * TICK_INTERVAL_S
-        self._send()
-
-    def _send(self) -> None:
-        if self._route.gate.is_closed:
-            self._route.gate.run(self._send)
-        elif self._route.is_upgraded():
-            self._submit(self._coordinator, self._operation, self._on_reply)
-        else:
-            self._retry_later("the new cluster has not finished starting")
-
-    def _submit(self, handle: ShardHandle, operation: list[bytes], on_reply: Done, *, is_read: bool = False) -> None:
-        handle.command_counts[self._connection.session.cluster_view] += len(self._commands)
+    def _submit(self, handle: ShardHandle, operation: list[bytes], *, is_read: bool = False) -> Step:
+        handle.command_counts[self._call.session.cluster_view] += len(self._commands)
         enter = handle.read if is_read else handle.write
-        submit(enter, operation, on_reply, self._connection, self._done, self._on_overdue)
-
-    def _on_reply(self, reply: Any) -> None:
-        if not isinstance(reply, RespError):
-            used, result = reply
-            self._note_shards(used)
-            self._done(result)
-        elif (cause := unavailable_cause(reply)) is not None:
-            if not self._is_retried and self._route.now() >= self._deadline:  # the time has gone into executing it
-                self._deadline = self._route.now() + self._coordinator.timeout_s
-            self._is_retried = True
-            self._retry_later(cause or "a shard of this transaction is unavailable")
-        else:
-            self._done(reply)
-
-    def _note_shards(self, used: list[int]) -> None:
-        """Updates the statistics, given the shards that the transaction has `used`.
-
-        Also records whether its scripts left the shard of their declared keys, which decides where they are sent next
-        time.
-        """
-        route = self._route
-        if len(used) > 1:
-            route.stats.commands += len(self._commands)
-        if len(self._declared) == 1:
-            is_local = self._declared.issuperset(used)
-            (route.spanning_scripts.note_local if is_local else route.spanning_scripts.note_spanning)(self._scripts)
-
-    def _retry_later(self, reason: str) -> None:
-        if self._route.now() + RETRY_S >= self._deadline:
-            self._done(errors.cluster_down(reason))
-        else:
-            asyncio.get_running_loop().call_later(RETRY_S, self._send)
+        return partial(submit, enter, operation, client=self._call.connection, on_overdue=self._on_overdue)

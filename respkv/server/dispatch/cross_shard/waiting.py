@@ -8,6 +8,8 @@ first.
 A command that pops from its first non-empty key, such as BLPOP, needs no transaction for its *leading keys*: its first
 key, and those directly after it that are on the same shard. It waits for them as an ordinary blocked client, in arrival
 order.
+
+Unlike a multi-step command, it is no generator: a timeout, a disconnect or a handover may interrupt any of its waits.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from respkv.server.dispatch.blocking import Arrival, ShardWait
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import for_shard
+from respkv.server.dispatch.multi_step import MultiStepCall, first_error
 from respkv.shard.cross_shard.steps import StreamStart, step_args
 from respkv.shard.pipeline.undelivered import log_undelivered
 from respkv.shard.protocol.blocking import PEEK_OP
@@ -45,9 +48,9 @@ class CrossShardWait:
         self._connection, self._session = call.connection, call.session
         self._database = call.session.database
         self.args = call.args
-        self._spec = call.spec
         self._keys = list(wait.keys)
         self._route = route
+        self._call = MultiStepCall.of(call, route.router, route.gate)
         self._router = router = route.router
         self._answer = answer
         self._arrival = arrival
@@ -69,10 +72,10 @@ class CrossShardWait:
             handle.blocked.undelivered.track_pop(
                 pop, handle.write, pop, done, self._connection, on_failure=done, on_overdue=self._fail
             )
-        elif self._spec.is_readonly and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):  # XREAD
+        elif self._call.spec.is_readonly and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):  # XREAD
             steps = [step_args(StreamStart(*stream)) for stream in self._streams()]
             commands = [sent_by(self._database, b"", step) for step in steps]
-            self._route.submit(self._connection, commands, (), self._on_stream_starts)
+            self._call.run(self._route.transact(self._call, commands), self._on_stream_starts)
         else:
             self._attempt()
 
@@ -84,7 +87,7 @@ class CrossShardWait:
 
     def _on_stream_starts(self, ids: Any) -> None:
         """Replaces XREAD's `$` and `+` with the `ids` that they denote now, so that all attempts use the same IDs."""
-        failure = next((each for each in ids if isinstance(each, RespError)), None) if type(ids) is list else ids
+        failure = first_error(ids) if type(ids) is list else ids
         if failure is not None:
             self._end(failure)
         else:
@@ -118,7 +121,7 @@ class CrossShardWait:
     def _attempt(self) -> None:
         self.has_checked_keys = True
         if not self._leading:  # it moves an element or reads streams, so there is nothing to push back
-            self._route.submit_one(self._connection, self.args, self._on_attempt)
+            self._call.run(self._route.run_command(self._call, self.args), self._on_attempt)
             return
         release = self._router.handle_of(self._leading[0]).blocked.undelivered.hold(self.args)
 
@@ -128,7 +131,7 @@ class CrossShardWait:
                 log_undelivered(sent_by(self._database, b"", self.args), reply)
             self._on_attempt(reply)
 
-        self._route.submit_one(self._connection, self.args, done, on_overdue=self._fail)
+        self._call.run(self._route.run_command(self._call, self.args, on_overdue=self._fail), done)
 
     def _fail(self, error: RespError) -> None:
         """Ends the wait with the `-TIMEOUT` of a request in flight. What that request pops is pushed back."""
@@ -164,11 +167,11 @@ class CrossShardWait:
 
     def _waiting_for(self, indexes: list[int]) -> list[bytes]:
         """Returns a blocking command that waits for the same data as this one, but only on its keys at `indexes`."""
-        if self._spec.routing.reads_streams:
+        if self._call.spec.routing.reads_streams:
             streams = self._streams()
             return with_streams(self.args, [streams[index] for index in indexes])
         keys = [self._keys[index] for index in indexes]
-        return [b"BLPOP", *keys, b"0"] if self._spec.routing.moves_element else with_keys(self.args, keys)
+        return [b"BLPOP", *keys, b"0"] if self._call.spec.routing.moves_element else with_keys(self.args, keys)
 
     def _wake(self) -> None:
         """Stops waiting, because a key may have data or the wait must end."""
