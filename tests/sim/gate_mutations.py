@@ -23,20 +23,18 @@ from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.protocol.runs import command_of
-from tests.sim import directed_gate as scripts
 from tests.sim.membership_mutations import Replace
-from tests.sim.migration_controls import REPLICATED
-from tests.sim.migration_mutations import found_in
+from tests.sim.planting import mutation
 
 # --- closing and opening ---
 
 
-@found_in(scripts.write_while_the_gate_is_closed, "a closed gate holds no client")
+@mutation("a closed gate holds no client")
 def gate_holds_nothing(replace: Replace) -> None:
     replace(Gate, "hold", lambda *_: False)
 
 
-@found_in(scripts.write_while_the_gate_is_closed, "the gate obeys an earlier leader of shard 0")
+@mutation("the gate obeys an earlier leader of shard 0")
 def gate_obeys_old_leader(replace: Replace) -> None:
     def receive(self: Gate, *args: Any) -> None:
         self._term = 0
@@ -46,18 +44,18 @@ def gate_obeys_old_leader(replace: Replace) -> None:
     replace(Gate, "receive", receive)
 
 
-@found_in(scripts.write_while_the_gate_is_closed, "the new map does not open the gate")
+@mutation("the new map does not open the gate")
 def gate_ignores_new_map(replace: Replace) -> None:
     review = Gate.review
     replace(Gate, "review", lambda self: review(self) if self._maps.current.copying else None)
 
 
-@found_in(scripts.write_in_flight_as_the_gate_closes, "a node confirms the gate with requests in flight")
+@mutation("a node confirms the gate with requests in flight")
 def gate_confirmed_early(replace: Replace) -> None:
     replace(gate, "_has_requests_in_flight", lambda _handle: False)
 
 
-@found_in(scripts.write_in_flight_as_the_gate_closes, "the handover starts after the first confirmation")
+@mutation("the handover starts after the first confirmation")
 def confirmations_not_awaited(replace: Replace) -> None:
     def on_drained(self: HandoverCoordinator, _node: str, message: GateDrained) -> None:
         for node in self._nodes():
@@ -67,7 +65,7 @@ def confirmations_not_awaited(replace: Replace) -> None:
     replace(HandoverCoordinator, "on_drained", on_drained)
 
 
-@found_in(scripts.delayed_confirmation, "a confirmation of an earlier closure counts")
+@mutation("a confirmation of an earlier closure counts")
 def confirmation_of_any_closure(replace: Replace) -> None:
     original = HandoverCoordinator.on_drained
     replace(
@@ -75,28 +73,23 @@ def confirmation_of_any_closure(replace: Replace) -> None:
     )
 
 
-@found_in(scripts.delayed_confirmation, "the gates stay closed while a confirmation is missing")
+@mutation("the gates stay closed while a confirmation is missing")
 def gates_not_reopened(replace: Replace) -> None:
     replace(HandoverCoordinator, "_postpone", lambda *_: None)
 
 
-@found_in(scripts.coordinator_fails_with_the_gates_closed, "the gate has no timeout")
+@mutation("the gate has no timeout")
 def gate_without_timeout(replace: Replace) -> None:
     review = Gate.review
     replace(Gate, "review", lambda self: None if self._maps.current.copying else review(self))
 
 
-@found_in(
-    scripts.failover_with_the_gates_closed,
-    "a new coordinator opens the gates before it has the map",
-    timeout_ms=3000,
-    **REPLICATED,
-)
+@mutation("a new coordinator opens the gates before it has the map")
 def gates_opened_before_new_map(replace: Replace) -> None:
     replace(MembershipChanges, "is_map_pending", property(lambda _self: False))
 
 
-@found_in(scripts.coordinator_is_deposed, "a deposed coordinator opens the gates", timeout_ms=3000, **REPLICATED)
+@mutation("a deposed coordinator opens the gates")
 def deposed_coordinator_opens_gates(replace: Replace) -> None:
     def postpone(self: HandoverCoordinator, attempt: Any, reason: str) -> None:
         original(self, attempt, reason)
@@ -109,12 +102,12 @@ def deposed_coordinator_opens_gates(replace: Replace) -> None:
 # --- what delays the gate ---
 
 
-@found_in(scripts.slow_command_on_the_source, "the gates close while a slow command is executing")
+@mutation("the gates close while a slow command is executing")
 def gate_closed_during_slow_command(replace: Replace) -> None:
     replace(coordinator, "_busy_shard", lambda _migration, _view: None)
 
 
-@found_in(scripts.client_stops_reading, "a closed gate waits for a client that does not read its replies")
+@mutation("a closed gate waits for a client that does not read its replies")
 def congested_reads_not_drained(replace: Replace) -> None:
     replace(NodeBacklog, "is_congested", lambda _self, client: not isinstance(client, str) and client.is_write_blocked)
 
@@ -122,7 +115,7 @@ def congested_reads_not_drained(replace: Replace) -> None:
 # --- CLIENT PAUSE ---
 
 
-@found_in(scripts.gate_opens_during_a_pause, "a command that the gate releases ignores CLIENT PAUSE")
+@mutation("a command that the gate releases ignores CLIENT PAUSE")
 def gate_ends_pause(replace: Replace) -> None:
     def hold(self: Gate, connection: Any, spec: Any) -> bool:
         if is_held := hold_at_gate(self, connection, spec):
@@ -135,7 +128,7 @@ def gate_ends_pause(replace: Replace) -> None:
     replace(Hooks, "hold_if_paused", lambda self, each, call: each not in held and hold_if_paused(self, each, call))
 
 
-@found_in(scripts.pause_ends_while_the_gate_is_closed, "a command that CLIENT UNPAUSE releases ignores the gate")
+@mutation("a command that CLIENT UNPAUSE releases ignores the gate")
 def unpause_bypasses_gate(replace: Replace) -> None:
     def hold(self: Pause, connection: Any) -> None:
         held.add(connection)
@@ -166,27 +159,27 @@ def _ignore_gate(replace: Replace, place: type, name: str) -> None:
     replace(place, name, method)
 
 
-@found_in(scripts.script_needs_another_shard, "a transaction is resubmitted through a closed gate")
+@mutation("a transaction is resubmitted through a closed gate")
 def resubmission_ignores_gate(replace: Replace) -> None:
     _ignore_gate(replace, _Submission, "_coordinate")
 
 
-@found_in(scripts.blocked_read_is_woken, "a blocked cross-shard command is attempted through a closed gate")
+@mutation("a blocked cross-shard command is attempted through a closed gate")
 def blocked_attempt_ignores_gate(replace: Replace) -> None:
     _ignore_gate(replace, CrossShardRoute, "transact")
 
 
-@found_in(scripts.read_awaits_validation, "a cross-shard read is validated through a closed gate")
+@mutation("a cross-shard read is validated through a closed gate")
 def validation_ignores_gate(replace: Replace) -> None:
     _ignore_gate(replace, MultiStepCall, "proceed")
 
 
-@found_in(scripts.read_awaits_validation, "a cross-shard read keeps its shards after slots have moved")
+@mutation("a cross-shard read keeps its shards after slots have moved")
 def cross_shard_read_not_rerouted(replace: Replace) -> None:
     replace(MultiStepCall, "proceed", MultiStepCall.begin)
 
 
-@found_in(scripts.undelivered_element, "the push that returns an element is routed before it waits for the gate")
+@mutation("the push that returns an element is routed before it waits for the gate")
 def push_back_not_rerouted(replace: Replace) -> None:
     def route_restore(router: SlotRouter, own_gate: Gate, command: list[bytes]) -> None:
         own_gate.run(partial(router.handle_of(command_of(command)[1][1]).blocked.push_back, command))
@@ -194,12 +187,12 @@ def push_back_not_rerouted(replace: Replace) -> None:
     replace(server, "route_restore", route_restore)
 
 
-@found_in(scripts.push_back_times_out, "the push that returns an element is given up at its deadline")
+@mutation("the push that returns an element is given up at its deadline")
 def overdue_push_forgotten(replace: Replace) -> None:
     replace(ClientBatch, "is_tracked", property(lambda _self: False))
 
 
-@found_in(scripts.pop_times_out, "an element that is popped after the client's -TIMEOUT is not returned")
+@mutation("an element that is popped after the client's -TIMEOUT is not returned")
 def overdue_pop_forgotten(replace: Replace) -> None:
     replace(ClientBatch, "is_tracked", property(lambda _self: False))
 
@@ -207,7 +200,7 @@ def overdue_pop_forgotten(replace: Replace) -> None:
 # --- transactions with a keyspace-wide command ---
 
 
-@found_in(scripts.exec_has_parts_to_submit, "the gate is confirmed before EXEC has submitted all parts", **REPLICATED)
+@mutation("the gate is confirmed before EXEC has submitted all parts")
 def unsubmitted_parts_not_awaited(replace: Replace) -> None:
     def confirm_if_drained(self: Gate, send: Any) -> None:
         self.unsubmitted.clear()
@@ -217,7 +210,7 @@ def unsubmitted_parts_not_awaited(replace: Replace) -> None:
     replace(Gate, "confirm_if_drained", confirm_if_drained)
 
 
-@found_in(scripts.exec_misses_the_gate, "EXEC submits its parts after slots have moved", timeout_ms=5000, **REPLICATED)
+@mutation("EXEC submits its parts after slots have moved")
 def outdated_parts_submitted(replace: Replace) -> None:
     replace(MultiStepCall, "have_slots_moved", property(lambda _self: False))
 
@@ -225,17 +218,17 @@ def outdated_parts_submitted(replace: Replace) -> None:
 # --- blocked clients ---
 
 
-@found_in(scripts.blocked_clients, "blocked clients keep waiting on the source")
+@mutation("blocked clients keep waiting on the source")
 def blocked_clients_not_rerouted(replace: Replace) -> None:
     replace(Gate, "reroute_blocked", lambda _self, _slots: None)
 
 
-@found_in(scripts.blocked_clients, "a node that has missed the gate does not reroute its blocked clients")
+@mutation("a node that has missed the gate does not reroute its blocked clients")
 def rerouted_only_at_the_gate(replace: Replace) -> None:
     replace(Server, "_on_slots_moved", lambda _self, _slots: None)
 
 
-@found_in(scripts.blocked_clients_register_late, "a rerouted client gets a new arrival time")
+@mutation("a rerouted client gets a new arrival time")
 def rerouting_resets_arrival_time(replace: Replace) -> None:
     def resubmit(self: BlockedCall) -> None:
         self._arrived_ms = next(later_ms)
@@ -245,6 +238,6 @@ def rerouting_resets_arrival_time(replace: Replace) -> None:
     replace(BlockedCall, "_resubmit", resubmit)
 
 
-@found_in(scripts.blocked_clients_register_late, "a rerouted XREAD resolves `$` again")
+@mutation("a rerouted XREAD resolves `$` again")
 def rerouting_resets_stream_ids(replace: Replace) -> None:
     replace(ShardWait, "args", property(lambda self: self._waiter.client.blocked._call.args))

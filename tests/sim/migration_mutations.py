@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -30,67 +30,58 @@ from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
-from tests.sim import directed_gate
-from tests.sim import directed_migration as scripts
 from tests.sim.membership_mutations import Replace
-from tests.sim.migration_controls import PARAMETERS, REPLICATED
-from tests.sim.planting import Plant, mutation
-
-
-def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
-    """Declares a mutation that a directed script finds."""
-    return mutation(about, **PARAMETERS | {"script": script.__name__} | bias)
-
+from tests.sim.planting import mutation
 
 # --- copying ---
 
 
-@found_in(scripts.writes_during_the_copy, "rule 6: a key that is written during the copy is not copied again")
+@mutation("rule 6: a key that is written during the copy is not copied again")
 def writes_not_copied_again(replace: Replace) -> None:
     replace(SlotCopy, "_mark_dirty", lambda *_: None)
 
 
-@found_in(directed_gate.write_in_flight_as_the_gate_closes, "rule 9: the handover omits the last changes")
+@mutation("rule 9: the handover omits the last changes")
 def handover_without_last_changes(replace: Replace) -> None:
     replace(SlotCopy, "final_rows", lambda _self: [])
 
 
-@found_in(scripts.writes_during_the_copy, "rule 19: staged keys are listed")
+@mutation("rule 19: staged keys are listed")
 def hidden_keys_listed(replace: Replace) -> None:
     replace(ReadView, "use_slot_record", lambda self, record: setattr(self, "slot_record", record))
 
 
-@found_in(scripts.source_restarts, "rule 2: an attempt begins before the keys of the previous one are dropped")
+@mutation("rule 2: an attempt begins before the keys of the previous one are dropped")
 def attempt_begins_before_drop(replace: Replace) -> None:
     replace(ops, "_may_open", lambda _record: True)
 
 
-@found_in(scripts.flush_of_the_source, "rule 7: a flush of the source is not noticed")
+@mutation("rule 7: a flush of the source is not noticed")
 def source_flush_ignored(replace: Replace) -> None:
     replace(SlotCopy, "_on_flush", lambda _self, _databases: None)
 
 
-@found_in(scripts.flush_of_the_source, "rule 7: the target keeps the staged keys of a flushed database")
+@mutation("rule 7: the target keeps the staged keys of a flushed database")
 def flushed_database_not_purged(replace: Replace) -> None:
     replace(ops.MigrationOps, "_purge", lambda *_: PURGED)
 
 
-@found_in(scripts.flush_of_the_target, "rule 8: a flush of the target is not recorded")
+@mutation("rule 8: a flush of the target is not recorded")
 def target_flush_ignored(replace: Replace) -> None:
     replace(WriteTxn, "_record_flush", lambda _self, _numbers: None)
 
 
-@found_in(scripts.flush_of_the_target, "rule 8: the handover does not wait for the copy of a flushed database")
+@mutation("rule 8: the handover does not wait for the copy of a flushed database")
 def handover_lacks_flushed_database(replace: Replace) -> None:
     replace(ops, "_lacks_databases", lambda _record: False)
 
 
-@found_in(scripts.collection_leaves_and_returns, "rule 14: staged pages without a root are swept")
+@mutation("rule 14: staged pages without a root are swept")
 def staged_pages_swept(replace: Replace) -> None:
     replace(Orphans, "_is_staged", lambda _self, _key: False)
 
 
-@found_in(scripts.target_loses_parts, "rule 5: the target continues an attempt with parts missing", appendfsync="no")
+@mutation("rule 5: the target continues an attempt with parts missing")
 def missing_parts_ignored(replace: Replace) -> None:
     replace(ops, "_lacks_parts", lambda _record, _count: False)
 
@@ -98,12 +89,12 @@ def missing_parts_ignored(replace: Replace) -> None:
 # --- cross-shard commands on hidden keys ---
 
 
-@found_in(scripts.move_from_a_staged_list, "a cross-shard command finds the hidden keys that it names")
+@mutation("a cross-shard command finds the hidden keys that it names")
 def hidden_keys_not_masked(replace: Replace) -> None:
     replace(commands, "WithCopies", lambda copies, _absent: WithCopies(copies, []))
 
 
-@found_in(scripts.store_from_a_deleted_set, "a cross-shard command reads the hidden copy of an absent source key")
+@mutation("a cross-shard command reads the hidden copy of an absent source key")
 def absent_sources_not_masked(replace: Replace) -> None:
     def execute_on(shards: Any, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Any]) -> Any:
         return original(shards, home, args, [] if args[0].endswith(b"STORE") else keys, copies)
@@ -112,7 +103,7 @@ def absent_sources_not_masked(replace: Replace) -> None:
     replace(commands, "_execute_on", execute_on)
 
 
-@found_in(scripts.part_shares_an_entry_with_a_copy, "masking a key discards what the same entry has staged for it")
+@mutation("masking a key discards what the same entry has staged for it")
 def masking_discards_staged_writes(replace: Replace) -> None:
     @contextmanager
     def masking(self: WriteTxn, keys: Sequence[bytes]) -> Iterator[None]:
@@ -128,37 +119,37 @@ def masking_discards_staged_writes(replace: Replace) -> None:
 # --- delayed requests ---
 
 
-@found_in(scripts.delayed_part, "rule 4: a part is written twice")
+@mutation("rule 4: a part is written twice")
 def part_written_twice(replace: Replace) -> None:
     replace(ops, "_is_duplicate", lambda _record, _number: False)
 
 
-@found_in(scripts.requests_of_ended_migrations, "rule 1: an attempt that has ended is opened again")
+@mutation("rule 1: an attempt that has ended is opened again")
 def ended_attempt_reopened(replace: Replace) -> None:
     replace(ops, "_is_superseded", lambda _record, _attempt: False)
 
 
-@found_in(scripts.requests_of_ended_migrations, "rule 3: parts of any attempt are written")
+@mutation("rule 3: parts of any attempt are written")
 def parts_of_any_attempt(replace: Replace) -> None:
     replace(ops, "_is_open", lambda _record, _attempt: True)
 
 
-@found_in(scripts.requests_of_ended_migrations, "rule 15: a staged collection keeps its id")
+@mutation("rule 15: a staged collection keeps its id")
 def collection_keeps_its_id(replace: Replace) -> None:
     replace(RowReader, "_staged_id", lambda _self, family: family)
 
 
-@found_in(scripts.requests_of_ended_migrations, "rule 16: a cancellation affects later migrations")
+@mutation("rule 16: a cancellation affects later migrations")
 def cancellation_of_any_migration(replace: Replace) -> None:
     replace(ops, "_cancels", lambda _record, _migration: True)
 
 
-@found_in(scripts.requests_of_ended_migrations, "rule 17: a request deletes keys whose slot is not being dropped")
+@mutation("rule 17: a request deletes keys whose slot is not being dropped")
 def drop_of_any_slot(replace: Replace) -> None:
     replace(ops, "_is_dropping", lambda _record, _key: True)
 
 
-@found_in(scripts.delayed_end_of_a_drop, "rule 18: the end of an earlier drop ends the current one")
+@mutation("rule 18: the end of an earlier drop ends the current one")
 def end_of_any_drop(replace: Replace) -> None:
     replace(ops, "_is_same_drop", lambda _record, _drop_id: True)
 
@@ -166,7 +157,7 @@ def end_of_any_drop(replace: Replace) -> None:
 # --- the handover ---
 
 
-@found_in(scripts.cancellation_before_the_handover, "rule 11: the handover commits although the map has changed")
+@mutation("rule 11: the handover commits although the map has changed")
 def handover_ignores_map(replace: Replace) -> None:
     def update_map(local: Any, planned: handover.Handover) -> None:
         local.run(system_op(CLUSTER_MAP, planned.known_revision, planned.cluster_map))
@@ -174,28 +165,28 @@ def handover_ignores_map(replace: Replace) -> None:
     replace(handover, "_update_map", update_map)
 
 
-@found_in(scripts.source_stays_prepared, "rule 12: a prepared handover locks only the keys that it writes")
+@mutation("rule 12: a prepared handover locks only the keys that it writes")
 def reads_during_handover(replace: Replace) -> None:
     replace(Locks, "_is_handover", lambda _self, _written: False)
 
 
-@found_in(scripts.source_clock_is_ahead, "rule 13: the target's clock stays behind the source's")
+@mutation("rule 13: the target's clock stays behind the source's")
 def target_clock_not_advanced(replace: Replace) -> None:
     replace(Machine, "_advance_clock", lambda _self: None)
 
 
-@found_in(scripts.write_during_a_slow_handover, "rule 10: shard 0 proposes writes while its handover is in flight")
+@mutation("rule 10: shard 0 proposes writes while its handover is in flight")
 def writes_behind_handover(replace: Replace) -> None:
     advance = ExclusiveRound.advance
     replace(ExclusiveRound, "advance", lambda self: advance(self) and not (self._job and self._job.is_proposed))
 
 
-@found_in(scripts.watched_key_leaves_and_returns, "rule 20: a watch outlasts the handover of its key")
+@mutation("rule 20: a watch outlasts the handover of its key")
 def watches_outlast_handover(replace: Replace) -> None:
     replace(Machine, "_forget_moved_keys", lambda _self, _moved: None)
 
 
-@found_in(scripts.target_loses_power, "a migration obeys `appendfsync no`", appendfsync="no")
+@mutation("a migration obeys `appendfsync no`")
 def migration_not_synced(replace: Replace) -> None:
     replace(JournalSync, "follow", lambda _self, _cluster_map: None)
 
@@ -203,33 +194,33 @@ def migration_not_synced(replace: Replace) -> None:
 # --- routing ---
 
 
-@found_in(scripts.outdated_requests, "rule 21: the leader executes batches of any slot epoch")
+@mutation("rule 21: the leader executes batches of any slot epoch")
 def batches_of_any_epoch(replace: Replace) -> None:
     replace(SlotEpochs, "screen", lambda _self, queue: Screened(list(queue), [], []))
 
 
-@found_in(scripts.outdated_requests, "rule 21: the leader answers queued reads of any slot epoch")
+@mutation("rule 21: the leader answers queued reads of any slot epoch")
 def reads_of_any_epoch(replace: Replace) -> None:
     replace(Reads, "_mismatched_epochs", lambda _self: set())
 
 
-@found_in(scripts.outdated_requests, "rule 21: forwarded reads of any slot epoch take the fast path")
+@mutation("rule 21: forwarded reads of any slot epoch take the fast path")
 def forwarded_reads_of_any_epoch(replace: Replace) -> None:
     replace(ForwardServer, "_is_routed_like_local_reads", lambda _self, _message: True)
 
 
-@found_in(scripts.source_lacks_the_new_map, "rule 22: the leader executes scripts with an outdated slot table")
+@mutation("rule 22: the leader executes scripts with an outdated slot table")
 def leader_map_not_awaited(replace: Replace) -> None:
     replace(SlotEpochs, "is_current", lambda self, slot_epoch: slot_epoch == self._state.slot_epoch)
 
 
-@found_in(scripts.source_lacks_the_new_map, "rule 25: lease reads continue with an outdated slot table")
+@mutation("rule 25: lease reads continue with an outdated slot table")
 def lease_reads_with_old_map(replace: Replace) -> None:
     bind_lease = LeaderHint.bind_lease
     replace(LeaderHint, "bind_lease", lambda self, *, is_usable: bind_lease(self, is_usable=True))
 
 
-@found_in(scripts.new_map_during_an_open_batch, "rule 23: the open batch takes the epoch of a new map", timeout_ms=3000)
+@mutation("rule 23: the open batch takes the epoch of a new map")
 def open_batch_takes_new_epoch(replace: Replace) -> None:
     def route(self: ShardHandle, slot_epoch: int) -> None:
         if slot_epoch != self.batcher.slot_epoch:
@@ -239,21 +230,21 @@ def open_batch_takes_new_epoch(replace: Replace) -> None:
     replace(ShardHandle, "route", route)
 
 
-@found_in(scripts.new_map_while_reads_are_queued, "rule 23: reads of two epochs share a request", timeout_ms=3000)
+@mutation("rule 23: reads of two epochs share a request")
 def reads_of_two_epochs_batched(replace: Replace) -> None:
     replace(reads, "_by_epoch", lambda queued: [queued] if queued else [])
 
 
-@found_in(scripts.new_map_while_reads_are_queued, "rule 23: a read joins a batch of a later epoch", timeout_ms=3000)
+@mutation("rule 23: a read joins a batch of a later epoch")
 def read_joins_later_epoch(replace: Replace) -> None:
     replace(reads, "_may_join", lambda read, _batch, clients: read.caller.client in clients)
 
 
-@found_in(scripts.write_after_a_failover, "rule 24: a new leader proposes plain SETs at once", **REPLICATED)
+@mutation("rule 24: a new leader proposes plain SETs at once")
 def sets_before_slot_epoch_is_known(replace: Replace) -> None:
     replace(LeaderRole, "_knows_slot_epoch", property(lambda _self: True))
 
 
-@found_in(scripts.transaction_after_a_failover, "rule 26: a participant executes rounds of any epoch", **REPLICATED)
+@mutation("rule 26: a participant executes rounds of any epoch")
 def rounds_of_any_epoch(replace: Replace) -> None:
     replace(Participant, "_matches_slot_epoch", lambda _self, _part: True)

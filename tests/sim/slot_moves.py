@@ -18,6 +18,8 @@ from respkv.control.planning.planner import Decision, Plan, Request
 from respkv.keyspace.hash_slot import slot_of
 from tests.sim.cluster import Sim
 
+STEP_S = 0.05  # enough for a command or a handover that nothing delays
+
 
 def submit_change(sim: Sim, request: Request) -> None:
     """Gives the coordinator a request that no command can express, and does not wait."""
@@ -44,6 +46,53 @@ def begin_move(sim: Sim, *moved: int | str, target: int) -> Migration:
     sim.world.delays_handover = True
     submit_change(sim, move_request(*moved, target=target))
     return sim.run_until(lambda: sim.world.cluster_map.copying, "a migration has begun")
+
+
+def stage(sim: Sim, *moved: int | str, target: int) -> None:
+    """Like `begin_move`, but waits until the target has staged the keys."""
+    begin_move(sim, *moved, target=target)
+    wait_until_staged(sim)
+
+
+def wait_until_staged(sim: Sim) -> None:
+    """Waits until the target has staged all writes so far."""
+    source = sim.world.cluster_map.copying.source
+
+    def is_copied() -> bool:
+        copy: Any = (leader := sim.world.leader_of(source)) and leader.machine.migration.copy
+        return copy is not None and copy.is_ready and not copy.has_changes
+
+    sim.run_until(is_copied, "the slots are copied")
+    sim.run(STEP_S)  # the last part may be in flight
+
+
+def run_handover_until(sim: Sim, event: str, **fields: Any) -> None:
+    """Allows handovers, and runs until a node logs `event`."""
+    sim.world.delays_handover = False
+    sim.run_until(event, **fields)
+
+
+def begin_slow_handover(sim: Sim) -> None:
+    """Starts a handover that takes 0.2 s to commit on `a`. Returns when all gates are closed and drained."""
+    run_handover_until(sim, "release_proposed")
+    sim.slow_disk("a", 0.2)
+    sim.run(STEP_S)
+    sim.repair_disk("a")
+
+
+def kill_coordinator_during_handover(sim: Sim) -> None:
+    """Kills `a` when shard 0's followers have stored the handover, but have not learned that it has committed."""
+    run_handover_until(sim, "handover_proposed")
+    responses = sim.hold(targets="a")
+    sim.run(STEP_S)
+    sim.kill("a")
+    responses.discard()
+
+
+def hand_over(sim: Sim, names: str = "a") -> None:
+    """Allows handovers, and waits until these nodes have a map in which the slots have moved."""
+    sim.world.delays_handover = False
+    sim.run_until(lambda: not any(sim[name].core.maps.current.copying for name in names), "the slots are handed over")
 
 
 def finish_move(sim: Sim) -> None:

@@ -14,6 +14,7 @@ from tests.scenarios.cluster.changes import progress
 from tests.sim.cluster import Sim
 from tests.sim.command_line import run_command_line
 from tests.sim.executions import ENDLESS, slow_scripts
+from tests.sim.mutations import finds
 from tests.sim.slot_moves import Handovers
 
 
@@ -33,6 +34,8 @@ def test_steps_follow_each_other_without_ticks() -> None:
 # --- postponed handovers
 
 
+@pytest.mark.slow
+@finds("gate_closed_during_slow_command")
 def test_a_long_script_postpones_the_gate() -> None:
     with Sim(nodes=1) as sim:
         handovers, server = Handovers(sim), sim["a"].server
@@ -41,7 +44,7 @@ def test_a_long_script_postpones_the_gate() -> None:
         client = sim.send("a", ["EVAL", ENDLESS, 0])
         sim.run_until(lambda: server.changes.view().leaders[0][1].is_busy)
         handovers.release()
-        sim.run_until(lambda: "postponed because a script" in progress(sim).waiting_for)
+        sim.run_until(lambda: "postponed because a script" in progress(sim).waiting_for or sim.events("gate_closed"))
         assert not sim.events("gate_closed")
         sim.call("a", "SCRIPT KILL")
         assert "killed" in str(client.reply())
@@ -190,6 +193,8 @@ def test_wait_stops_waiting_for_a_shard_that_is_removed() -> None:
         assert client.reply() == 1
 
 
+@pytest.mark.slow
+@finds("hidden_keys_not_masked", "absent_sources_not_masked")
 def test_cross_shard_commands_neither_see_nor_change_staged_keys() -> None:
     with Sim(nodes=1, shards=2) as sim:
         client, handovers, target = sim.client("a"), Handovers(sim, "REMOVE-SHARD 1"), sim.replica("a", 0).engine
