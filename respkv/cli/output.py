@@ -1,7 +1,8 @@
-"""Helpers for the command line: path arguments, error messages, confirmation, tables and progress bars."""
+"""Helpers for the command line: path arguments, error messages, signals, prompts, tables and progress bars."""
 
 from __future__ import annotations
 
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from respkv.cli.credentials import with_login_hint
 from respkv.config import ConfigError
 from respkv.config.typed import resolve_path
 from respkv.config.values import directory
@@ -41,6 +43,29 @@ def ask() -> bool:
 def print_error(problem: object) -> None:
     """Prints an error on standard error, with control characters escaped."""
     print(f"respkv: {printable(problem)}", file=sys.stderr)
+
+
+def warn(text: str) -> None:
+    print_error(f"warning: {text}")
+
+
+def failed(error: Exception) -> int:
+    text = str(error)
+    if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
+        text += "; --replace overwrites existing keys and functions, and --keep-existing keeps them"
+    elif "already exists (FT." in text or "conflicts with an existing" in text:
+        text += "; --replace overwrites existing search indexes and aliases, and --keep-existing keeps them"
+    elif text.startswith("NOAUTH"):
+        text = with_login_hint(text)
+    print_error(text)
+    return 1
+
+
+def exit_on_signals() -> None:
+    """Makes SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that temporary files are removed."""
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) is signal.SIG_DFL:  # `nohup` ignores SIGHUP
+            signal.signal(number, lambda number, _: sys.exit(128 + number))
 
 
 def refuse(reason: object) -> int:

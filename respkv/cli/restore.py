@@ -21,19 +21,19 @@ from respkv.admin.backup.times import format_time, format_with_age, parse_time_u
 from respkv.admin.backup.unfinished import RestoreRecord, RestoreRecords
 from respkv.admin.backup.verifying import check_objects, trial_restore, trial_timelines
 from respkv.admin.client import ClientError
-from respkv.admin.transfer.backup import SyncedWriter
-from respkv.admin.transfer.evictions import failing_on_eviction
+from respkv.admin.transfer.export.exporting import SyncedWriter
+from respkv.admin.transfer.export.output import creating
 from respkv.admin.transfer.files import FileError, Output
-from respkv.admin.transfer.output import creating
-from respkv.admin.transfer.tally import Tally
-from respkv.admin.transfer.target import nodes_of
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.target.connection import nodes_of
+from respkv.admin.transfer.target.evictions import failing_on_eviction
+from respkv.admin.transfer.target.tally import Tally
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users
 from respkv.cli.backup import destination_of
 from respkv.cli.backup_list import describe_periods, report_bad_objects
-from respkv.cli.output import print_error, progress, say
+from respkv.cli.output import exit_on_signals, failed, print_error, progress, say, warn
 from respkv.cli.status import human_bytes
-from respkv.cli.transfer import Import, exit_on_signals, failed, reporting_incomplete, target_address, warn
+from respkv.cli.transfer import Import, reporting_incomplete, target_address
 from respkv.config import ConfigError
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import counted, printable

@@ -21,24 +21,24 @@ from threading import Event
 from typing import IO, BinaryIO, Final
 
 from respkv.admin.client import Address, Client, ClientError
-from respkv.admin.transfer.backup import write_backup
 from respkv.admin.transfer.comparing import differences
-from respkv.admin.transfer.copying import Admit, copy_file
-from respkv.admin.transfer.evictions import failing_on_eviction
+from respkv.admin.transfer.export.exporting import write_export
+from respkv.admin.transfer.export.output import creating
 from respkv.admin.transfer.files import FileError
-from respkv.admin.transfer.following import Following
 from respkv.admin.transfer.inputs import open_as_rdb
-from respkv.admin.transfer.output import creating
+from respkv.admin.transfer.live.following import Following
+from respkv.admin.transfer.live.replication import START_AGAIN, Replication, ReplicationRefused
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
-from respkv.admin.transfer.replication import START_AGAIN, Replication, ReplicationRefused
 from respkv.admin.transfer.scanning import failing_if_slots_move, write_snapshot
 from respkv.admin.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
-from respkv.admin.transfer.tally import Tally, how_to_complete
-from respkv.admin.transfer.target import TargetError, nodes_of
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.target.connection import TargetError, nodes_of
+from respkv.admin.transfer.target.copying import Admit, copy_file
+from respkv.admin.transfer.target.evictions import failing_on_eviction
+from respkv.admin.transfer.target.tally import Tally, how_to_complete
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users, stored_users
-from respkv.cli.credentials import SOURCE_AUTH_VARIABLE, with_login_hint
-from respkv.cli.output import print_error, progress
+from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
+from respkv.cli.output import exit_on_signals, failed, print_error, progress, warn
 from respkv.cli.status import address_of, human_bytes
 from respkv.config import ConfigError
 from respkv.fileio.disk import naming
@@ -115,10 +115,6 @@ def target_address(url: str, only_database: int | None) -> Address:
     return address_of(url)
 
 
-def warn(text: str) -> None:
-    print_error(f"warning: {text}")
-
-
 def run_import(
     source: str,
     url: str,
@@ -190,18 +186,6 @@ def _import_file(path: Path | None, job: Import, *, with_users: bool) -> None:
         print(f"{counted(count, 'user')} restored")
     elif stored is not None:
         print_error("the file has ACL users, which were not restored; --users restores them")
-
-
-def failed(error: Exception) -> int:
-    text = str(error)
-    if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
-        text += "; --replace overwrites existing keys and functions, and --keep-existing keeps them"
-    elif "already exists (FT." in text or "conflicts with an existing" in text:
-        text += "; --replace overwrites existing search indexes and aliases, and --keep-existing keeps them"
-    elif text.startswith("NOAUTH"):
-        text = with_login_hint(text)
-    print_error(text)
-    return 1
 
 
 def _import_server(address: Address, job: Import, *, once: bool) -> None:
@@ -382,13 +366,6 @@ def _describe_lag(following: Following, replications: list[Replication], masters
     return f"{human_bytes(missing)} missing" if missing else "nothing is missing"
 
 
-def exit_on_signals() -> None:
-    """Makes SIGTERM and SIGHUP unwind the stack as Ctrl-C does, so that temporary files are removed."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # `nohup` ignores SIGHUP
-            signal.signal(number, lambda number, _: sys.exit(128 + number))
-
-
 def run_export(path: Path, url: str, *, with_users: bool = False, replaces: bool = False) -> int:
     if path.exists() and not path.is_file():
         raise ConfigError("FILE", f"{path} already exists and is not a regular file")
@@ -419,7 +396,7 @@ def run_export_to_stream(url: str, *, with_users: bool = False) -> int:
 def _export(output: BinaryIO, url: str, name: str, *, with_users: bool) -> int:
     os.nice(_NICE)
     with progress(f"writing {name}") as on_progress:
-        count = write_backup(address_of(url), output, on_progress, warn, with_users=with_users)
+        count = write_export(address_of(url), output, on_progress, warn, with_users=with_users)
     output.flush()
     if not with_users:
         print_error(_USERS_OMITTED)

@@ -27,6 +27,9 @@ from respkv.server.auth import users
 from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import PLAIN, RenamedCommands, renamed, without
 from respkv.server.auth.users import SharedUsers
+from respkv.server.backup.archivers import Archivers
+from respkv.server.backup.exports import Exports
+from respkv.server.backup.log_pages import LogPages
 from respkv.server.clients import slow_path
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.gate import Gate
@@ -54,10 +57,7 @@ from respkv.server.events.peer_messages import PeerMessages
 from respkv.server.events.pubsub import Messaging
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
-from respkv.server.host.archivers import Archivers
 from respkv.server.host.endpoints import Endpoints
-from respkv.server.host.exports import Exports
-from respkv.server.host.log_pages import LogPages
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.host.waiter_nodes import WaiterNodes

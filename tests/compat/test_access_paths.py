@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from respkv.admin.client import Address
-from respkv.admin.transfer.backup import write_backup
+from respkv.admin.transfer.export.exporting import write_export
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 from tests.support.running import stable_cluster
 from tests.support.wire import Wire
@@ -145,7 +145,7 @@ def test_export_warns_of_a_stream_that_newer_servers_cannot_read(single: NodePro
     for size in (16377, 16378, 16379):
         single.call("XADD", f"stream{size}", "*", "f", "x" * size)
     warnings: list[str] = []
-    assert write_backup(Address("127.0.0.1", single.port), io.BytesIO(), lambda *_: None, warnings.append) == 3
+    assert write_export(Address("127.0.0.1", single.port), io.BytesIO(), lambda *_: None, warnings.append) == 3
     assert ["stream16378" in warning for warning in warnings] == [True]
 
 

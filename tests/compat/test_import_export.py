@@ -19,7 +19,7 @@ import pytest
 import redis
 
 import respkv
-from respkv.admin.transfer.indexes import declarations_at
+from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.cli.transfer import target_address
 from tests.compat.import_sources import WAIT_S
 from tests.support.cluster import ROOT, free_ports, running_redis, wait_until

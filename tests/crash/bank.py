@@ -26,7 +26,7 @@ import hiredis
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import files
-from respkv.admin.transfer.backup import write_backup
+from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
 from tests.crash.trial import Trial
@@ -214,7 +214,7 @@ class Exporter(Actor):
     def step(self) -> None:
         node = self.random.choice(self.bank.cluster.running or [self.node])
         acknowledged, output, warnings = self.bank.acknowledged(), io.BytesIO(), []
-        write_backup(Address(node.host, node.port), output, lambda *_: None, warnings.append)
+        write_export(Address(node.host, node.port), output, lambda *_: None, warnings.append)
         assert not warnings
         data = {key.name: rdb.load(key.payload, 1 << 30).content for key in files.read(output.getvalue())}
         self.bank.check(data, acknowledged)

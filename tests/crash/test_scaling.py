@@ -12,7 +12,7 @@ import pytest
 
 from respkv.admin.client import Address
 from respkv.admin.transfer import files
-from respkv.admin.transfer.backup import write_backup
+from respkv.admin.transfer.export.exporting import write_export
 from tests.crash.application import cluster_client
 from tests.crash.growth import UNDISTURBED
 from tests.crash.scaling import LARGE_VALUE, SMALL_KEYS, ScalingTrial
@@ -103,7 +103,7 @@ def check_whole_keyspace_commands(cluster: TestCluster) -> None:
     first, last = cluster.nodes[0], cluster.nodes[-1]
     datatypes.modify(last, 1)
     exported = io.BytesIO()
-    write_backup(Address(last.host, last.port), exported, lambda *_: None, pytest.fail)
+    write_export(Address(last.host, last.port), exported, lambda *_: None, pytest.fail)
     names = [getattr(item, "name", b"") for item in files.read(exported.getvalue())]  # libraries have no name
     assert sorted(name for name in names if name.startswith(b"small:")) == sorted(SMALL_KEYS)
     assert last.call("FLUSHALL") == b"OK"

@@ -6,9 +6,10 @@ import io
 from contextlib import suppress
 from random import Random
 
-from respkv.admin.transfer import aof, files
-from respkv.admin.transfer.replay import Part, convert
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer import files
+from respkv.admin.transfer.aof import parser
+from respkv.admin.transfer.aof.replay import Part, convert
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.resp.encoder import encode_commands
 from tests.fuzz.clients import ARGUMENTS, WORDS
 from tests.fuzz.rdb import rdb_file
@@ -33,7 +34,7 @@ def append_only_files(rng: Random) -> None:
     data = data if rng.randrange(3) else mutate(rng, data, WORDS)
     output = io.BytesIO()
     try:
-        aof.is_aof(data)
+        parser.is_aof(data)
         convert([Part("log", data)], output, lambda *_: None, lambda _: None, Unsupported(print, skips=True))
     except files.FileError:
         return
@@ -43,6 +44,8 @@ def append_only_files(rng: Random) -> None:
 def manifests(rng: Random) -> None:
     """A manifest names only files in its own directory, or is refused with FileError."""
     with suppress(files.FileError):
-        names = aof.parse_manifest(mutate(rng, MANIFEST, (b"/", b"../", b'"', b"\\x00", b"\n", b" type ", b"9" * 5000)))
+        names = parser.parse_manifest(
+            mutate(rng, MANIFEST, (b"/", b"../", b'"', b"\\x00", b"\n", b" type ", b"9" * 5000))
+        )
         assert names
         assert not any(b"/" in name or b"\0" in name for name in names)

@@ -16,8 +16,8 @@ from unittest import mock
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.files import FileError
-from respkv.admin.transfer.following import Following
-from respkv.admin.transfer.replication import Replication
+from respkv.admin.transfer.live.following import Following
+from respkv.admin.transfer.live.replication import Replication
 from respkv.resp.encoder import encode_commands
 from respkv.tunables import Tunables
 from tests.fuzz.clients import ARGUMENTS, WORDS
@@ -104,7 +104,7 @@ def _replay(source: Replication) -> None:
         assert time.monotonic() < deadline, "the thread that receives the stream has died"
         time.sleep(0.0005)
     target: Any = mock.Mock(**{"now_ms.return_value": 0, "take_rejected.return_value": []})
-    with mock.patch("respkv.admin.transfer.following.Target", return_value=target):
+    with mock.patch("respkv.admin.transfer.live.following.Target", return_value=target):
         following = Following([], master_count=1)
         following.add_master(source)
         with (

@@ -15,11 +15,11 @@ from respkv import cli
 from respkv.admin.client import Address
 from respkv.admin.transfer import files
 from respkv.admin.transfer.declarations import CREATE
-from respkv.admin.transfer.following import Following
-from respkv.admin.transfer.indexes import declarations_at
-from respkv.admin.transfer.replication import Write
+from respkv.admin.transfer.live.following import Following
+from respkv.admin.transfer.live.replication import Write
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.scanning import write_snapshot
+from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.cli import transfer
 from respkv.cli.transfer import target_address
 from tests.support.running import respkv

@@ -17,9 +17,9 @@ import redis
 from msgspec.structs import replace
 
 import respkv
-from respkv.admin.transfer.backup import write_backup
-from respkv.admin.transfer.copying import copy_file
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.export.exporting import write_export
+from respkv.admin.transfer.target.copying import copy_file
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.cli import convert, main
 from respkv.cluster import map_store
 from respkv.cluster.map import ClusterMap
@@ -72,7 +72,7 @@ def contents_of(node: Path) -> list[Any]:
 def export_and_restore(server: respkv.Server) -> None:
     """Replaces the server's data with its backup. The CLI is not used, because it lowers its process's priority."""
     with tempfile.TemporaryFile() as file, server.client() as client:
-        exported = write_backup(server.address, file, Mock(), Mock())
+        exported = write_export(server.address, file, Mock(), Mock())
         client.flushall()
         restored = copy_file(file, [server.address], Mock(), Unsupported(Mock(), skips=False), replaces=False)
         assert exported == restored == client.dbsize() == len(KEYS) + 2

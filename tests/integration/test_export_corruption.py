@@ -10,8 +10,8 @@ import pytest
 import redis
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer.backup import write_backup
-from respkv.admin.transfer.snapshots import RemoteSnapshot
+from respkv.admin.transfer.export.exporting import write_export
+from respkv.admin.transfer.export.snapshots import RemoteSnapshot
 from tests.sim.corruption import value_of
 from tests.support.running import respkv
 from tests.support.wire import HOST
@@ -38,7 +38,7 @@ def corrupt(directory: Path) -> None:
 
 def export(client: redis.Redis) -> bytes:
     output = io.BytesIO()
-    assert write_backup(Address(HOST, client.get_connection_kwargs()["port"]), output, Mock(), Mock()) == 2
+    assert write_export(Address(HOST, client.get_connection_kwargs()["port"]), output, Mock(), Mock()) == 2
     return output.getvalue()
 
 

@@ -12,7 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer import backup, files
+from respkv.admin.transfer import files
+from respkv.admin.transfer.export import exporting
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.keyspace import rdb
 from tests.support.cluster import TestCluster, wait_until
@@ -54,7 +55,7 @@ def export(
     """Returns the values in an export. `meanwhile` is called once, after the first chunk has been fetched."""
     output, actions = io.BytesIO(), [meanwhile]
     address = Address("127.0.0.1", cluster.nodes[1].port, user and "secret", user)
-    assert backup.write_backup(address, output, lambda *_: actions and actions.pop()(), warn) == len(KEYS)
+    assert exporting.write_export(address, output, lambda *_: actions and actions.pop()(), warn) == len(KEYS)
     return {rdb.load(key.payload, 100).content for key in files.read(output.getvalue())}
 
 
@@ -80,7 +81,7 @@ def test_with_little_space_an_export_keeps_the_files_of_one_shard_at_a_time(
     def note_shards(_done: int, _total: int) -> None:
         kept.add(tuple(path.name for path in tmp_path.glob("respkv-backup-*/*")))
 
-    backup.write_backup(Address("127.0.0.1", cluster.port), io.BytesIO(), note_shards, pytest.fail)
+    exporting.write_export(Address("127.0.0.1", cluster.port), io.BytesIO(), note_shards, pytest.fail)
     assert kept == {("0",), ("1",), ("2",)}
     assert export(cluster, lambda: set_all(cluster, b"after")) == {b"before"}
 

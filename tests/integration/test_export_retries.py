@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer import backup
-from respkv.admin.transfer.snapshots import Leaders
+from respkv.admin.transfer.export import exporting
+from respkv.admin.transfer.export.snapshots import Leaders
 from tests.support.cluster import TestCluster
 from tests.support.running import stable_cluster
 
@@ -31,7 +31,7 @@ def export(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, *, stale_looku
     find, stale = Leaders.find, iter([{0: follower}] * stale_lookups)
     monkeypatch.setattr(Leaders, "find", lambda leaders: next(stale, find(leaders)))
     output = io.BytesIO()
-    assert backup.write_backup(follower, output, Mock(), Mock()) == 1
+    assert exporting.write_export(follower, output, Mock(), Mock()) == 1
     return output.getvalue()
 
 

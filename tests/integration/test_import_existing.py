@@ -15,10 +15,11 @@ import pytest
 import redis
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer import files, restorer
-from respkv.admin.transfer.copying import copy_file
+from respkv.admin.transfer import files
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.target import restorer
+from respkv.admin.transfer.target.copying import copy_file
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users
 from respkv.cli import transfer
 from respkv.commands.core.context import VALUE_BYTES_MAX

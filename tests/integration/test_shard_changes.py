@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from respkv.admin.client import Address
-from respkv.admin.transfer.backup import write_backup
+from respkv.admin.transfer.export.exporting import write_export
 from respkv.cli import check
 from respkv.tunables import Tunables
 from tests.support.cluster import wait_until
@@ -31,7 +31,7 @@ def test_a_full_target_ends_the_command_and_cancel_removes_the_new_shard(tmp_pat
         cluster.stop()  # a graceful shutdown abandons the copy
         cluster.start()
         wait_until(lambda: node.log().count("migration_started") == 2, "the copy has begun again")
-        assert write_backup(Address(node.host, node.port), io.BytesIO(), Mock(), Mock()) == 1
+        assert write_export(Address(node.host, node.port), io.BytesIO(), Mock(), Mock()) == 1
         node.call("CONFIG", "SET", "maxmemory", "1")
         added = node.operate("shard", "add", "--yes", tunables=Tunables(change_blocked_s=0))
         assert (added.returncode, "is blocked: shard 1 has no room on" in added.stderr) == (1, True), added.stderr

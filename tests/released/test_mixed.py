@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from respkv.admin.client import Address
-from respkv.admin.transfer.backup import write_backup
+from respkv.admin.transfer.export.exporting import write_export
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
 from tests.released.checks import assert_holds, change
@@ -166,7 +166,7 @@ def check_scan(nodes: TestCluster) -> None:
 def check_export(node: NodeProcess, reason: str | None) -> None:
     """The export works. If there is a `reason` why it can have no cut, it warns about that."""
     warnings: list[str] = []
-    assert write_backup(Address(node.host, node.port), io.BytesIO(), lambda *_: None, warnings.append)
+    assert write_export(Address(node.host, node.port), io.BytesIO(), lambda *_: None, warnings.append)
     assert [f"different points in time, because {reason}" in warning for warning in warnings] == [True] * bool(reason)
 
 

@@ -22,7 +22,7 @@ from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.sequencer import Sequencer, first_header
 from respkv.admin.client import ClientError
 from respkv.admin.transfer.dumping import live_keys
-from respkv.admin.transfer.snapshots import RemoteSnapshot
+from respkv.admin.transfer.export.snapshots import RemoteSnapshot
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
 from respkv.shard.protocol.backup import ArchiverReport, SnapshotInfo

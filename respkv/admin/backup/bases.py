@@ -32,8 +32,8 @@ from respkv.admin.backup.objects import (
     piece_name,
 )
 from respkv.admin.client import ClientError
-from respkv.admin.transfer.snapshots import RemoteSnapshot
-from respkv.admin.transfer.verification import is_streamable, verify_stream
+from respkv.admin.transfer.export.snapshots import RemoteSnapshot
+from respkv.admin.transfer.export.verification import is_streamable, verify_stream
 from respkv.fileio.checksum import crc32
 from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.storage.engine import LogPosition

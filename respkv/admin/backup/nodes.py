@@ -12,7 +12,7 @@ import msgspec
 from respkv.admin.backup.sequencer import Gap
 from respkv.admin.client import Address, Client, ClientError, parse_info
 from respkv.admin.overview import NodeStatus, gather, own_address
-from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
+from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
 
 _TIMEOUT_S: Final = 5.0

@@ -12,7 +12,7 @@ from respkv.admin.backup.catalog import Base, Period
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing, LogObject
 from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry, LogHeader
-from respkv.admin.transfer.verification import open_copy, unpack, verify_files, verify_stream
+from respkv.admin.transfer.export.verification import open_copy, unpack, verify_files, verify_stream
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, decision_key
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, decode_intent
 from respkv.shard.protocol.entry import columns_of

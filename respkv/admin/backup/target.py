@@ -9,10 +9,10 @@ from respkv.admin.backup.restoring import Contents, RestoreScope
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import gather
-from respkv.admin.transfer.copying import libraries_at
-from respkv.admin.transfer.indexes import declarations_at
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.source import is_cluster
+from respkv.admin.transfer.target.copying import libraries_at
+from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import printable
 

@@ -19,8 +19,8 @@ import msgspec
 from respkv.admin.backup.times import format_time
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import checked
-from respkv.admin.transfer.tally import Tally
-from respkv.admin.transfer.target import OutcomeUnknown, Target
+from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
+from respkv.admin.transfer.target.tally import Tally
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.tunables import Tunables
 

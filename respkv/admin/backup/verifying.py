@@ -17,7 +17,7 @@ from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, BaseIn
 from respkv.admin.backup.points import NotRestorable, Point, Warn, newest_periods, newest_point
 from respkv.admin.backup.replay import CorruptBase, verify_base
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope, in_temporary_directory
-from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer import OnProgress
 from respkv.storage.errors import StorageError
 
 _READS_IN_FLIGHT: Final = 4  # each holds one object in memory

@@ -1,8 +1,10 @@
-"""The child process in which a node exports its cluster for SYNC (`respkv.server.host.exports`).
+"""The child process in which a node exports its cluster for SYNC (`respkv.server.backup.exports`).
 
 Its argument is a temporary directory, which it removes. Its standard input is a socket: it reads one line with a
 `ChildRequest` from it, writes the RDB file to it, and exits as soon as the node's end is closed. The file is complete
 only if the exit status is 0. The last line of its standard error is the reason for a failure, or else a warning.
+
+Do not rename this module: a released node that still runs after the package was upgraded starts it by name.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ from typing import BinaryIO, Final
 import msgspec
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer.backup import write_backup
 from respkv.admin.transfer.child_request import ChildRequest, NodeTls
+from respkv.admin.transfer.export.exporting import write_export
 from respkv.config import Config, ConfigError
 from respkv.printable import printable
 from respkv.system import launch, platform
@@ -43,7 +45,7 @@ def export(request: ChildRequest, output: BinaryIO) -> str:
         warning = text
 
     _check_space(request)
-    write_backup(_address(request), output, lambda _done, _total: _check_space(request), warn)
+    write_export(_address(request), output, lambda _done, _total: _check_space(request), warn)
     return warning
 
 

@@ -17,10 +17,10 @@ import hiredis
 import msgspec
 
 from respkv.admin.client import ClientError, parse_info
-from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.large import call_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
-from respkv.admin.transfer.unsupported import unsupported_name
+from respkv.admin.transfer.target.unsupported import unsupported_name
 from respkv.keyspace import hyperloglog, rdb
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
 from respkv.keyspace.values import JSON, SET, STREAM, STRING, TYPE_NAMES

@@ -2,7 +2,7 @@
 
 The format is recognized by content, except that the manifest of a multi-part append-only file is recognized by its
 name. Pipes and gzip files are spooled to the temporary directory, and append-only files are converted there
-(`respkv.admin.transfer.replay`).
+(`respkv.admin.transfer.aof.replay`).
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import IO, Final
 
-from respkv.admin.transfer import aof
-from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer import OnProgress
+from respkv.admin.transfer.aof import parser
+from respkv.admin.transfer.aof.replay import Part, convert
 from respkv.admin.transfer.files import FileError, is_rdb
-from respkv.admin.transfer.replay import Part, convert
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.fileio.disk import naming
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"
@@ -58,7 +58,7 @@ def open_as_rdb(
                 raise FileError("the file is empty")
             if path is not None and (manifest := _manifest_listing(path)):
                 warn(f"{path} is only one part of an append-only log; import {manifest} to get all of its data")
-            if not aof.is_aof(data):
+            if not parser.is_aof(data):
                 if not is_rdb(data):
                     raise FileError("not an RDB file or an append-only file")
                 yield file
@@ -87,7 +87,7 @@ def _manifest_in(directory: Path) -> Path:
 
 def _listed_files(manifest: Path) -> list[Path]:
     with manifest.open("rb") as file:
-        names = aof.parse_manifest(file.read(aof.MANIFEST_BYTES_MAX + 1))
+        names = parser.parse_manifest(file.read(parser.MANIFEST_BYTES_MAX + 1))
     return [manifest.parent / os.fsdecode(name) for name in names]
 
 

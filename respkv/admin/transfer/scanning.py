@@ -15,11 +15,11 @@ from typing import Any
 import hiredis
 
 from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.comparing import batches, databases, keys_of
-from respkv.admin.transfer.copying import OnProgress
 from respkv.admin.transfer.files import FileError, Output, Writer
-from respkv.admin.transfer.indexes import declarations_at
 from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.system.clock import SYSTEM_CLOCK

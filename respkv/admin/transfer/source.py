@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 import hiredis
 
 from respkv.admin.client import Address, ClientError, parse_info
+from respkv.admin.transfer.live.replication import START_AGAIN
 from respkv.admin.transfer.pipeline import Pipeline, checked
-from respkv.admin.transfer.replication import START_AGAIN
 
 RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"

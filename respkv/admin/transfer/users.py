@@ -1,4 +1,4 @@
-"""Saves ACL users in a backup and restores them.
+"""Saves ACL users in an export and restores them.
 
 The users are the lines of ACL LIST, which hold password hashes but no passwords. They are stored in an auxiliary field
 of the RDB file, which Redis and Valkey ignore.

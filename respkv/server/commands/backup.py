@@ -23,14 +23,14 @@ from respkv.fileio.checksum import crc32
 from respkv.fileio.reader import Contents
 from respkv.keyspace.system import LAYOUT
 from respkv.reply import OK, Reply, RespError
+from respkv.server.backup.archivers import Archivers
+from respkv.server.backup.log_pages import LogPages
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute, only_reply
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.dispatch.shards import entrance
-from respkv.server.host.archivers import Archivers
-from respkv.server.host.log_pages import LogPages
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args

@@ -22,9 +22,9 @@ from respkv.config.live import Live
 from respkv.reply import OK, Encoded, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.passwords import KEPT_S
+from respkv.server.backup.exports import Exports
 from respkv.server.commands.absent import replica_refused
 from respkv.server.dispatch.call import LATER, Call, Later
-from respkv.server.host.exports import Exports
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.shard.protocol.backup import EXPORT_RIGHTS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from respkv.server.host.archivers import BackupStatus
+from respkv.server.backup.archivers import BackupStatus
 from respkv.server.metrics.prometheus import Gauge
 
 

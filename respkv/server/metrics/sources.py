@@ -12,11 +12,11 @@ from respkv.control.verification.verifier import Verifier
 from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.server.auth.access import Access
+from respkv.server.backup.archivers import Archivers
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.events.channels import Channels
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
-from respkv.server.host.archivers import Archivers
 from respkv.server.host.process import ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.limits.client_limits import ClientLimits

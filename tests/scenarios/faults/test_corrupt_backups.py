@@ -16,7 +16,7 @@ from respkv.admin.backup.restoring import Restore, RestoreScope
 from respkv.admin.backup.verifying import check_objects
 from respkv.admin.client import ClientError
 from respkv.admin.transfer import files
-from respkv.admin.transfer.snapshots import RemoteSnapshot
+from respkv.admin.transfer.export.snapshots import RemoteSnapshot
 from respkv.storage import opening
 from respkv.storage.engine import LogPosition
 from respkv.storage.unreadable import mark
@@ -187,9 +187,9 @@ def test_the_archiver_verifies_the_snapshot_of_a_node_that_cannot(engine, monkey
 def test_the_archiver_needs_neither_temporary_files_nor_rocksdb(engine, is_node_older, monkeypatch):
     with cluster(engine, nodes=1) as sim:
         archiver = archived(sim)
-        monkeypatch.setattr("respkv.admin.transfer.verification.tempfile", Mock(spec=[]))
+        monkeypatch.setattr("respkv.admin.transfer.export.verification.tempfile", Mock(spec=[]))
         monkeypatch.setattr(
-            "respkv.admin.transfer.verification.require_available",
+            "respkv.admin.transfer.export.verification.require_available",
             Mock(side_effect=opening.EngineUnavailable("rocksdb", "rocksdict")),
         )
         if is_node_older:

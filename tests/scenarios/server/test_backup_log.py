@@ -9,7 +9,7 @@ import pytest
 
 from respkv.cli import recover
 from respkv.raft.chunking import LAST, PIECE
-from respkv.server.host.log_pages import PAGE_BYTES, PAGE_ENTRIES, _slice
+from respkv.server.backup.log_pages import PAGE_BYTES, PAGE_ENTRIES, _slice
 from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.shard.protocol.entry import decode_entry
 from tests.fuzz.extremes import INT_MAX

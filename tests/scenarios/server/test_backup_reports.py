@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.server.host import archivers
+from respkv.server.backup import archivers
 from tests.scenarios.server.archiver import page, report
 from tests.sim.cluster import Sim
 from tests.sim.storage import files_of

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from respkv.server.host.archivers import RECENT_S
-from respkv.server.host.log_pages import DROPPED_S
+from respkv.server.backup.archivers import RECENT_S
+from respkv.server.backup.log_pages import DROPPED_S
 from respkv.shard.replica.maintenance import ARCHIVE_TIMES_MAX
 from respkv.shard.replica.snapshots import RETENTION_IDLE
 from tests.scenarios.server.archiver import page, report

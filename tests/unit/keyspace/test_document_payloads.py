@@ -11,10 +11,10 @@ from unittest.mock import Mock
 import pytest
 
 from respkv.admin.transfer import files
+from respkv.admin.transfer.aof.replay import Part, convert
 from respkv.admin.transfer.comparing import _is_same_dump
-from respkv.admin.transfer.pieces import restoring
-from respkv.admin.transfer.replay import Part, convert
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.target.pieces import restoring
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.commands.core.context import Context
 from respkv.documents.codec import DEPTH_MAX, DOCUMENT_BYTES_MAX
 from respkv.keyspace import rdb

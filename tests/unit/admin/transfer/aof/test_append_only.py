@@ -9,9 +9,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from respkv.admin.transfer import aof, backup, files, scratch
-from respkv.admin.transfer.replay import Part, convert
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer import files
+from respkv.admin.transfer.aof import parser, scratch
+from respkv.admin.transfer.aof.replay import Part, convert
+from respkv.admin.transfer.export import exporting
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.commands.keys.transfer import SWAPPED_MAX
 from respkv.keyspace import rdb
 from respkv.keyspace.system import LAYOUT
@@ -39,7 +41,7 @@ def test_a_log_that_is_cut_at_any_byte_ends_after_a_whole_command_or_transaction
     units = [b"#TS:1\r\n", *(encode_commands(commands(text)) for text in ("SET a 1", "MULTI; INCR a; EXEC", "DEL a"))]
     data, ends = b"".join(units), [len(b"".join(units[:count])) for count in range(len(units) + 1)]
     for size in range(len(data) + 1):
-        assert aof.complete_end(data[:size], 0) == max(end for end in ends if end <= size)
+        assert parser.complete_end(data[:size], 0) == max(end for end in ends if end <= size)
 
 
 def test_nothing_expires_before_the_end_of_the_log() -> None:
@@ -100,7 +102,7 @@ def test_a_shard_with_expired_hash_fields_is_exported(tmp_path: Path) -> None:
         written = commands("HSET h a 1 b 2; HPEXPIREAT h 5000 FIELDS 1 a; SET gone 1 PXAT 5000")
         assert scratch.ScratchShard(engine).execute(written) is None
         writer = files.Writer(output)
-        export = backup._Export(writer, Mock(), Mock())
+        export = exporting._Export(writer, Mock(), Mock())
         export._write_keys(Machine(engine), progress_per_key=1)
         assert export.key_count == 1
         writer.close()

@@ -18,7 +18,7 @@ import hiredis
 
 from respkv.admin.client import READ_BYTES, Address, Client, ClientError, parse_info
 from respkv.admin.transfer.files import stream_database
-from respkv.admin.transfer.protocol import (
+from respkv.admin.transfer.live.protocol import (
     LINE_BYTES_MAX,
     MARK_BYTES,
     BadReplication,

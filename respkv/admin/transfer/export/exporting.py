@@ -18,13 +18,12 @@ from typing import BinaryIO, Final
 
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer import users
-from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer import OnProgress, users
 from respkv.admin.transfer.declarations import declarations_of
 from respkv.admin.transfer.dumping import live_keys
+from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
+from respkv.admin.transfer.export.verification import open_copy, verify_files
 from respkv.admin.transfer.files import Writer
-from respkv.admin.transfer.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
-from respkv.admin.transfer.verification import open_copy, verify_files
 from respkv.fileio.disk import naming
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
@@ -72,7 +71,7 @@ _OpenSnapshots = Callable[[ExitStack], list[RemoteSnapshot]]
 """Opens snapshots, and registers their connections with the given `ExitStack`. Raises ClientError."""
 
 
-def write_backup(
+def write_export(
     first: Address, output: BinaryIO, on_progress: OnProgress, warn: Callable[[str], None], *, with_users: bool = False
 ) -> int:
     """Exports every shard of the cluster to which the node at `first` belongs, and returns the number of keys.

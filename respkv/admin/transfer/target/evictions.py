@@ -15,7 +15,7 @@ from typing import Final
 
 from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus, gather
-from respkv.admin.transfer.target import TargetError
+from respkv.admin.transfer.target.connection import TargetError
 from respkv.keyspace.victims import EMPTY_BYTES
 from respkv.printable import counted
 from respkv.system.clock import SYSTEM_CLOCK, Clock

@@ -10,7 +10,7 @@ import hiredis
 from respkv.admin.client import Address
 from respkv.admin.transfer.declarations import ALIAS_ADD, FOREIGN_INDEXES, Command
 from respkv.admin.transfer.pipeline import ReadingPipeline
-from respkv.admin.transfer.target import OutcomeUnknown, Target
+from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
 from respkv.printable import printable
 
 T = TypeVar("T")

@@ -16,9 +16,9 @@ import hiredis
 
 from respkv.admin.transfer.declarations import CREATE
 from respkv.admin.transfer.files import Declaration, Item, Key, Library, Position
-from respkv.admin.transfer.pieces import is_large, restoring, string_in
-from respkv.admin.transfer.tally import Tally
-from respkv.admin.transfer.target import Target, TargetError
+from respkv.admin.transfer.target.connection import Target, TargetError
+from respkv.admin.transfer.target.pieces import is_large, restoring, string_in
+from respkv.admin.transfer.target.tally import Tally
 from respkv.errors import busy_key
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX

@@ -10,7 +10,7 @@ from typing import Any
 import hiredis
 import pytest
 
-from respkv.admin.transfer.pieces import restoring
+from respkv.admin.transfer.target.pieces import restoring
 from respkv.keyspace import rdb
 from respkv.keyspace.values import SET, STRING
 from respkv.reply import RespError

@@ -8,8 +8,8 @@ import pytest
 
 from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus
-from respkv.admin.transfer import evictions
-from respkv.admin.transfer.target import TargetError
+from respkv.admin.transfer.target import evictions
+from respkv.admin.transfer.target.connection import TargetError
 from tests.support.clock import ManualTime
 
 UNREACHABLE = NodeStatus("host:2", "n2", "connection refused")

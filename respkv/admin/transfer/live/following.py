@@ -1,10 +1,10 @@
 """Applies the replication streams of the source's masters to the target, exactly once.
 
-Writes are replayed in batches, and a transaction stays one transaction (`respkv.admin.transfer.batches`). Where
+Writes are replayed in batches, and a transaction stays one transaction (`respkv.admin.transfer.live.batches`). Where
 replaying a write might give another result than it had at the source, its keys become *stale at the target*:
 
 - The target lost a node, so the outcome of a batch is unknown, and INCR or LPUSH cannot be repeated.
-- A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.deadlines`).
+- A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.live.deadlines`).
 - The key has moved to another master, and the replication streams of two masters have no order between them.
 - The target rejected the write, or the write also names a key that is stale.
 - The target did not confirm a SWAPDB of the key's database.
@@ -22,17 +22,17 @@ from itertools import islice
 from typing import Final, Self
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.transfer.batches import PlannedWrite, ReplayBatch, WriteGroup
-from respkv.admin.transfer.deadlines import NEVER, Deadlines
 from respkv.admin.transfer.files import Declaration, Item, Library
-from respkv.admin.transfer.indexes import changes_indexes, replay_index_change
-from respkv.admin.transfer.pieces import restoring
-from respkv.admin.transfer.protocol import interpreting
-from respkv.admin.transfer.replication import START_AGAIN, Replication, Write
+from respkv.admin.transfer.live.batches import PlannedWrite, ReplayBatch, WriteGroup
+from respkv.admin.transfer.live.deadlines import NEVER, Deadlines
+from respkv.admin.transfer.live.protocol import interpreting
+from respkv.admin.transfer.live.replication import START_AGAIN, Replication, Write
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases
 from respkv.admin.transfer.source import KeyState, Redirect, is_transient, read_keys, unknown_master
-from respkv.admin.transfer.target import OutcomeUnknown, Target
-from respkv.admin.transfer.unsupported import unsupported_name
+from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
+from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
+from respkv.admin.transfer.target.pieces import restoring
+from respkv.admin.transfer.target.unsupported import unsupported_name
 from respkv.keyspace.hash_slot import slot_of
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import DEFAULT_TUNABLES, Tunables

@@ -7,7 +7,7 @@ import tracemalloc
 
 import pytest
 
-from respkv.admin.transfer.verification import verify_stream
+from respkv.admin.transfer.export.verification import verify_stream
 from respkv.keyspace.system import LAYOUT
 from respkv.storage import Bitcask, Damaged
 from respkv.storage.engine import LogPosition

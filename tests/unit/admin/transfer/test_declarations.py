@@ -9,11 +9,11 @@ import hiredis
 import pytest
 
 from respkv.admin.transfer import files
+from respkv.admin.transfer.aof.replay import Part, convert
 from respkv.admin.transfer.declarations import AUX_FIELD, FOREIGN_INDEXES, encode
-from respkv.admin.transfer.indexes import replay_index_change
-from respkv.admin.transfer.replay import Part, convert
 from respkv.admin.transfer.rewriting import for_client
-from respkv.admin.transfer.unsupported import Unsupported
+from respkv.admin.transfer.target.indexes import replay_index_change
+from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.keyspace.rdb.strings import encode_length, encode_string
 from respkv.resp.encoder import encode_commands
 from respkv.search.declaring import parse_create

@@ -25,7 +25,7 @@ def creating(path: Path, warn: Callable[[str], None], *, replaces: bool, is_priv
     A name that ends in `.gz` selects gzip. Only the owner can read a new file. With `replaces`, an existing file is
     replaced, and its mode is kept unless the content `is_private`.
     """
-    final = path.resolve()  # a symbolic link keeps pointing to the backup
+    final = path.resolve()  # a symbolic link keeps pointing to the export
     with naming(path):
         mode = stat.S_IMODE(final.stat().st_mode) if final.exists() else 0o600
         partial, fd = _create_partial(final, mode & (0o600 if is_private else 0o666), warn)

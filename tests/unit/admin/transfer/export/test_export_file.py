@@ -12,8 +12,8 @@ from typing import BinaryIO
 import pytest
 
 from respkv.admin.client import ClientError
-from respkv.admin.transfer.backup import SyncedWriter
-from respkv.admin.transfer.output import creating
+from respkv.admin.transfer.export.exporting import SyncedWriter
+from respkv.admin.transfer.export.output import creating
 from respkv.cli import transfer
 from respkv.config import ConfigError
 from tests.support.cluster import ROOT

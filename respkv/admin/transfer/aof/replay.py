@@ -18,14 +18,14 @@ from mmap import mmap
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from respkv.admin.transfer import aof, files
-from respkv.admin.transfer.copying import OnProgress
+from respkv.admin.transfer import OnProgress, files
+from respkv.admin.transfer.aof import parser
+from respkv.admin.transfer.aof.scratch import FROZEN_MS, ScratchShard
 from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
-from respkv.admin.transfer.indexes import changes_indexes, is_without_effect
-from respkv.admin.transfer.pieces import STRING_CODE, restoring
 from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
-from respkv.admin.transfer.scratch import FROZEN_MS, ScratchShard
-from respkv.admin.transfer.unsupported import Unsupported, out_of_range, unsupported_name
+from respkv.admin.transfer.target.indexes import changes_indexes, is_without_effect
+from respkv.admin.transfer.target.pieces import STRING_CODE, restoring
+from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.commands.core.table import COMMANDS, resolve
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import UNLIMITED
@@ -110,11 +110,11 @@ class _Replay:
         """Applies one file, and returns the offset after its last complete command or transaction."""
         warn = self._unsupported.warn_of_foreign_indexes
         start = files.check_prefix(data, on_foreign_indexes=warn) if files.is_rdb(data) else 0
-        end, database = aof.complete_end(data, start), 0
+        end, database = parser.complete_end(data, start), 0
         for item in files.read(data) if start else ():
             self._at = item.position.at
             self._restore(item)
-        for at, words in aof.commands(data, start, end):
+        for at, words in parser.commands(data, start, end):
             self._at = at
             try:
                 if words[0].upper() == b"SELECT":

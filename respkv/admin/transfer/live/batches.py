@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from respkv.admin.transfer.replication import Write
+from respkv.admin.transfer.live.replication import Write
 
 # A transaction across shards delays their other writes, and is aborted after `cluster-timeout-ms`.
 _GROUP_WRITES: Final = 250

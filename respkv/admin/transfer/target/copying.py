@@ -8,19 +8,18 @@ from mmap import ACCESS_READ, mmap
 from typing import IO, Final
 
 from respkv.admin.client import Address, ClientError
+from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import CREATE
 from respkv.admin.transfer.files import Declaration, FileError, Item, Key, Position, check, read
-from respkv.admin.transfer.indexes import declarations_at
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.admin.transfer.restorer import Restorer
-from respkv.admin.transfer.tally import Tally
-from respkv.admin.transfer.target import OutcomeUnknown, Target, has_database
-from respkv.admin.transfer.unsupported import Unsupported, out_of_range, unsupported_name
+from respkv.admin.transfer.target.connection import OutcomeUnknown, Target, has_database
+from respkv.admin.transfer.target.indexes import declarations_at
+from respkv.admin.transfer.target.restorer import Restorer
+from respkv.admin.transfer.target.tally import Tally
+from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.keyspace import rdb
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
-OnProgress = Callable[[int, int], None]
-"""A progress callback that takes `(done, total)`."""
 Admit = Callable[[Item], bool]
 """A predicate that decides whether an item is restored. It may be called twice for one item."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000

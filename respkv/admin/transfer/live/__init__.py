@@ -1,0 +1,1 @@
+"""A *live import* copies a snapshot of a running source and then replays its replication stream (`following`)."""
