@@ -7,6 +7,7 @@ from typing import Any
 
 from respkv.reply import ByProtocol, Simple
 from respkv.search import searching
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.support import aggregation
 
 
@@ -14,15 +15,16 @@ class Shards(aggregation.Shards):
     """`passes` is the number that the last request took."""
 
     module = searching
+    tunables = DEFAULT_TUNABLES
     passes = 0
 
     def _answer(self, args: list[bytes]) -> Any:
         self.passes = 1
         try:
-            return super()._answer(args)
+            return super()._answer(args, None, self.tunables)
         except searching.Undecided as undecided:
             self.passes = 2
-            return super()._answer(args, undecided.statistics)
+            return super()._answer(args, undecided.statistics, self.tunables)
 
 
 def vector(*components: float) -> bytes:

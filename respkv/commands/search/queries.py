@@ -18,6 +18,7 @@ from respkv.commands.search.reads import IndexHeader, IndexRead
 from respkv.keyspace.db import Db
 from respkv.reply import Reply
 from respkv.search.schema import Definition
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 
 class _QueryCommand(IndexRead):
@@ -30,7 +31,7 @@ class _QueryCommand(IndexRead):
     def _module(self) -> Any:
         return import_module(self._name)
 
-    def _parse(self, args: list[bytes], header: IndexHeader | None) -> Any:
+    def _parse(self, args: list[bytes], header: IndexHeader | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
         return self._module.parse(args)
 
     def _decode(self, result: bytes) -> Any:
@@ -40,7 +41,7 @@ class _QueryCommand(IndexRead):
         self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
     ) -> Reply:
         module = self._module
-        request = self._parse(args, header)
+        request = self._parse(args, header, db.tunables)
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
             result = module.run(request, replace(view, is_only_shard=header is None))
         reply: Reply = module.reply(request, [result]) if header is None else msgspec.msgpack.encode(result)
@@ -54,8 +55,8 @@ class _QueryCommand(IndexRead):
 class _SearchCommand(_QueryCommand):
     """FT.SEARCH, which may take a second pass (`respkv.search.searching`)."""
 
-    def _parse(self, args: list[bytes], header: IndexHeader | None) -> Any:
-        return self._module.parse(args, None if header is None else header.statistics)
+    def _parse(self, args: list[bytes], header: IndexHeader | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
+        return self._module.parse(args, None if header is None else header.statistics, tunables)
 
     def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         merged = self.merge_pass(args, parts, replies, slot_of)

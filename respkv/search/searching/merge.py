@@ -36,10 +36,10 @@ def reply(request: Request, results: list[ShardResult]) -> Reply:
     if isinstance(request.query, Nearest):
         total = min(total, request.query.count)
         hits = sorted(hits, key=attrgetter("distance"))[:total]
-    limits.check_position(min(total, request.end))
+    limits.check_position(min(total, request.end), request.tunables)
     page = _ordered(request, hits, statistics)[request.offset : request.end]
-    if sum(hit.size_bytes for hit in page) > limits.RESULT_BYTES_MAX:
-        raise limits.too_large()
+    if sum(hit.size_bytes for hit in page) > request.tunables.search_result_bytes_max:
+        raise limits.too_large(request.tunables)
     resp2: list[Reply] = [total]
     resp3: list[Reply] = []
     for hit in page:

@@ -14,6 +14,7 @@ from respkv.search.query.parser import parse_number, parse_query, read_params
 from respkv.search.query.tree import Everything, Query, Range
 from respkv.search.searching.limits import ARGUMENTS_MAX, FIELDS_MAX, FILTERS_MAX, exceeded
 from respkv.search.words import Words, unsupported
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _UNSUPPORTED: Final = frozenset(
     b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE FORMAT GEOFILTER HIGHLIGHT INORDER NOSTOPWORDS PAYLOAD SLOP SUMMARIZE "
@@ -48,6 +49,7 @@ class Request:
     returned: dict[bytes, bytes] = field(default_factory=dict)
     timeout_ms: int | None = None
     statistics: Statistics | None = None
+    tunables: Tunables = DEFAULT_TUNABLES
 
     @property
     def end(self) -> int:
@@ -55,12 +57,13 @@ class Request:
         return self.offset + self.count if self.count else 0
 
 
-def parse(args: list[bytes], statistics: bytes | None = None) -> Request:
+def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> Request:
     """Parses the whole command except the index's name, and the statistics of a second pass. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer keys or parameters")
     words = Words(args, 2)
-    request, text = Request(statistics=None if statistics is None else _decoded(statistics)), words.take("the query")
+    request = Request(statistics=None if statistics is None else _decoded(statistics), tunables=tunables)
+    text = words.take("the query")
     params: dict[bytes, bytes] = {}
     fields: tuple[bytes, ...] = ()
     while words:

@@ -84,6 +84,7 @@ def _eligible(request: Request, view: View) -> BitMap:
 class _Search:
     def __init__(self, request: Request, view: View) -> None:
         self._request = request
+        self._tunables = request.tunables
         self._view = view
         self._definition = view.index.definition
         needs_scores = request.count > 0 and (request.with_scores or request.sort_by is None)
@@ -114,8 +115,8 @@ class _Search:
     def result(self) -> ShardResult:
         selection = self._selection
         count = min(self._request.end, len(selection.numbers))
-        limits.check_position(count)
-        hits_max, cutoff = count + limits.SURPLUS_MAX, None
+        limits.check_position(count, self._tunables)
+        hits_max, cutoff = count + self._tunables.search_surplus_max, None
         if self._needs_contenders(count):
             numbers = contenders(selection, count, hits_max, self._view)
             hits = self._hits(numbers[:hits_max])
@@ -125,7 +126,7 @@ class _Search:
             numbers = self._candidates(count) if count else []
             hits = self._hits(numbers)
             if len(hits) < len(numbers):
-                raise limits.too_large()
+                raise limits.too_large(self._tunables)
         return ShardResult(len(selection.numbers), hits, selection.statistics, cutoff)
 
     # --- order
@@ -182,7 +183,7 @@ class _Search:
         size_bytes = 0
         for hit in map(self._hit, numbers):
             size_bytes += hit.size_bytes
-            if size_bytes > limits.RESULT_BYTES_MAX:
+            if size_bytes > self._tunables.search_result_bytes_max:
                 break
             hits.append(hit)
         return hits
@@ -199,8 +200,8 @@ class _Search:
             if value is not None and name not in fields:
                 fields[name] = value
                 size_bytes += len(name) + len(value) + limits.FIELD_OVERHEAD_BYTES
-                if size_bytes > limits.RESULT_BYTES_MAX:
-                    raise limits.too_large()
+                if size_bytes > self._tunables.search_result_bytes_max:
+                    raise limits.too_large(self._tunables)
         distance = 0.0 if self._nearest is None else self._nearest[number]
         return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), size_bytes)
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from respkv.search.index import scoring
-from respkv.search.searching import limits
 from respkv.server.dispatch.index_query import IndexQuery
+from respkv.tunables import Tunables
 from tests.scenarios.search.support import slow_down_queries
 from tests.sim.cluster import Sim
 
@@ -21,9 +21,8 @@ BEST = [29, b"doc:{a}0", b"doc:{a}1"]
 
 
 @pytest.fixture
-def sim(monkeypatch) -> Iterator[Sim]:
-    monkeypatch.setattr(limits, "SURPLUS_MAX", 0)
-    with Sim(shards=3) as sim:
+def sim() -> Iterator[Sim]:
+    with Sim(shards=3, tunables=Tunables(search_surplus_max=0)) as sim:
         wire = sim.connect("a")
         wire.pipeline("FT.CREATE docs PREFIX 1 doc: SCHEMA t TEXT", "FT.ALIASADD live docs")
         for tag, texts in TEXTS.items():

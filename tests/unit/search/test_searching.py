@@ -15,6 +15,7 @@ from msgspec.msgpack import encode
 from respkv.reply import OK, RespError, Simple
 from respkv.search.index.scoring import Evidence, Statistics, combined, growth_max, score
 from respkv.search.searching import limits
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.aggregation import arguments
 from tests.support.one_shard import OneShard
 from tests.support.searching import Shards, keys_of, vector
@@ -30,7 +31,7 @@ HASHES = {
 ORIGIN = [b"PARAMS", b"2", b"v", vector(0), b"DIALECT", b"2"]
 
 
-@pytest.fixture(scope="module", params=[1, 3])
+@pytest.fixture(params=[1, 3])
 def search(request) -> Shards:
     return Shards(SCHEMA, HASHES, request.param)
 
@@ -185,15 +186,15 @@ def test_a_bad_option_is_refused_even_if_nothing_matches(search: Shards, options
     assert error in error_of(search([b"absent", *options.encode().split()]))
 
 
-def test_a_page_past_the_last_position_is_refused_and_not_truncated(search: Shards, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "RESULTS_MAX", 4)
+def test_a_page_past_the_last_position_is_refused_and_not_truncated(search: Shards) -> None:
+    search.tunables = Tunables(search_results_max=4)
     assert keys_of(search("* LIMIT 3 1")) == "d"
     assert keys_of(search("red LIMIT 0 100")) == "c a b"
     assert "limit of 4 results" in error_of(search("* LIMIT 4 1"))
 
 
-def test_a_page_that_is_too_large_is_refused_and_not_truncated(search: Shards, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "RESULT_BYTES_MAX", 4 * limits.FIELD_OVERHEAD_BYTES)
+def test_a_page_that_is_too_large_is_refused_and_not_truncated(search: Shards) -> None:
+    search.tunables = Tunables(search_result_bytes_max=4 * limits.FIELD_OVERHEAD_BYTES)
     assert keys_of(search("* RETURN 1 n LIMIT 0 3")) == "a b c"
     for line in ("* RETURN 1 n", "* LIMIT 0 1"):
         assert "limit of 1024 bytes" in error_of(search(line))
@@ -207,11 +208,11 @@ def texts(count: int, words: list[bytes]) -> dict[bytes, dict[bytes, bytes]]:
 @pytest.mark.parametrize(
     "query", ["red", "red|blue|fox", "~red ~blue", "red (red|b*)=>{$weight: 3}", "red|blue=>{$weight: 0}", "foxes -red"]
 )
-@pytest.mark.parametrize("surplus_max", [limits.SURPLUS_MAX, 0])
-def test_the_best_documents_do_not_depend_on_the_number_of_shards(query: str, surplus_max: int, monkeypatch) -> None:
-    monkeypatch.setattr(limits, "SURPLUS_MAX", surplus_max)
+@pytest.mark.parametrize("surplus_max", [DEFAULT_TUNABLES.search_surplus_max, 0])
+def test_the_best_documents_do_not_depend_on_the_number_of_shards(query: str, surplus_max: int) -> None:
     hashes = texts(300, b"red blue black fox foxes pad".split())
     one, several = (Shards("t TEXT", hashes, count) for count in (1, 4))
+    several.tunables = Tunables(search_surplus_max=surplus_max)
     for limit in ("0 1", "0 10", "25 10"):
         line = f"'{query}' WITHSCORES LIMIT {limit} DIALECT 2"
         assert several(line).resp2 == one(line).resp2
@@ -242,25 +243,25 @@ def test_a_shard_loads_few_documents_for_a_small_page() -> None:
         assert search.checks > 100
 
 
-@pytest.mark.parametrize(("limit", "value"), [("SURPLUS_MAX", 1), ("RESULT_BYTES_MAX", 1700)])
-def test_too_many_contenders_take_a_second_pass(limit: str, value: int, monkeypatch) -> None:
+@pytest.mark.parametrize("tunables", [Tunables(search_surplus_max=1), Tunables(search_result_bytes_max=1700)])
+def test_too_many_contenders_take_a_second_pass(tunables: Tunables) -> None:
     search, line = skewed(), "red|blue WITHSCORES LIMIT 0 2"
     expected = search(line).resp2
-    monkeypatch.setattr(limits, limit, value)
+    search.tunables = tunables
     assert (search(line).resp2, search.passes) == (expected, 2)
     assert [len(result.hits) for result in search.results] == [2, 2, 2]
 
 
-def test_no_second_pass_is_needed_if_the_omitted_contenders_are_far_behind(monkeypatch) -> None:
+def test_no_second_pass_is_needed_if_the_omitted_contenders_are_far_behind() -> None:
     hashes, line = texts(2000, b"a1 a2 a3 a4 a5 a6 pad".split()), "a1|a2|a3|a4|a5|a6 WITHSCORES LIMIT 0 3"
     one, several = (Shards("t TEXT", hashes, count) for count in (1, 3))
-    monkeypatch.setattr(limits, "SURPLUS_MAX", 100)
+    several.tunables = Tunables(search_surplus_max=100)
     assert (several(line).resp2, several.passes) == (one(line).resp2, 1)
     assert all(result.cutoff is not None for result in several.results)
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_ranking_is_exact_however_the_shards_differ(seed: int, monkeypatch) -> None:
+def test_a_ranking_is_exact_however_the_shards_differ(seed: int) -> None:
     rng, words, hashes = Random(seed), b"a1 a2 a3 a4 pad".split(), {}
     styles = [([rng.uniform(0.5, 1) for _ in words], rng.choice((3, 8, 40))) for _ in range(3)]
     for key in (b"%d" % number for number in range(200)):
@@ -268,7 +269,7 @@ def test_a_ranking_is_exact_however_the_shards_differ(seed: int, monkeypatch) ->
         hashes[key] = {b"t": b" ".join(rng.choices(words, weights, k=rng.randint(1, length_max)))}
     one, several = (Shards("t TEXT", hashes, count) for count in (1, 3))
     for surplus_max, query in product((0, 2, 10), ("a1", "a1|a2", "a1|a2|a3|a4")):
-        monkeypatch.setattr(limits, "SURPLUS_MAX", surplus_max)
+        several.tunables = Tunables(search_surplus_max=surplus_max)
         line = f"{query} WITHSCORES LIMIT 0 {rng.randint(1, 5)}"
         assert several(line).resp2 == one(line).resp2
 
@@ -289,12 +290,12 @@ def test_no_score_grows_by_more_than_the_bound() -> None:
         assert score(evidence, whole) <= score(evidence, part) * growth_max(part, whole)
 
 
-def test_a_ranked_page_that_does_not_fit_is_refused_and_not_truncated(monkeypatch) -> None:
+def test_a_ranked_page_that_does_not_fit_is_refused_and_not_truncated() -> None:
     keys = [key for key in (b"%d" % number for number in range(30)) if crc32(key) % 2 == 0][:5]
     search = Shards(
         "t TEXT", {key: {b"t": b"red " + b"pad " * at, b"blob": bytes(4000)} for at, key in enumerate(keys)}, 2
     )
-    monkeypatch.setattr(limits, "RESULT_BYTES_MAX", 10_000)
+    search.tunables = Tunables(search_result_bytes_max=10_000)
     assert (keys_of(search("red LIMIT 0 2")).encode().split(), search.passes) == (keys[:2], 1)
     assert "limit of 10000 bytes" in error_of(search("red LIMIT 0 4"))
 
