@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,13 +23,6 @@ BAD_BIT = "ERR bit is not an integer or out of range"
 BAD_TYPE = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
 TOO_LONG = "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
 INT_MIN = -(2**63)
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[Any, Any]]] = {

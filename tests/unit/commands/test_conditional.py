@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,13 +16,6 @@ HELLO = "9555e8555c62dcfd"  # the digest of b"hello"
 BAD_DIGEST = "ERR must be exactly 16 hexadecimal characters"
 SYNTAX = "ERR syntax error"
 INT_MAX = 2**63 - 1
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

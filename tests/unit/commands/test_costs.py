@@ -14,13 +14,6 @@ from tests.support.one_shard import OneShard
 LENGTH = 1 << 20
 
 
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    with shard.engine:
-        yield shard
-
-
 def test_queries_of_a_large_bitmap_do_not_load_it_again(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
     shard([b"SET", b"k", b"\x0f" + bytes(LENGTH - 2) + b"\x01"])
     assert shard("GETBIT k 0") == 0

@@ -32,11 +32,9 @@ ONE_EXPIRY = "ERR Only one of EX, PX, EXAT, PXAT or {} arguments can be specifie
 
 
 @pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
+def shard(shard: OneShard) -> OneShard:
     shard("HSET h a 1 b 2 c 3")
-    yield shard
-    shard.engine.close()
+    return shard
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,13 +23,6 @@ NOT_FLOAT = "ERR value is not a valid float"
 NUMKEYS = "ERR numkeys should be greater than 0"
 LIMIT = "ERR LIMIT can't be negative"
 INT_MAX = 2**63 - 1
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def sorted_set(*members: bytes) -> OrderedSet:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,13 +18,6 @@ from tests.support.one_shard import OneShard
 NOT_HLL = "WRONGTYPE Key is not a valid HyperLogLog string value."
 CORRUPTED = "INVALIDOBJ Corrupted HLL object detected"
 ABC = "PFADD k a b c"
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def ask(shard: OneShard, line: str | list[bytes]) -> Any:

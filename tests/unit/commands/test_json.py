@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -27,13 +26,11 @@ NO_PATH, NO_KEY, ARITY = "Path does not exist", "key that doesn't exist", "wrong
 
 
 @pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
+def shard(shard: OneShard) -> OneShard:
     """The key `k` holds `DOCUMENT`, and `text` holds a string."""
-    shard = OneShard(tmp_path)
-    with shard.engine:
-        shard(b"JSON.SET k $ " + TEXT)
-        shard("SET text 1")
-        yield shard
+    shard(b"JSON.SET k $ " + TEXT)
+    shard("SET text 1")
+    return shard
 
 
 def observe(shard: OneShard) -> Observer:

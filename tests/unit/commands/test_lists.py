@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +20,6 @@ RANK_ZERO = (
     "the end of the list"
 )
 NOT_INTEGER = "ERR value is not an integer or out of range"
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

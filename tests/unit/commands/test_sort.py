@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,13 +19,6 @@ NOT_INTEGER = "ERR value is not an integer or out of range"
 NOT_NUMBERS = "ERR One or more scores can't be converted into double"
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 NUMBERS = "RPUSH l 10 9 1 -2.5 0x10 1e1"
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

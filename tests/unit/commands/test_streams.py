@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,13 +29,6 @@ THREE_READ = [
     *[(f"XADD s {number} f 1", b"%d-0" % number) for number in (1, 2, 3, 4)], ("XGROUP CREATE s g 0", OK),
     ("XREADGROUP GROUP g a COUNT 3 STREAMS s >", read("1-0", "2-0", "3-0")),
 ]  # fmt: skip
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {

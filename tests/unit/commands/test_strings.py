@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,13 +18,6 @@ NOT_FLOAT = "ERR value is not a valid float"
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 OVERFLOW = "ERR increment or decrement would overflow"
 INT_MAX, INT_MIN = 2**63 - 1, -(2**63)
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def check(shard: OneShard, script: list[tuple[str, Any]]) -> None:

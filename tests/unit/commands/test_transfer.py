@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -33,13 +31,6 @@ NOT_LFU = (
     "between policies at runtime LRU and LFU data will take some time to adjust."
 )
 PAYLOAD = dump(STRING, b"value")
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def restore(key: str, ttl: str, *options: str, payload: bytes = PAYLOAD) -> list[bytes]:

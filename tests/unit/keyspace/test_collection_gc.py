@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from respkv.keyspace.collections.orphans import PAGES_MAX, Orphans, remove_orphans
@@ -12,13 +9,6 @@ from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PAGES_BUCKET
 from tests.support.engines import compact
 from tests.support.one_shard import OneShard
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def parts(shard: OneShard) -> int:

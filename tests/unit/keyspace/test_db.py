@@ -23,13 +23,6 @@ from tests.support.one_shard import NOW_MS, OneShard
 T = TypeVar("T")
 
 
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
-
-
 def run(shard: OneShard) -> Digest:
     return result(digest(shard.db))
 

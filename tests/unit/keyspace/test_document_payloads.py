@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator
-from pathlib import Path
 from random import Random
 from unittest.mock import Mock
 
@@ -34,13 +32,6 @@ from tests.support.module_values import (
 from tests.support.one_shard import OneShard
 
 OTHER_MODULE = module_payload(3, string_field(b"1"), REJSON_ID + (1 << 10))
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def restore(shard: OneShard, payload: bytes) -> object:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -44,13 +43,6 @@ def fill(shard: OneShard, numbers: range, prefix: bytes) -> None:
     for number in numbers:
         batch.put(b"%b%d" % (prefix, number), b"v", expire_ms=(1 << 50) + number)
     engine.commit(batch, engine.applied + 1, engine.applied_term, engine.clock_ms)
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    with shard.engine:
-        yield shard
 
 
 @pytest.mark.parametrize("prefix", [b"key:", b"{tag}:"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -26,14 +25,12 @@ SLOT = slot_of(KEYS[0])
 
 
 @pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
+def shard(shard: OneShard) -> OneShard:
     """The first key expires after one second, and the others after a day."""
-    shard = OneShard(tmp_path)
-    with shard.engine:
-        with shard.batch():
-            for key in KEYS:
-                shard.db.set_string(key, b"v", NOW_MS + (1000 if key == KEYS[0] else 86_400_000))
-        yield shard
+    with shard.batch():
+        for key in KEYS:
+            shard.db.set_string(key, b"v", NOW_MS + (1000 if key == KEYS[0] else 86_400_000))
+    return shard
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-lru"])

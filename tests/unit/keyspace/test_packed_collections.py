@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from respkv.keyspace.collections import page_cache
@@ -12,13 +9,6 @@ from respkv.keyspace.collections.sets import SetValue
 from tests.support.one_shard import OneShard
 
 FIELDS = " ".join(f"field{number} {number}" for number in range(20))
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def create_others(shard: OneShard) -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import gc
 import random
 import sys
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -20,13 +18,6 @@ from respkv.keyspace.values import ChangeInFlight
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, divide_memory
 from respkv.storage.record import Record
 from tests.support.one_shard import OneShard
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def fill(shard: OneShard, count: int, fields: int = 10) -> None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
 from respkv.keyspace.collections.streams import StreamValue
@@ -14,15 +11,13 @@ NAMES = [b"", b"plain", b"\xff" * 17, b"\xff" * 17 + b"\0", b"\xff" * 100]
 
 
 @pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
+def shard(shard: OneShard) -> OneShard:
     """A shard with a stream whose two groups both have consumers with all of `NAMES`."""
-    shard = OneShard(tmp_path)
     for group in (b"first", b"second"):
         shard([b"XGROUP", b"CREATE", b"stream", group, b"$", b"MKSTREAM"])
         for name in NAMES:
             assert shard([b"XGROUP", b"CREATECONSUMER", b"stream", group, name]) == 1
-    yield shard
-    shard.engine.close()
+    return shard
 
 
 def stream_of(shard: OneShard) -> StreamValue:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,12 +19,10 @@ from tests.support.one_shard import OneShard
 
 
 @pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
+def shard(shard: OneShard) -> OneShard:
     """Has the index `index`, with the alias `alias`."""
-    shard = OneShard(tmp_path)
     assert shard("FT.CREATE index PREFIX 1 doc: SCHEMA tag TAG n NUMERIC") == shard("FT.ALIASADD alias index") == OK
-    yield shard
-    shard.engine.close()
+    return shard
 
 
 def run_in(shard: OneShard, database: int, line: str) -> object:

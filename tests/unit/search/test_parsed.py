@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -14,8 +13,7 @@ from tests.support.one_shard import OneShard
 
 
 @pytest.fixture
-def shard(tmp_path: Path) -> OneShard:
-    shard = OneShard(tmp_path)
+def shard(shard: OneShard) -> OneShard:
     assert shard("FT.CREATE docs ON JSON SCHEMA $.color AS color TAG $.sizes[*] AS size NUMERIC") == OK
     return shard
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import product
-from pathlib import Path
 from random import Random
 from typing import Any
 from zlib import crc32
@@ -34,13 +32,6 @@ ORIGIN = [b"PARAMS", b"2", b"v", vector(0), b"DIALECT", b"2"]
 @pytest.fixture(params=[1, 3])
 def search(request) -> Shards:
     return Shards(SCHEMA, HASHES, request.param)
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def error_of(reply: Any) -> str:

@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,13 +12,6 @@ from tests.support.one_shard import OneShard
 
 Aggregate = Callable[[str], Any]
 FRUITS = [("apple", "Red", "10"), ("banana", "yellow", "3"), ("cherry", "Red", "8"), ("plum", "Red", "3")]
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 @pytest.fixture

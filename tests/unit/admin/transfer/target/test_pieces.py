@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -17,13 +15,6 @@ from respkv.reply import RespError
 from tests.support.one_shard import NOW_MS, OneShard
 
 WORDS = [b"%d " % number + Random(number).randbytes(100) for number in range(6000)]
-
-
-@pytest.fixture
-def shard(tmp_path: Path) -> Iterator[OneShard]:
-    shard = OneShard(tmp_path)
-    yield shard
-    shard.engine.close()
 
 
 def as_sent(command: Any) -> list[bytes]:
