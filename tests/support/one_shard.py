@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -68,6 +68,12 @@ class OneShard:
                 return spec.fn(self.db, args, self.context)
         except RespError as error:
             return error
+
+    def check(self, script: Iterable[tuple[Any, Any]]) -> None:
+        """Runs each command and compares its reply with the expected one, where a str is the text of an error."""
+        for line, expected in script:
+            reply = self(line)
+            assert (reply.text if isinstance(reply, RespError) else reply) == expected, (line, reply, expected)
 
     def batch(self) -> AbstractContextManager[None]:
         return writing(self.db, self.indexes)

@@ -13,11 +13,9 @@ from respkv.commands.core.context import Context
 from respkv.commands.strings.bits import _CHUNK_BYTES, popcount
 from respkv.commands.strings.lcs import Match, length, matches
 from respkv.reply import OK, RespError
+from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 
-SYNTAX = "ERR syntax error"
-NOT_INTEGER = "ERR value is not an integer or out of range"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 BAD_OFFSET = "ERR bit offset is not an integer or out of range"
 BAD_BIT = "ERR bit is not an integer or out of range"
 BAD_TYPE = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
@@ -106,9 +104,7 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
 @pytest.mark.parametrize("title", SCRIPTS)
 def test_bitmap_and_substring_commands(shard: OneShard, title: str) -> None:
     shard.put_other_type(b"other")
-    for line, expected in SCRIPTS[title]:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
+    shard.check(SCRIPTS[title])
 
 
 def test_strings_of_several_chunks(shard: OneShard) -> None:

@@ -9,12 +9,12 @@ import pytest
 from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import resolve
 from respkv.keyspace.events import GENERIC, STRING, Observer
-from respkv.reply import OK, Decimal, RespError
+from respkv.reply import OK, Decimal
+from tests.support.error_texts import SYNTAX
 from tests.support.one_shard import NOW_MS, OneShard
 
 HELLO = "9555e8555c62dcfd"  # the digest of b"hello"
 BAD_DIGEST = "ERR must be exactly 16 hexadecimal characters"
-SYNTAX = "ERR syntax error"
 INT_MAX = 2**63 - 1
 
 
@@ -89,9 +89,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_replies(shard: OneShard, name: str) -> None:
-    for line, expected in SCRIPTS[name]:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
+    shard.check(SCRIPTS[name])
 
 
 def test_other_types_are_rejected(shard: OneShard) -> None:

@@ -13,15 +13,14 @@ from respkv.keyspace import events
 from respkv.keyspace.events import Observer
 from respkv.keyspace.system import TIMERS_BUCKET
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import OK, RespError
+from respkv.reply import OK
 from respkv.shard.protocol.operations import EXPIRE_OP
 from respkv.shard.protocol.runs import Ops
+from tests.support.error_texts import NOT_INTEGER, WRONG_TYPE
 from tests.support.one_leader import Leader, leading
 from tests.support.one_shard import NOW_MS, OneShard
 
 SECOND = NOW_MS // 1000
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-NOT_INTEGER = "ERR value is not an integer or out of range"
 NEGATIVE = "ERR invalid expire time, must be >= 0"
 NO_FIELDS = "ERR missing FIELDS argument"
 MISPLACED = "ERR Mandatory argument FIELDS is missing or not at the right position"
@@ -121,9 +120,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 @pytest.mark.parametrize("title", SCRIPTS)
 def test_replies(shard: OneShard, title: str) -> None:
     shard.put_other_type(b"other")
-    for line, expected in SCRIPTS[title]:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
+    shard.check(SCRIPTS[title])
 
 
 @pytest.mark.parametrize(

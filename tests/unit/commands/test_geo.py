@@ -17,12 +17,10 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.events import Observer
 from respkv.reply import Decimal, NullArray, RespError
 from respkv.tunables import Tunables
+from tests.support.error_texts import NOT_FLOAT, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 
-SYNTAX = "ERR syntax error"
-NOT_FLOAT = "ERR value is not a valid float"
 NO_UNIT = "ERR unsupported unit provided. please use M, KM, FT, MI"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 NO_MEMBER = "ERR could not decode requested zset member"
 CITIES = ("GEOADD k 13.361389 38.115556 Palermo 15.087269 37.502669 Catania", 2)
 PALERMO = [Decimal(b"13.36138933897018433"), Decimal(b"38.11555639549629859")]

@@ -11,15 +11,10 @@ from respkv.commands.core.members import REPEATED_MAX
 from respkv.keyspace import events
 from respkv.keyspace.events import Observer
 from respkv.reply import OK, OrderedSet, Pairs, RespError
+from tests.support.error_texts import NOT_FLOAT, NOT_INTEGER, NOT_POSITIVE, OVERFLOW, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 
-SYNTAX = "ERR syntax error"
-NOT_INTEGER = "ERR value is not an integer or out of range"
-NOT_POSITIVE = "ERR value is out of range, must be positive"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-OVERFLOW = "ERR increment or decrement would overflow"
 ARITY = "ERR wrong number of arguments for 'hset' command"
-NOT_FLOAT = "ERR value is not a valid float"
 NUMKEYS = "ERR numkeys should be greater than 0"
 LIMIT = "ERR LIMIT can't be negative"
 INT_MAX = 2**63 - 1

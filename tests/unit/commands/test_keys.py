@@ -12,13 +12,11 @@ from respkv.commands.keys.keys import expire_keys
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import OK, RespError, Simple
+from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import NOW_MS, OneShard
 
 SECOND = NOW_MS // 1000
-SYNTAX = "ERR syntax error"
 CURSOR = "ERR invalid cursor"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-NOT_INTEGER = "ERR value is not an integer or out of range"
 INT_MAX = 2**63 - 1
 
 

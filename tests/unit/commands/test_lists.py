@@ -9,17 +9,15 @@ from typing import Any
 import pytest
 
 from respkv.keyspace.events import GENERIC, LIST, Observer
-from respkv.reply import NULL_ARRAY, OK, RespError
+from respkv.reply import NULL_ARRAY, OK
 from respkv.tunables import Tunables
+from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 
-SYNTAX = "ERR syntax error"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 RANK_ZERO = (
     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from "
     "the end of the list"
 )
-NOT_INTEGER = "ERR value is not an integer or out of range"
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {
@@ -108,9 +106,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 
 @pytest.mark.parametrize("title", SCRIPTS)
 def test_list_commands(shard: OneShard, title: str) -> None:
-    for line, expected in SCRIPTS[title]:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
+    shard.check(SCRIPTS[title])
 
 
 @pytest.mark.parametrize(

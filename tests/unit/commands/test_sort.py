@@ -11,13 +11,11 @@ from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.events import GENERIC, LIST, Observer
 from respkv.keyspace.system import USERS, SystemRecord, system_key
 from respkv.keyspace.values import ReadNeedsLog
-from respkv.reply import OK, RespError
+from respkv.reply import OK
+from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 
-SYNTAX = "ERR syntax error"
-NOT_INTEGER = "ERR value is not an integer or out of range"
 NOT_NUMBERS = "ERR One or more scores can't be converted into double"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 NUMBERS = "RPUSH l 10 9 1 -2.5 0x10 1e1"
 
 
@@ -76,9 +74,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 
 @pytest.mark.parametrize("title", SCRIPTS)
 def test_sort(shard: OneShard, title: str) -> None:
-    for line, expected in SCRIPTS[title]:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
+    shard.check(SCRIPTS[title])
 
 
 @pytest.mark.parametrize(

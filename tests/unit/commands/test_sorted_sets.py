@@ -14,15 +14,11 @@ from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.events import Observer
 from respkv.reply import NullArray, Pairs, RespError
 from respkv.tunables import Tunables
+from tests.support.error_texts import NOT_FLOAT, NOT_INTEGER, NOT_POSITIVE, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
 
-SYNTAX = "ERR syntax error"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-NOT_FLOAT = "ERR value is not a valid float"
-NOT_INTEGER = "ERR value is not an integer or out of range"
 NOT_RANGE = "ERR min or max is not a float"
 NOT_NAMES = "ERR min or max not valid string range item"
-NOT_POSITIVE = "ERR value is out of range, must be positive"
 NO_LIMIT = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
 INCOMPATIBLE = "ERR GT, LT, and/or NX options at the same time are not compatible"
 SINGLE = "ERR INCR option supports a single increment-element pair"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from respkv.keyspace.events import STREAM, Observer
-from respkv.reply import NULL_ARRAY, OK, PairMap, RespError
+from respkv.reply import NULL_ARRAY, OK, PairMap
 from tests.support.one_shard import NOW_MS, OneShard
 
 READ = "XREADGROUP GROUP g a STREAMS s >"
@@ -109,9 +109,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_replies(shard: OneShard, name: str) -> None:
-    for line, expected in SCRIPTS[name]:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
+    shard.check(SCRIPTS[name])
 
 
 def test_idle_times_of_pending_entries(shard: OneShard) -> None:

@@ -9,22 +9,11 @@ import pytest
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import resolve
 from respkv.reply import OK, RespError
+from tests.support.error_texts import NOT_FLOAT, NOT_INTEGER, OVERFLOW, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import NOW_MS, OneShard
 
 SECOND = NOW_MS // 1000
-SYNTAX = "ERR syntax error"
-NOT_INTEGER = "ERR value is not an integer or out of range"
-NOT_FLOAT = "ERR value is not a valid float"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
-OVERFLOW = "ERR increment or decrement would overflow"
 INT_MAX, INT_MIN = 2**63 - 1, -(2**63)
-
-
-def check(shard: OneShard, script: list[tuple[str, Any]]) -> None:
-    """Runs commands and compares replies; a str is the text of an error."""
-    for line, expected in script:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
 
 
 SCRIPTS: dict[str, list[tuple[str, Any]]] = {
@@ -137,7 +126,7 @@ SCRIPTS: dict[str, list[tuple[str, Any]]] = {
 @pytest.mark.parametrize("title", SCRIPTS)
 def test_string_commands(shard: OneShard, title: str) -> None:
     shard.put_other_type(b"other")
-    check(shard, SCRIPTS[title])
+    shard.check(SCRIPTS[title])
 
 
 @pytest.mark.parametrize(

@@ -17,11 +17,9 @@ from respkv.keyspace.rdb import dump
 from respkv.keyspace.values import LIST, STRING
 from respkv.reply import OK, RespError, Simple
 from respkv.storage.record import encode_puts
+from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import NOW_MS, OneShard
 
-SYNTAX = "ERR syntax error"
-NOT_INTEGER = "ERR value is not an integer or out of range"
-WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 SAME = "ERR source and destination objects are the same"
 BUSY = "BUSYKEY Target key name already exists."
 CHECKSUM = "ERR DUMP payload version or checksum are wrong"
@@ -102,9 +100,7 @@ SCRIPTS: dict[str, list[tuple[Any, Any]]] = {
 @pytest.mark.parametrize("title", SCRIPTS)
 def test_rename_copy_and_restore(shard: OneShard, title: str) -> None:
     shard.put_other_type(b"other")
-    for line, expected in SCRIPTS[title]:
-        reply = shard(line)
-        assert (reply.text if isinstance(reply, RespError) else reply) == expected, line
+    shard.check(SCRIPTS[title])
 
 
 def test_renamed_and_copied_keys_keep_their_expiry(shard: OneShard) -> None:
