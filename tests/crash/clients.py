@@ -38,7 +38,7 @@ Command = tuple[bytes, ...]
 
 
 class Connection(threading.Thread):
-    """Base class of `Client` and `KeyspaceChecker`: sends commands until `stop`, and reconnects after failures."""
+    """Base class of the clients of real nodes: sends commands until `stop`, and reconnects after failures."""
 
     def __init__(self, node: NodeProcess, name: str, *, cluster_view: bool = False) -> None:
         super().__init__(name=name, daemon=True)

@@ -8,89 +8,33 @@ finds commands in flight.
 from __future__ import annotations
 
 import itertools
-import socket
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-import hiredis
+from tests.crash.clients import Connection
+from tests.support.cluster import REPLY_S, START_S, NodeProcess, TestCluster, wait_until
+from tests.support.write_log import WriteLog
 
-from tests.support.cluster import POLL_S, START_S, NodeProcess, TestCluster, wait_until
-from tests.support.write_log import Command, WriteLog
-
-REPLY_S = 30.0
 THINK_S = 0.1  # the mean pause between pipelines
-BURST_ACKS = 60  # how far a burst continues after a wait for progress
+BURST_REPLIES = 50  # how much longer a burst continues than that of other clients, because pipelines are long
 
 _numbers = itertools.count(1)  # gives each writer a unique name, and so unique keys
 
 
-class Writer(WriteLog, threading.Thread):
+class Writer(Connection, WriteLog):
     """A client of `node`. `fault` records any invariant violation."""
 
     def __init__(self, node: NodeProcess, name: str) -> None:
-        threading.Thread.__init__(self, daemon=True)
+        Connection.__init__(self, node, name)
         WriteLog.__init__(self, name)
-        self.node = node
-        self.fault: str | None = None
-        self._stop_asked = threading.Event()
-        self._socket: socket.socket | None = None
-        self._reader = hiredis.Reader()
-        self._burst_until = BURST_ACKS
+        self.think_s = THINK_S
 
-    def run(self) -> None:
-        try:
-            while not self._stop_asked.is_set():
-                if self._socket is None:
-                    self._connect()
-                else:
-                    self._exchange(self.next_pipeline())
-                    if self.acks >= self._burst_until:
-                        self._stop_asked.wait(self._random.uniform(0, 2 * THINK_S))
-        except Exception as error:  # noqa: BLE001 - reported by `check`
-            self.fault = f"{type(error).__name__}: {error}"
-        finally:
-            if self._socket is not None:
-                self._socket.close()
+    def step(self) -> None:
+        commands = self.next_pipeline()
+        self.record(commands, [reply for _, reply in self.exchange(commands)])
 
-    def stop(self) -> None:
-        self._stop_asked.set()
-        self.join(REPLY_S + 5)
-        assert not self.is_alive(), f"{self.name} hangs"
-
-    def burst(self, acks: int) -> int:
-        """Writes without pauses for at least `acks` more acknowledgements. Returns the count after those."""
-        target = self.acks + acks
-        self._burst_until = target + BURST_ACKS
-        return target
-
-    # -- internals
-
-    def _connect(self) -> None:
-        try:
-            self._socket = self.node.connect(REPLY_S)
-            self._reader = hiredis.Reader()
-        except OSError:
-            self._stop_asked.wait(POLL_S)
-
-    def _exchange(self, commands: Sequence[Command]) -> None:
-        assert self._socket is not None
-        replies = []
-        try:
-            self._socket.sendall(b"".join(map(hiredis.pack_command, commands)))
-            while len(replies) < len(commands):
-                if (reply := self._reader.gets()) is not False:
-                    replies.append(reply)
-                elif data := self._socket.recv(65536):
-                    self._reader.feed(data)
-                else:
-                    raise ConnectionResetError
-        except OSError as error:
-            if isinstance(error, TimeoutError):
-                self.errors.append("no reply")
-            self._socket.close()
-            self._socket = None
-        self.record(commands, replies)
+    def burst(self, replies: int) -> None:
+        super().burst(replies + BURST_REPLIES)
 
 
 @contextmanager
@@ -98,6 +42,7 @@ def writing(nodes: Sequence[NodeProcess], per_node: int = 2) -> Iterator[list[Wr
     """Runs writers on each of `nodes` during the block. Each has been acknowledged at least once on entry."""
     writers = [Writer(node, f"{node.name}.{next(_numbers)}") for node in nodes for _ in range(per_node)]
     for writer in writers:
+        writer.burst(0)
         writer.start()
     try:
         wait_until(lambda: all(writer.acks for writer in writers), "every writer is acknowledged")
@@ -106,11 +51,16 @@ def writing(nodes: Sequence[NodeProcess], per_node: int = 2) -> Iterator[list[Wr
     finally:
         for writer in writers:
             writer.stop()
+        for writer in writers:
+            writer.join(REPLY_S + 5)
+            assert not writer.is_alive(), f"{writer.name} hangs"
 
 
 def wait_for_progress(writers: Sequence[Writer], acks: int = 30, timeout_s: float = START_S) -> None:
     """Waits until each of `writers` has had `acks` more acknowledgements."""
-    targets = [writer.burst(acks) for writer in writers]
+    targets = [writer.acks + acks for writer in writers]
+    for writer in writers:
+        writer.burst(acks)
     wait_until(
         lambda: all(writer.acks >= count or writer.fault for writer, count in zip(writers, targets, strict=True)),
         "the writers make progress",

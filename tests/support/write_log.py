@@ -33,7 +33,7 @@ class WriteLog:
         self.increments: Counter[bytes] = Counter()
         self.increments_unknown: Counter[bytes] = Counter()
         self.errors: list[str] = []
-        self.reconnects = 0
+        self.reconnects = 0  # counted by the client
         self.acks = 0
         self._counted: dict[bytes, int] = {}
         self._random = random.Random(name)
@@ -65,7 +65,6 @@ class WriteLog:
             self._note(command, reply)
         for command in commands[len(replies) :]:
             self._note_unknown(command)
-        self.reconnects += len(replies) < len(commands)
 
     def _note(self, command: Command, reply: Any) -> None:
         if isinstance(reply, hiredis.ReplyError):

@@ -33,7 +33,7 @@ class Client:
     def __init__(self, sim: Sim, node: str, name: str) -> None:
         self.node = node
         self.name = name
-        self.acks = 0
+        self.acks = self.reconnects = 0
         self.cluster_view = False
         self.is_stopping = False
         self.random = random.Random(name)
@@ -100,6 +100,7 @@ class Client:
                 self._later(seconds, self._poll, count, replies, waited_s + seconds)
                 return
             self.disconnect()
+            self.reconnects += 1
         self._continue(replies)
 
 
