@@ -1,4 +1,4 @@
-"""Shared test configuration: Hypothesis profiles, markers, the failure list, and isolation from the environment."""
+"""Shared test configuration: Hypothesis profiles, markers, garbage collection, the failure list and isolation."""
 
 from __future__ import annotations
 
@@ -24,13 +24,39 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 
 QUICK_SUITES = ("unit", "contract", "scenarios", "integration")
+IN_PROCESS_SUITES = ("unit", "contract", "scenarios")
+DEFAULT_GC_THRESHOLD = gc.get_threshold()
+LARGE_GC_THRESHOLD = (500_000, *DEFAULT_GC_THRESHOLD[1:])
+
+
+def _suite_of(item: pytest.Item) -> str:
+    return item.path.parts[len(Path(__file__).parent.parts)]
+
+
+def pytest_sessionstart() -> None:
+    gc.set_threshold(*LARGE_GC_THRESHOLD)
+
+
+def pytest_collection_finish() -> None:
+    """Exempts all modules and tests from garbage collection. Scanning them takes about a second each time."""
+    gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Frees the previous test's garbage, so that most tests need no garbage collection of their own.
+
+    Tests of real processes keep the default threshold, because their garbage may hold connections.
+    """
+    gc.collect(1)
+    gc.set_threshold(*LARGE_GC_THRESHOLD if _suite_of(item) in IN_PROCESS_SUITES else DEFAULT_GC_THRESHOLD)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Marks all tests outside `QUICK_SUITES` as slow."""
     for item in items:
-        if item.path.relative_to(Path(__file__).parent).parts[0] not in QUICK_SUITES:
+        if _suite_of(item) not in QUICK_SUITES:
             item.add_marker(pytest.mark.slow)
 
 
@@ -81,15 +107,6 @@ def _restore_logging() -> Iterator[None]:
             if name.startswith("respkv.") and isinstance(logger := vars(module).get("log"), BoundLoggerLazyProxy):
                 vars(logger).pop("bind", None)  # the cached logger
     structlog.reset_defaults()
-
-
-@pytest.fixture(autouse=True)
-def _restore_garbage_collector() -> Iterator[None]:
-    """Undoes the tuning of the garbage collector by a node that ran in the test's process."""
-    threshold = gc.get_threshold()
-    yield
-    gc.set_threshold(*threshold)
-    gc.unfreeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
