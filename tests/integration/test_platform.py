@@ -13,6 +13,7 @@ import pytest
 
 import respkv
 from respkv.system import platform
+from tests.support.source import modules
 
 LINUX_ONLY = {
     "time": ["CLOCK_BOOTTIME"],
@@ -61,9 +62,9 @@ def test_only_the_platform_module_uses_linux_calls() -> None:
     names = {name for names in LINUX_ONLY.values() for name in names} | DIFFERENT_ON_MACOS
     found = [
         f"{file}:{node.lineno}"
-        for file in Path(respkv.__file__).parent.rglob("*.py")
+        for file, module in modules("|".join([*names, "/proc"])).items()
         if file != Path(platform.__file__)
-        for node in ast.walk(ast.parse(file.read_text()))
+        for node in ast.walk(module)
         if (isinstance(node, ast.Attribute) and node.attr in names)
         or (isinstance(node, ast.alias) and node.name in names)
         or (isinstance(node, ast.Constant) and str(node.value).startswith("/proc"))

@@ -1,4 +1,4 @@
-"""Finds log events in respkv's source code."""
+"""Parses respkv's source code, and finds the log events in it."""
 
 from __future__ import annotations
 
@@ -23,15 +23,26 @@ class LogEvent(NamedTuple):
     name: str
 
 
-@cache
-def modules() -> dict[Path, ast.Module]:
-    """Returns the syntax tree of every file of the package."""
-    return {file: ast.parse(file.read_bytes()) for file in Path(respkv.__file__).parent.rglob("*.py")}
+_parse = cache(ast.parse)
+
+
+def modules(pattern: str = "") -> dict[Path, ast.Module]:
+    """Returns the syntax tree of each file of the package in which the regular expression `pattern` occurs."""
+    texts = {file: file.read_text() for file in sorted(Path(respkv.__file__).parent.rglob("*.py"))}
+    return {file: _parse(text) for file, text in texts.items() if re.search(pattern, text)}
+
+
+def statements(node):
+    """Yields the statements below `node`. That is much faster than `ast.walk`, which visits every expression too."""
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
 
 
 def log_events() -> Iterator[LogEvent]:
     """Yields every log call in respkv; a conditional name yields both of its values."""
-    for file, module in modules().items():
+    for file, module in modules(rf"\.({'|'.join(LEVELS)})\(").items():
         for node in ast.walk(module):
             match node:
                 case ast.Call(func=ast.Attribute(value=logger, attr=level), args=args) if level in LEVELS:

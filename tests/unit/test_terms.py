@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 
 from tests.docs.text import ROOT
+from tests.support.source import modules, statements
 
 ITALICS = re.compile(r"(?<![\w*])\*([A-Za-z][\w\s'-]*\w)\*(?![\w*])")
 
@@ -18,16 +19,16 @@ def glossary_terms():
         yield from ITALICS.findall(row)
 
 
-def docstring_terms(path):
-    for node in ast.walk(ast.parse(path.read_text())):
+def docstring_terms(module):
+    for node in statements(module):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
             yield from ITALICS.findall(re.sub(r"`[^`]*`", "", node.value.value))
 
 
 def test_no_term_is_defined_twice():
     definitions = [(term, "the glossary") for term in glossary_terms()]
-    for path in sorted((ROOT / "respkv").rglob("*.py")):
-        definitions += [(term, str(path.relative_to(ROOT))) for term in docstring_terms(path)]
+    for path, module in modules().items():
+        definitions += [(term, str(path.relative_to(ROOT))) for term in docstring_terms(module)]
     places = defaultdict(list)
     for term, place in definitions:
         places[" ".join(term.lower().split()).removesuffix("s")].append(place)

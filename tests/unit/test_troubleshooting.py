@@ -52,7 +52,7 @@ def literals(node: ast.AST) -> Iterator[str]:
 
 def error_prefixes() -> Iterator[str]:
     """Yields the first word of every error reply whose text starts with a literal."""
-    for module in modules().values():
+    for module in modules(r"RespError\(").values():
         for node in ast.walk(module):
             match node:
                 case ast.Call(func=ast.Name("RespError"), args=[ast.Constant() | ast.JoinedStr() as text, *_]):

@@ -9,20 +9,12 @@ from pathlib import Path
 import pytest
 
 import respkv
-from tests.support.source import modules
+from tests.support.source import modules, statements
 
 ROOT = Path(respkv.__file__).parent
 EXCEPTIONS = {
     ("raft/pysyncobj_adapter.py", "library.createJournal"): "PySyncObj has no parameter for a journal",
 }
-
-
-def statements(node):
-    """Yields the statements below `node`. That is much faster than `ast.walk`, which visits every expression too."""
-    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
-        for child in getattr(node, field, ()):
-            yield child
-            yield from statements(child)
 
 
 def assignments(node):
