@@ -131,13 +131,12 @@ def test_the_syntax_of_a_command_parses_and_agrees_with_its_arity(spec: Spec) ->
     assert (least == most) == (spec.arity > 0) or spec.name in TAKE_MORE
 
 
-@pytest.mark.parametrize("spec", SPECS, ids=lambda spec: spec.name)
-def test_key_specs_of_arguments_are_those_of_the_command(spec: Spec) -> None:
+def test_key_specs_of_arguments_are_those_of_the_command() -> None:
     def used(arguments: Sequence[Argument]) -> set[int]:
         inside = {number for argument in arguments for number in used(argument.arguments)}
         return inside | {argument.key_spec for argument in arguments if argument.key_spec is not None}
 
-    assert used(parse(spec.syntax)) <= set(range(len(spec.key_specs)))
+    assert [spec.name for spec in SPECS if used(parse(spec.syntax)) - set(range(len(spec.key_specs)))] == []
 
 
 def test_docs_list_argument_fields_in_the_order_of_redis() -> None:

@@ -187,13 +187,13 @@ def outcome(change: Any) -> str:
 def test_config_set_validates_like_startup() -> None:
     live = {name: option for name, option in options().items() if option.live}
     assert len(live) > 30
-    differ = []
+    defaults, differ = load(environ={}), []
     for name in live:
         for value in VALUES:
             if name == "client-output-buffer-limit" and " " not in value:
                 continue  # a single size is accepted only at startup
             at_start = outcome(lambda name=name, value=value: load(environ={}, flags={name: value}))
-            later = outcome(lambda name=name, value=value: Live(load(environ={})).set({name: value}))
+            later = outcome(lambda name=name, value=value: Live(defaults).set({name: value}))
             if at_start != later:
                 differ.append((name, value, at_start, later))
     assert differ == []

@@ -23,7 +23,7 @@ from tests.unit.node.support import files, set_version
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     Journal.open(tmp_path / "journal", [0], segment_bytes=4096, clock=stopped_clock()).close()
-    with Bitcask(tmp_path / "shard-0") as cask:
+    with Bitcask(tmp_path / "shard-0", segment_bytes=4096) as cask:
         cask.put(b"key", b"value")
     return tmp_path
 
