@@ -9,6 +9,7 @@ import pytest
 
 from respkv.server.dispatch.general import GeneralRoute
 from tests.sim.cluster import Sim
+from tests.support.seeds import seeds
 
 BATCHED, GENERAL = 10_000_000, 999  # a slow log threshold below one millisecond forces the general route
 KEYS = ("app:a", "app:b", "app:{t}1", "app:{t}2", "app:", "ap", "log:a", "log:b", "other", "\0low")
@@ -97,7 +98,7 @@ def observe(pipelines, slower_than_us, nodes, shards, cluster_view):
 @pytest.mark.parametrize(
     ("nodes", "shards", "cluster_view"), [(1, 1, False), (1, 3, False), (3, 3, False), (1, 1, True), (3, 3, True)]
 )
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=4))
 def test_both_routes_agree_on_random_users_and_commands(seed, nodes, shards, cluster_view):
     pipelines = conversation(random.Random(f"{seed} {nodes} {shards}"))
     batched, general = (observe(pipelines, threshold, nodes, shards, cluster_view) for threshold in (BATCHED, GENERAL))

@@ -25,6 +25,7 @@ from tests.scenarios.shard.support import (
 )
 from tests.sim.cluster import Sim
 from tests.sim.executions import make_next_execution_endless
+from tests.support.seeds import seeds
 
 CHARACTERS = digits + ascii_letters
 MIB = 1 << 20
@@ -92,7 +93,7 @@ def test_a_batch_forwarded_to_a_leader_that_steps_down_before_it_proposes_is_app
     assert_converged(sim, b"x")
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=5))
 def test_batches_keep_their_order_across_a_leader_change(seed):
     with Sim(seed=seed) as sim:
         clients = []

@@ -12,6 +12,7 @@ import respkv.server.commands  # noqa: F401 - declares the server commands
 from respkv.acl.selector import Selector
 from respkv.acl.user import User
 from respkv.commands.core.table import COMMANDS, spec_keys
+from tests.support.seeds import seeds
 
 SPECS = list(dict.fromkeys(each for spec in COMMANDS.values() for each in (spec, *(spec.subcommands or {}).values())))
 KEY_RULES = ("~a:*", "%R~a:*", "%W~a:*", "~b:*", "%R~*", "~a:?", "~a\\*", "~[ab]:*", "~a:1", "~*:1")
@@ -19,7 +20,7 @@ OTHER_RULES = ("-@write", "-@read", "-set +set|a:1", "db=0", "db=1,2", "(~b:* +@
 WORDS = (b"", *b"a:1 a:1 a:22 a: a* b:1 c 0 1 2 GET DB STORE IFEQ SET STREAMS KEYS".split())
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(quick=2, total=8))
 def test_a_user_allows_exactly_what_one_of_its_selectors_allows(seed):
     rng = random.Random(seed)
     for _ in range(6):

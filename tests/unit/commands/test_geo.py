@@ -19,6 +19,7 @@ from respkv.reply import Decimal, NullArray, RespError
 from respkv.tunables import Tunables
 from tests.support.error_texts import NOT_FLOAT, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
+from tests.support.seeds import seeds
 
 NO_UNIT = "ERR unsupported unit provided. please use M, KM, FT, MI"
 NO_MEMBER = "ERR could not decode requested zset member"
@@ -125,7 +126,7 @@ def test_a_point_is_stored_with_less_than_a_metre_of_error() -> None:
         assert geohash.distance(point, geohash.point_of(geohash.score_of(point))) < 1
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=5))
 def test_nine_cells_cover_the_area_of_a_search(seed: int) -> None:
     """The cells also cover areas that cross a pole or the 180th meridian."""
     rng = random.Random(seed)

@@ -13,6 +13,7 @@ from respkv.reply import NULL_ARRAY, OK
 from respkv.tunables import Tunables
 from tests.support.error_texts import NOT_INTEGER, SYNTAX, WRONG_TYPE
 from tests.support.one_shard import OneShard
+from tests.support.seeds import seeds
 
 RANK_ZERO = (
     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from "
@@ -128,7 +129,7 @@ def test_events_are_those_of_redis(shard: OneShard, line: str, events: str) -> N
     assert " ".join(name.decode() for _, name, _ in observer.events) == events
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=4))
 def test_lists_of_many_pages_behave_like_small_ones(tmp_path: Path, seed: int) -> None:
     """Runs the same commands on a single-page list and a multi-page list."""
     rng = random.Random(seed)

@@ -17,6 +17,7 @@ from respkv.keyspace.suspension import ReadTooSlow
 from respkv.reply import RespError
 from respkv.tunables import Tunables
 from tests.support.one_leader import Leader, leading, ops
+from tests.support.seeds import seeds
 
 PENDING = 3000
 CONSUMERS = ("a", "b", "c")
@@ -155,7 +156,7 @@ def assert_indexes_match_rows(replica: Leader, rng: random.Random) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=4))
 def test_indexes_match_the_rows_across_discarded_runs_eviction_and_leader_changes(tmp_path: Path, seed: int) -> None:
     tunables = Tunables(pending_scanned_max=5, page_items_max=8)
     rng, log = random.Random(seed), []

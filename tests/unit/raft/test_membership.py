@@ -13,8 +13,9 @@ from respkv.raft.forcing import force_configuration
 from respkv.raft.log import VoterStatus
 from respkv.raft.messages import APPEND, DISMISSAL, INVITATION, VOTED, Dismissal, Invitation
 from respkv.raft.validation import check
+from tests.support.seeds import seeds
 from tests.unit.raft.member_world import ChangeScenario, ChangingWorld
-from tests.unit.raft.world import applied, seeds
+from tests.unit.raft.world import applied
 
 Make = Callable[..., ChangingWorld]
 
@@ -337,7 +338,7 @@ def test_a_forced_configuration_lets_a_survivor_lead_and_grow_again(make: Make) 
 # -- random schedules
 
 
-@pytest.mark.parametrize("seed", seeds(quick=3, total=24))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=24))
 def test_random_changes_under_faults_are_safe_and_complete(make: Make, seed: int) -> None:
     scenario = ChangeScenario(make(("abc", "a", "abcde")[seed % 3], seed=seed))
     scenario.run(80)

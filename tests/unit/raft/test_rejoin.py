@@ -12,8 +12,9 @@ from respkv.raft.identity import Identity
 from respkv.raft.log import VoterStatus
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.rejoin import VoterRecovery
+from tests.support.seeds import seeds
 from tests.unit.raft.member_world import LOSSES, LossScenario, StateLossNode
-from tests.unit.raft.world import Broken, World, seeds
+from tests.unit.raft.world import Broken, World
 
 
 @pytest.fixture
@@ -128,7 +129,7 @@ def test_a_majority_that_lost_its_state_elects_no_leader(make: Callable[..., Wor
     assert sorted(voter_statuses(world).values()) == [VoterStatus.VOTER, VoterStatus.LEARNER, VoterStatus.LEARNER]
 
 
-@pytest.mark.parametrize("seed", seeds(quick=3, total=30))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=30))
 def test_no_loss_of_a_minority_loses_a_committed_entry(make: Callable[..., World], seed: int) -> None:
     world = make(3 if seed % 3 else 5, seed=seed)
     scenario = LossScenario(world)

@@ -14,6 +14,7 @@ from respkv.raft.journal_reader import check, read_frames, read_logs, read_tombs
 from respkv.raft.log import VoterStatus
 from respkv.raft.segment import FRAME, HEAD_BYTES, JournalCorrupt, list_segments, scan, verify
 from tests.support.fault_disk import FaultDisk, PowerLossDisk, ProcessDied
+from tests.support.seeds import seeds
 
 
 def opened(path: Path, disk: FaultDisk | None = None, **options) -> Journal:
@@ -81,7 +82,7 @@ def assert_salvaged(logs, intact) -> None:
         assert shard_log.bytes == sum(len(entry[0]) for entry in shard_log[1:])
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(quick=2, total=20))
 def test_corrupt_frames_before_an_outline_cost_only_commands_and_later_ones_are_refused(tmp_path, seed):
     rng = Random(seed)
     write_history(tmp_path, rng)

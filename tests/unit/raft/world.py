@@ -22,8 +22,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from respkv.peers.codec import decode, encode
 from respkv.raft.chunking import PIECE
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
@@ -469,11 +467,6 @@ class World:
     def appends(self) -> Iterator[tuple[str, str, Any]]:
         """Returns the recorded `APPEND` messages that carried entries."""
         return (item for item in self.sent if item[2][0] == APPEND and item[2][7])
-
-
-def seeds(quick: int, total: int) -> list[Any]:
-    """Returns the first `total` seeds as test parameters. All but the first `quick` are marked slow."""
-    return [pytest.param(seed, marks=() if seed < quick else pytest.mark.slow) for seed in range(total)]
 
 
 def applied(node: WorldNode) -> list[bytes]:

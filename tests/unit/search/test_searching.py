@@ -17,6 +17,7 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.aggregation import arguments
 from tests.support.one_shard import OneShard
 from tests.support.searching import Shards, keys_of, vector
+from tests.support.seeds import seeds
 
 SCHEMA = "title TEXT SORTABLE body TEXT tag TAG n NUMERIC v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
 HASHES = {
@@ -251,7 +252,7 @@ def test_no_second_pass_is_needed_if_the_omitted_contenders_are_far_behind() -> 
     assert all(result.cutoff is not None for result in several.results)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds(quick=3, total=30))
 def test_a_ranking_is_exact_however_the_shards_differ(seed: int) -> None:
     rng, words, hashes = Random(seed), b"a1 a2 a3 a4 pad".split(), {}
     styles = [([rng.uniform(0.5, 1) for _ in words], rng.choice((3, 8, 40))) for _ in range(3)]

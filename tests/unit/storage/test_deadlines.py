@@ -13,6 +13,7 @@ import pytest
 from respkv.storage.bitcask.deadlines import Deadlines
 from respkv.storage.bitcask.table import LEAF_KEYS_MAX, leaves_of
 from respkv.tunables import Tunables
+from tests.support.seeds import seeds
 
 LAYOUTS = pytest.mark.parametrize("buckets", [1, 300], ids=["one hash tag", "many slots"])
 
@@ -26,7 +27,7 @@ def all_due(deadlines: Deadlines, now_ms: int) -> list[bytes]:
     return sorted(key for keys in deadlines.due_in(range(len(deadlines.tables)), now_ms) for key in keys)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds(quick=5, total=30))
 def test_it_agrees_with_a_dict_under_random_writes_and_clock_changes(seed: int) -> None:
     """The limits are so small that leaves split, fronts overflow and searches stop early all the time."""
     rng = random.Random(seed)
