@@ -491,6 +491,7 @@ def test_a_foreign_key_does_not_disturb_a_listing(store, prefix, foreign):
     assert destination.sizes() == destination.sizes() == own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("foreign", [{}, {"p//x": b""}], ids=["plain", "foreign key"])
 def test_a_long_listing_continues_after_each_failure(store, foreign):
     own = {f"{number:04}": 1 for number in range(9500)}

@@ -253,6 +253,7 @@ def test_the_parts_of_a_large_bucket_are_ascending_ranges_of_hashes(engine: Engi
     assert resumed in (list(chain(*parts[2:])), list(chain(parts[2][-1:], *parts[3:])))
 
 
+@pytest.mark.slow
 def test_samples_are_uniform_when_one_bucket_holds_most_keys(engine: Engine) -> None:
     keys, others = fill_large_bucket(engine, expire_ms=5), [b"2:%d" % number for number in range(SCAN_KEYS_MAX // 4)]
     put(engine, *others, expire_ms=5)

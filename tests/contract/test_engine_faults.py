@@ -53,6 +53,7 @@ sys.exit(1)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "full"])
 def test_the_data_is_at_exactly_one_index_after_a_fault(tmp_path: Path, name: str, fault: str) -> None:
     command = [sys.executable, "-c", WRITER, str(tmp_path), name, fault]

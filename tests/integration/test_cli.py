@@ -487,6 +487,7 @@ def test_check_does_not_report_crash_leftovers_as_corruption(
     assert "no corruption in 1 shard and the journal" in out
 
 
+@pytest.mark.slow
 def test_check_distinguishes_a_torn_write_from_corruption(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A bad frame is a torn write unless a later record proves that it had been synced."""
     Journal.open(tmp_path / "journal", [0]).close()

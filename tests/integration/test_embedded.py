@@ -33,6 +33,7 @@ def test_the_server_runs_only_inside_its_with_block() -> None:
         client.ping()
 
 
+@pytest.mark.slow
 def test_data_persists_in_an_explicit_directory(tmp_path: Path) -> None:
     with respkv.Server(tmp_path / "data", maxmemory="100mb") as server:
         server.client().set("kept", "1")

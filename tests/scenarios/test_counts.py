@@ -11,6 +11,7 @@ from tests.bench import counts
 from tests.bench.peers import REPOSITORY
 
 
+@pytest.mark.slow
 def test_counts_repeat_across_processes():
     command = [sys.executable, "-m", "tests.bench", "counts", "--only", "incr", "--nodes", "3", "--clients", "2"]
     first, second = (

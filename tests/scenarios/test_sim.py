@@ -37,6 +37,7 @@ def test_timers_and_expiry_follow_simulated_time():
         assert client.get("key") is None
 
 
+@pytest.mark.slow
 def test_tasks_run_on_the_simulated_loop():
     with Sim() as sim:
         client = sim.connect("b")
@@ -78,6 +79,7 @@ def test_a_client_that_does_not_read_fills_its_output_buffer():
         assert subscriber.reply() == [b"message", b"channel", message]
 
 
+@pytest.mark.slow
 def test_a_joined_node_replaces_a_member():
     with Sim() as sim:
         sim.call("a", "SET key value")

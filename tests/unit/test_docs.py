@@ -37,6 +37,7 @@ def test_generated_files_are_up_to_date(path: Path) -> None:
     assert path.read_text() == expected(path), "run: python -m tests.docs"
 
 
+@pytest.mark.slow
 def test_generated_files_do_not_depend_on_the_environment(tmp_path: Path) -> None:
     program = "from tests.docs.files import GENERATED, expected; print(ascii([*map(expected, GENERATED)]))"
     other = {"COLUMNS": "30", "FORCE_COLOR": "1", "LC_ALL": "C", "RESPKV_PORT": "1", "RESPKVCLI_SNI": "other"}

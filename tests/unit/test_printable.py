@@ -32,6 +32,7 @@ def test_tables_show_text_literally(
     assert capsys.readouterr().out.count(SHOWN) == count
 
 
+@pytest.mark.slow
 def test_compare_shows_keys_literally(capsys: pytest.CaptureFixture[str]) -> None:
     with Server() as old, Server() as new, old.client() as client:
         client.set(TEXT, 1)

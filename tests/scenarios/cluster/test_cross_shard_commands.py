@@ -39,6 +39,7 @@ def test_a_renamed_key_keeps_its_expiries_and_leaves_no_pages_behind(node: Node)
     node.sim.run_until(lambda: not node.core.replicas[1].engine.bucket_size(PAGES_BUCKET))
 
 
+@pytest.mark.slow
 def test_swapdb_swaps_all_shards_or_none(node: Node) -> None:
     node.client.mset({node.a: 1, node.b: 1} | {f"{{{node.c}}}{number}": 1 for number in range(10_001)})
     with pytest.raises(redis.ResponseError, match="limited to 10000 keys"):
@@ -59,6 +60,7 @@ def test_a_cross_shard_command_is_ordered_with_the_rest_of_its_pipeline(node: No
     ]
 
 
+@pytest.mark.slow
 def test_info_reflects_the_cross_shard_write_before_it(node: Node) -> None:
     pipeline = node.client.pipeline(transaction=False)
     for _ in range(10):

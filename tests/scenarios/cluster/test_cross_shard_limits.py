@@ -74,6 +74,7 @@ def read(node: Node, way: str, keys: list[str]) -> Any:
     return pipeline.execute()
 
 
+@pytest.mark.slow
 def test_parts_that_are_too_large_together_are_refused_before_they_are_sent(node: Node) -> None:
     for shards, count in (((0, 1, 2), 200), ((0, 2), 300)):
         keys = filled(node, count, shards)

@@ -77,6 +77,7 @@ def test_a_value_above_the_limit_is_refused_and_evicts_nothing(wire: Wire) -> No
     assert wire("DBSIZE") == 10
 
 
+@pytest.mark.slow
 def test_the_pages_of_an_evicted_collection_are_freed(sim: Sim, wire: Wire) -> None:
     for number in range(150):
         wire([b"HSET", b"large", b"%d" % number, VALUE])

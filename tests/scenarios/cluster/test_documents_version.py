@@ -60,6 +60,7 @@ def send_on_every_route(sim: Sim, name: str) -> list[object]:
     return replies
 
 
+@pytest.mark.slow
 def test_every_route_refuses_the_commands_until_the_version_is_raised(sim: Sim) -> None:
     for name in "ac":
         refusals = [error(reply) for reply in send_on_every_route(sim, name)]
@@ -81,6 +82,7 @@ def payload() -> object:
         return source.call("a", "DUMP document")
 
 
+@pytest.mark.slow
 def test_restore_refuses_a_document_until_the_version_is_raised(payload: bytes, sim: Sim) -> None:
     (first,), (second,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
     restore = [b"RESTORE", second.encode(), b"0", payload]
@@ -91,6 +93,7 @@ def test_restore_refuses_a_document_until_the_version_is_raised(payload: bytes, 
     assert (sim.call("c", restore), sim.call("c", f"JSON.GET {second}")) == (b"OK", b"[1]")
 
 
+@pytest.mark.slow
 def test_the_version_is_raised_only_after_every_directory_is_marked(sim: Sim) -> None:
     requests = sim.hold(VERSIONED_MARK_REQUEST, targets="c")
     assert "c must record the new version on disk" in error(sim.call("a", "CLUSTER CHANGE UPGRADE"))
@@ -113,6 +116,7 @@ def test_a_new_cluster_delays_the_commands_until_its_nodes_are_connected() -> No
         assert waiting.replies(2) == [b"OK", b"1"]
 
 
+@pytest.mark.slow
 def test_a_new_cluster_that_lacks_a_node_says_so() -> None:
     with Sim(nodes=3, start=False) as sim:
         start_without_c(sim)

@@ -215,6 +215,7 @@ def test_cluster_clients_are_redirected() -> None:
         assert subscriber.reply() == [b"sunsubscribe", moving.encode(), 1]
 
 
+@pytest.mark.slow
 def test_a_client_that_does_not_read_its_replies_does_not_block_the_handover() -> None:
     value, count = b"v" * 50_000, 500
     with Sim(nodes=2, replicas=1) as sim:
@@ -243,6 +244,7 @@ def test_a_node_that_misses_the_gate_reroutes_its_blocked_clients() -> None:
         assert not sim.events("gate_closed", on="b")
 
 
+@pytest.mark.slow
 def test_a_removed_shard_gets_no_more_withdrawals_or_probes(two_shards: Sim) -> None:
     sim, handovers, node = two_shards, Handovers(two_shards, "REMOVE-SHARD 1"), two_shards["a"].core
     client = sim.send("a", f"BLPOP {handovers.keys(1)[0]} 0", "PING")

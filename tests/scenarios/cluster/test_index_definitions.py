@@ -26,6 +26,7 @@ def names(sim: Sim) -> list[bytes]:
     return [command[1] for command in first]
 
 
+@pytest.mark.slow
 def test_definitions_survive_a_failover_a_restart_and_a_refill() -> None:
     with Sim(nodes=3, shards=3) as sim:
         create(sim, "first")
@@ -42,6 +43,7 @@ def test_definitions_survive_a_failover_a_restart_and_a_refill() -> None:
         assert sim.call("a", "FT._LIST") == [b"first", b"second"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["prepare_proposed", "prepare_committed"])
 def test_a_change_is_atomic_if_the_coordinator_is_lost(step: str) -> None:
     with Sim(nodes=3, shards=3) as sim:
@@ -53,6 +55,7 @@ def test_a_change_is_atomic_if_the_coordinator_is_lost(step: str) -> None:
         assert names(sim) == [b"index"] or (reply != b"OK" and not names(sim))
 
 
+@pytest.mark.slow
 def test_only_one_of_two_concurrent_creations_succeeds() -> None:
     with Sim(nodes=3, shards=3) as sim:
         wires = [sim.send(node, f"FT.CREATE index SCHEMA {node} TAG") for node in "bc"]
@@ -62,6 +65,7 @@ def test_only_one_of_two_concurrent_creations_succeeds() -> None:
         assert names(sim) == [b"index"]
 
 
+@pytest.mark.slow
 def test_a_transaction_changes_definitions_on_all_shards() -> None:
     with Sim(nodes=3, shards=3) as sim:
         commands = ["FT.CREATE a SCHEMA x TAG", "FLUSHDB", "FT.CREATE b SCHEMA x TAG", "FT.ALTER b SCHEMA ADD y TEXT"]
@@ -71,6 +75,7 @@ def test_a_transaction_changes_definitions_on_all_shards() -> None:
         assert "no such index" in str(failed)
 
 
+@pytest.mark.slow
 def test_an_added_shard_gets_definitions_that_change_during_its_migration() -> None:
     with Sim(nodes=3, shards=3) as sim:
         sim.client("a").mset({f"key {number}": 1 for number in range(50)})
@@ -89,6 +94,7 @@ def test_an_added_shard_gets_definitions_that_change_during_its_migration() -> N
             assert names(sim) == expected
 
 
+@pytest.mark.slow
 def test_an_index_that_a_cluster_client_has_flushed_on_one_node_can_be_created_again() -> None:
     with Sim(nodes=3, shards=3) as sim:
         create(sim, "index")
@@ -115,6 +121,7 @@ def test_info_and_tagvals_cover_all_shards() -> None:
         assert (errors[b"indexing failures"], errors[b"last indexing error key"]) == (2, failed[0].encode())
 
 
+@pytest.mark.slow
 def test_dd_deletes_on_all_shards_or_on_none_and_notifies() -> None:
     with Sim(nodes=3, shards=3, tunables=Tunables(index_deleted_keys_max=2)) as sim:
         create(sim, "index")
@@ -143,6 +150,7 @@ def as_user(sim: Sim, command: str) -> str:
     return str(wire.reply())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "shards"), [(1, 1), (3, 3)])
 def test_a_user_needs_permission_for_the_prefixes_of_an_index(nodes: int, shards: int) -> None:
     reads = ["FT.INFO {0}", "FT.INFO {0}-alias", "FT.TAGVALS {0} tag", "FT.ALIASLIST {0}"]

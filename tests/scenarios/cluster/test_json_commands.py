@@ -37,6 +37,7 @@ def test_mset_and_mget_span_shards(node: Node, mode: str) -> None:
         assert call(node, f"JSON.MGET {a} {b} {c} .") == [b'{"n":1}', b"[]", b'{"n":3}']
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["alone", "MULTI"])
 def test_a_long_command_is_not_cut_within_its_arguments(node: Node, mode: str) -> None:
     numbers = [b"%d" % number for number in range(CHUNK_ARGUMENTS + 1)]
@@ -95,6 +96,7 @@ def test_a_forwarded_reply_has_the_form_of_the_clients_protocol() -> None:
         assert b"".join(map(wire.raw, commands)) == b"*1\r\n,3.5\r\n*1\r\n$5\r\narray\r\n*1\r\n_\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["prepare_committed", "decision_committed"])
 def test_mset_is_atomic_if_the_coordinator_is_lost(step: str) -> None:
     with Sim(nodes=3, shards=3) as sim:

@@ -235,6 +235,7 @@ def test_a_large_write_completes_over_several_loop_iterations(sim: Sim) -> None:
         assert len(client.get("key")) == value_bytes
 
 
+@pytest.mark.slow
 def test_a_large_write_extends_its_deadline(sim: Sim) -> None:
     handle = sim.handle("a")
     client = sim.send("a", f"SETRANGE key {32 << 20} end")

@@ -101,6 +101,7 @@ def test_a_gate_ignores_a_deposed_coordinator_and_opens_at_its_timeout() -> None
         assert client.reply() == b"OK"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_the_next_coordinator_opens_the_gates(is_committed: bool) -> None:
     with Sim() as sim:
@@ -184,6 +185,7 @@ def test_a_cache_at_its_limit_accepts_writes_on_the_leader_of_a_new_shard() -> N
         assert (evictor.is_full, node.handles[0].restriction) == (False, None)
 
 
+@pytest.mark.slow
 def test_wait_stops_waiting_for_a_shard_that_is_removed() -> None:
     with Sim(nodes=1, shards=2) as sim:
         sim["a"].server.acks._count = lambda shard, _index: (1, 1 if shard == 0 else 0)

@@ -56,6 +56,7 @@ def test_blocked_subscribed_and_caching_clients_follow_a_move(sim: Sim) -> None:
     sim.run_until(lambda: all(node.server.readiness.problem() is None for node in sim.world.up()))
 
 
+@pytest.mark.slow
 def test_a_configuration_entry_above_the_chunk_size_takes_effect() -> None:
     with Sim(replicas=1, tunables=Tunables(log_chunk_bytes=32)) as sim:
         move(sim, "b")
@@ -94,6 +95,7 @@ def test_a_node_serves_while_its_new_replica_loads_a_snapshot(sim: Sim) -> None:
     assert client.incr("counter") == 2
 
 
+@pytest.mark.slow
 def test_a_dropped_replica_frees_its_keys_and_keeps_its_counters(sim: Sim) -> None:
     sim.call("a", "SET key value")
     sim.call("a", "GET missing")
@@ -126,6 +128,7 @@ def test_a_wiped_founding_node_holds_only_the_replicas_to_which_it_is_invited() 
         assert sim.call("a", "INCR counter") == 2
 
 
+@pytest.mark.slow
 def test_a_former_only_replica_whose_data_is_lost_is_refilled(sim: Sim) -> None:
     move(sim, "abc")
     trim_logs(sim)

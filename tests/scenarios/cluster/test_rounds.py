@@ -142,6 +142,7 @@ def test_a_shard_resumes_its_writes_if_the_round_that_it_turned_away_does_not_re
 # --- failures
 
 
+@pytest.mark.slow
 def test_a_round_that_loses_a_response_is_aborted_and_its_transaction_applied_once(node: Node) -> None:
     node.client.rpush(node.b, "x")
     node.drops = lambda message: isinstance(message, Executed) and message.shard == 2 and not node.stats.aborts

@@ -24,6 +24,7 @@ def report_no_links(sim: Sim, names: str) -> None:
         sim[name].server.connectivity.extend_report = lambda report, _view: replace(report, unreachable=())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("notice", [True, False])
 def test_shard_0_stays_on_the_node_that_reaches_all_leaders(notice):
     with Sim(shards=3) as sim:
@@ -36,6 +37,7 @@ def test_shard_0_stays_on_the_node_that_reaches_all_leaders(notice):
         sim.wait_for_leaders("abc")
 
 
+@pytest.mark.slow
 def test_a_coordinator_without_a_replica_of_the_unreachable_shard_leaves():
     with Sim(nodes=5, shards=5) as sim:
         shard = next(each for each in sim.world.topology.shards if "a" not in each.replicas)
@@ -55,6 +57,7 @@ def test_a_shard_that_is_cut_off_while_prepared_learns_the_outcome_without_furth
         assert sim.call("b", f"INCR {second}") == 2
 
 
+@pytest.mark.slow
 @finds("placement_ignores_links")
 def test_a_shard_does_not_return_to_a_node_that_some_clients_cannot_reach():
     with Sim() as sim:
@@ -67,6 +70,7 @@ def test_a_shard_does_not_return_to_a_node_that_some_clients_cannot_reach():
         sim.wait_for_leaders("a")
 
 
+@pytest.mark.slow
 def test_no_transfer_is_attempted_to_a_node_that_reaches_no_majority():
     with Sim(nodes=5, replicas=5) as sim:
         sim.disconnect("a", "bde")
@@ -75,6 +79,7 @@ def test_no_transfer_is_attempted_to_a_node_that_reaches_no_majority():
         assert (sim.leaders, sim.events("leadership_returned")) == ("c", [])
 
 
+@pytest.mark.slow
 def test_a_node_that_is_down_does_not_keep_leadership_from_returning():
     with Sim(nodes=5, shards=2, replicas=5) as sim:
         sim.kill("e")
@@ -82,6 +87,7 @@ def test_a_node_that_is_down_does_not_keep_leadership_from_returning():
         sim.wait_for_leaders("ab")
 
 
+@pytest.mark.slow
 def test_shard_0_stays_while_another_shard_is_down():
     with Sim(nodes=5, shards=5) as sim:
         home, *others = sim.world.topology.shards
@@ -92,6 +98,7 @@ def test_shard_0_stays_while_another_shard_is_down():
         assert sim.events("coordinator_cannot_reach_shard") == []
 
 
+@pytest.mark.slow
 def test_shard_0_does_not_move_between_a_degraded_node_and_one_that_is_cut_off():
     with Sim(shards=2) as sim:
         sim.disconnect("a", "b")
@@ -102,6 +109,7 @@ def test_shard_0_does_not_move_between_a_degraded_node_and_one_that_is_cut_off()
         sim.wait_for_leaders("cb")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier", ["a", "b"])
 def test_one_end_of_a_link_is_enough_to_report_it(earlier):
     with Sim() as sim:
@@ -112,6 +120,7 @@ def test_one_end_of_a_link_is_enough_to_report_it(earlier):
         assert sim.leaders == "c"
 
 
+@pytest.mark.slow
 @finds("cut_off_node_is_ready")
 def test_a_leader_that_ignores_links_keeps_shard_0():
     with Sim(shards=2) as sim:
@@ -124,6 +133,7 @@ def test_a_leader_that_ignores_links_keeps_shard_0():
         sim.wait_for_leaders("ab")
 
 
+@pytest.mark.slow
 @finds("bounces_ignored")
 def test_placement_backs_off_if_no_node_reports_the_cause():
     with Sim(shards=2) as sim:

@@ -177,6 +177,7 @@ def test_writes_stop_before_the_disk_of_a_needed_follower_is_full(sim: Sim, othe
     assert writable(sim).startswith("ab")
 
 
+@pytest.mark.slow
 def test_a_healthy_leader_enforces_the_memory_limit_of_the_majority(sim: Sim) -> None:
     for name in "bc":
         run_short(sim, name, "memory")

@@ -34,6 +34,7 @@ def logged_since(sim, count, name):
     return [logged["event"] for logged in sim.world.logs[count:] if logged["on"] == name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_empty_directories_are_refused_and_the_real_ones_are_accepted_again(replicas):
     with Sim(shards=3, replicas=replicas) as sim:
@@ -56,6 +57,7 @@ def test_empty_directories_are_refused_and_the_real_ones_are_accepted_again(repl
         assert keys(sim, "b") == KEYS
 
 
+@pytest.mark.slow
 def test_the_operator_can_accept_the_loss_of_an_only_replica():
     with Sim(shards=3, replicas=1) as sim:
         fill(sim)
@@ -110,6 +112,7 @@ def test_a_wiped_founder_does_not_found_its_shard_again(nodes, change, accepts_l
         assert sim.call("a", f"GET {key}") == b"value"
 
 
+@pytest.mark.slow
 def test_a_backup_from_before_a_move_is_refused_despite_the_override():
     with Sim(nodes=2, shards=2, replicas=1) as sim:
         (key,) = sim.keys_of_shard(1)
@@ -126,6 +129,7 @@ def test_a_backup_from_before_a_move_is_refused_despite_the_override():
         assert sim.call("a", f"GET {key}") == b"new"
 
 
+@pytest.mark.slow
 def test_a_snapshot_since_the_last_node_start_and_a_mixed_in_shard_are_refused():
     with Sim() as sim:
         fill(sim)

@@ -74,6 +74,7 @@ def test_lowering_the_headroom_lets_a_waiting_replica_be_created_and_filled():
         sim.assert_replicas_equal()
 
 
+@pytest.mark.slow
 def test_an_expired_key_stays_expired_when_clocks_jump_back_and_leaders_change(sim):
     keys = one_key_per_shard(sim, "gone")
     assert {sim.call("a", f"SET {key} x PX 200") for key in keys} == {b"OK"}
@@ -87,6 +88,7 @@ def test_an_expired_key_stays_expired_when_clocks_jump_back_and_leaders_change(s
     sim.assert_replicas_equal()
 
 
+@pytest.mark.slow
 def test_a_follower_whose_clock_is_ahead_expires_nothing(sim):
     """Only leaders read the clock, and the time they read is replicated."""
     client, keys = sim.client("c"), one_key_per_shard(sim, "ahead")[:2]  # c leads the third shard
@@ -96,6 +98,7 @@ def test_a_follower_whose_clock_is_ahead_expires_nothing(sim):
     assert [(client.get(key), client.ttl(key)) for key in keys] == [(b"x", 598)] * 2
 
 
+@pytest.mark.slow
 def test_backward_clock_jumps_do_not_shorten_or_undo_acknowledged_writes(sim):
     client, keys, later = sim.client("a"), one_key_per_shard(sim, "kept"), one_key_per_shard(sim, "later")
     assert all(client.set(key, "x", ex=600) for key in keys)

@@ -67,6 +67,7 @@ def test_writes_to_a_frozen_and_deposed_leader_are_applied_at_most_once():
         wait_for_progress(sim, writers)
 
 
+@pytest.mark.slow
 def test_killing_a_follower_does_not_affect_clients_of_other_nodes():
     with Sim() as sim, writing(sim, "ac") as writers:
         term = sim.replica("a").group.term
@@ -109,6 +110,7 @@ class ScriptWriter(Writer):
         self.record(commands, (yield [(*script, each[1]) if each[0] == b"INCR" else each for each in commands]))
 
 
+@pytest.mark.slow
 def test_scripts_of_a_killed_leader_run_once_or_are_reported_as_not_applied():
     with Sim() as sim, writing(sim, "abc", ScriptWriter) as writers:
         for _ in range(2):

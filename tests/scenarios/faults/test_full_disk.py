@@ -56,6 +56,7 @@ def recover(sim: Sim, names: str) -> None:
     sim.assert_replicas_equal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 def test_a_follower_whose_disk_fills_forwards_commands_and_catches_up_when_it_has_space(shards: int) -> None:
     with Sim(shards=shards, **SMALL_DISK) as sim:
@@ -98,6 +99,7 @@ def test_a_follower_that_the_data_has_outgrown_returns_after_keys_are_deleted(sh
         assert all(replica.group.votes for replica in sim["c"].replicas.values())
 
 
+@pytest.mark.slow
 def test_a_follower_without_room_for_a_snapshot_is_degraded_and_serves_no_stale_reads() -> None:
     with Sim(journal_keep_bytes=0, **SMALL_DISK) as sim:
         sim.kill("c")
@@ -112,6 +114,7 @@ def test_a_follower_without_room_for_a_snapshot_is_degraded_and_serves_no_stale_
         recover(sim, "c")
 
 
+@pytest.mark.slow
 @finds("last_space_not_saved")
 def test_a_follower_that_is_not_needed_leaves_some_space_free() -> None:
     with Sim(**SMALL_DISK) as sim:
@@ -122,6 +125,7 @@ def test_a_follower_that_is_not_needed_leaves_some_space_free() -> None:
         assert {event["reason"] for event in sim.events("replica_halted")} == {"the disk is nearly full"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["a", "c"], ids=["leader", "follower"])
 @pytest.mark.parametrize("is_quota", [False, True], ids=["disk", "quota"])
 def test_a_disk_that_fills_suddenly_under_load_loses_nothing(victim: str, is_quota: bool) -> None:
@@ -140,6 +144,7 @@ def test_a_disk_that_fills_suddenly_under_load_loses_nothing(victim: str, is_quo
         recover(sim, victim)
 
 
+@pytest.mark.slow
 @finds("halted_follower_rejects")
 def test_a_halted_follower_costs_its_leader_one_window_and_a_few_offers_of_a_snapshot() -> None:
     with Sim(tunables=SMALL_WINDOW, **SMALL_DISK) as sim:
@@ -166,6 +171,7 @@ def test_a_follower_that_resumes_does_not_wait_for_the_leader_to_resend() -> Non
         assert sim.replica("c").group.applied == sim.replica("a").group.applied
 
 
+@pytest.mark.slow
 @finds("halt_not_reported")
 def test_a_halted_follower_is_offered_a_snapshot_although_the_log_has_its_entries() -> None:
     with Sim(**SMALL_DISK) as sim:
@@ -175,6 +181,7 @@ def test_a_halted_follower_is_offered_a_snapshot_although_the_log_has_its_entrie
         assert sim.replica("a").group.successor() == "b"
 
 
+@pytest.mark.slow
 @finds("halted_log_followed")
 def test_a_node_with_a_halted_replica_learns_outcomes_and_waiters_from_other_nodes() -> None:
     with Sim(nodes=5, replicas=5, seed=2, **SMALL_DISK) as sim:
@@ -190,6 +197,7 @@ def test_a_node_with_a_halted_replica_learns_outcomes_and_waiters_from_other_nod
         assert (sim.call("e", "GET counter"), sim.call("e", "LLEN jobs")) == (b"1", 0)
 
 
+@pytest.mark.slow
 @finds("halted_log_awaited")
 def test_a_write_in_flight_when_the_replica_halts_gets_its_reply() -> None:
     with Sim(nodes=5, replicas=5, **SMALL_DISK) as sim:
@@ -221,6 +229,7 @@ def test_a_node_with_a_full_disk_enforces_and_confirms_changes_of_the_users() ->
             assert sim.call("c", f"AUTH {user} secret") == b"OK"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("free_bytes", [0, HEADROOM_BYTES // 8])
 def test_a_halted_replica_can_be_moved_to_another_node(free_bytes: int) -> None:
     with Sim(**SMALL_DISK) as sim:
@@ -259,6 +268,7 @@ def test_a_halted_follower_resumes_if_the_leader_cannot_reach_the_other_one() ->
         assert sim.call("a", ["DEL", *keys]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", ["bc", "abc"])
 def test_a_majority_of_full_disks_rejects_writes_loses_nothing_and_recovers(full: str) -> None:
     with Sim(**SMALL_DISK) as sim:

@@ -40,6 +40,7 @@ def verify(sim, name="a"):
     ]
 
 
+@pytest.mark.slow
 @finds("keys_not_repaired")
 def test_a_repair_moves_one_key_and_costs_no_vote():
     with cluster() as sim:
@@ -55,6 +56,7 @@ def test_a_repair_moves_one_key_and_costs_no_vote():
         sim.wait_for_leaders("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [-2000 - 5, -2000 - 9, -2000 - 22 - 48], ids=["key", "length", "frame"])
 @pytest.mark.parametrize("is_sealed", [True, False], ids=["hint", "no hint"])
 def test_all_nodes_start_with_a_different_record_corrupt(at, is_sealed):
@@ -94,6 +96,7 @@ def test_a_repair_is_invisible_to_subscribers_and_keeps_deltas_and_expiries():
         assert sim.call("b", "HMGET hash field other") == [value_of("hash"), b"1"]
 
 
+@pytest.mark.slow
 @finds("comparison_reads_nothing")
 def test_the_daily_comparison_repairs_what_nobody_reads():
     with cluster(verify_interval_s=10) as sim:
@@ -116,6 +119,7 @@ def test_a_single_node_starts_with_a_corrupt_record_in_its_last_write():
         assert not sim.events("torn_tail_cut")
 
 
+@pytest.mark.slow
 @finds("repair_drops_tombstones")
 def test_deleted_keys_stay_deleted_when_the_file_with_their_tombstones_is_repaired():
     with cluster(merge_dead_ratio=0.9) as sim:
@@ -145,6 +149,7 @@ def test_a_repair_does_not_undo_a_write_in_flight():
         assert sim.call("a", "GET key:5") == b"new"
 
 
+@pytest.mark.slow
 @finds("waits_for_lost_key")
 def test_a_key_that_only_a_stopped_replica_has_is_repaired_when_that_returns():
     with cluster(journal_keep_bytes=1 << 15) as sim:
@@ -158,6 +163,7 @@ def test_a_key_that_only_a_stopped_replica_has_is_repaired_when_that_returns():
         assert sim.call("b", "GET key:5") == value_of("key:5")
 
 
+@pytest.mark.slow
 def test_a_restart_does_not_interrupt_a_repair():
     with cluster() as sim:
         store(sim, KEYS)
@@ -222,6 +228,7 @@ def test_the_log_is_searched_again_in_a_new_term():
         wait_intact(sim)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_only_the_commands_that_need_a_lost_key_fail(nodes):
     with cluster(nodes) as sim:
@@ -282,6 +289,7 @@ def test_no_backup_is_taken_of_a_shard_with_a_lost_key(shards):
         assert type(read_snapshot()) is bytes
 
 
+@pytest.mark.slow
 def test_a_lost_page_names_its_collection_and_does_not_stop_background_work():
     with cluster(1, databases=4) as sim:
         client = sim.client("a", db=3)
@@ -309,6 +317,7 @@ def test_a_lost_page_names_its_collection_and_does_not_stop_background_work():
         sim.run_until(lambda: len(lost_keys(sim, "a")) == 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 def test_a_single_node_with_a_lost_key_gains_replicas(engine):
     with cluster(1) as sim:
@@ -329,6 +338,7 @@ def test_a_single_node_with_a_lost_key_gains_replicas(engine):
         wait_intact(sim)
 
 
+@pytest.mark.slow
 def test_below_cluster_version_4_a_lost_key_delays_a_copy_until_it_is_deleted(monkeypatch):
     monkeypatch.setattr(Capabilities, "has_markers", lambda _self: False)
     with cluster(1) as sim:
@@ -343,6 +353,7 @@ def test_below_cluster_version_4_a_lost_key_delays_a_copy_until_it_is_deleted(mo
         wait_intact(sim)
 
 
+@pytest.mark.slow
 def test_lost_keys_move_to_a_new_shard():
     with cluster(1) as sim:
         store(sim, KEYS)
@@ -356,6 +367,7 @@ def test_lost_keys_move_to_a_new_shard():
         assert sim.client("a").mget(KEYS[10:]) == list(map(value_of, KEYS[10:]))
 
 
+@pytest.mark.slow
 def test_more_lost_keys_than_one_request_holds_do_not_move_leadership():
     with cluster(segment_bytes=1 << 20) as sim:
         keys = [f"small:{number}" for number in range(700)]

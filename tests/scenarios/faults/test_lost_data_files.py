@@ -31,6 +31,7 @@ def quarantines(sim, name):
     return quarantines_of(sim[name].disk.root / "shard-0")
 
 
+@pytest.mark.slow
 @on_both_engines
 def test_one_replica_refills_a_majority(engine):
     with cluster(engine) as sim:
@@ -40,6 +41,7 @@ def test_one_replica_refills_a_majority(engine):
         assert_all_values(sim)
 
 
+@pytest.mark.slow
 @finds("empty_replica_drops_log", "empty_leader_keeps_leading")
 def test_an_empty_replica_passes_its_log_to_the_one_that_has_the_data():
     with cluster() as sim:
@@ -63,6 +65,7 @@ def test_replicas_that_have_their_whole_log_refill_themselves():
         assert not sim.events("snapshot_installed")
 
 
+@pytest.mark.slow
 @finds("empty_replica_hides_condition")
 def test_an_empty_replica_is_shown_as_a_learner_and_is_not_quarantined_again():
     with cluster() as sim:
@@ -82,6 +85,7 @@ def test_an_empty_replica_is_shown_as_a_learner_and_is_not_quarantined_again():
         assert len(quarantines(sim, "c")) == 1
 
 
+@pytest.mark.slow
 @finds("empty_replica_rebuilds")
 def test_a_shard_without_any_data_stops_and_names_the_remedy():
     with cluster() as sim:
@@ -97,6 +101,7 @@ def test_a_shard_without_any_data_stops_and_names_the_remedy():
         assert sim.replica("a").group.term == term
 
 
+@pytest.mark.slow
 @on_both_engines
 def test_two_corrupt_replicas_repair_each_other_and_then_refill_the_third(engine):
     with cluster(engine) as sim:
@@ -109,6 +114,7 @@ def test_two_corrupt_replicas_repair_each_other_and_then_refill_the_third(engine
         assert_all_values(sim)
 
 
+@pytest.mark.slow
 def test_a_node_without_space_for_an_empty_replica_starts_once_there_is_some():
     with cluster() as sim:
         store(sim, KEYS)
@@ -122,6 +128,7 @@ def test_a_node_without_space_for_an_empty_replica_starts_once_there_is_some():
         assert_all_values(sim)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_trimmed", [True, False])
 def test_an_empty_replica_does_not_forget_the_password(is_trimmed):
     with Sim(engine="bitcask") as sim:
@@ -141,6 +148,7 @@ def test_an_empty_replica_does_not_forget_the_password(is_trimmed):
         assert "NOAUTH" in str(wire("SET key value"))
 
 
+@pytest.mark.slow
 def test_the_empty_replica_whose_log_continues_the_data_leads():
     with Sim(engine="bitcask") as sim:
         assert sim.call("a", "SET first 1") == b"OK"
@@ -157,6 +165,7 @@ def test_the_empty_replica_whose_log_continues_the_data_leads():
         assert sim.call("c", "GET recent") == b"value"
 
 
+@pytest.mark.slow
 def test_a_repair_is_not_called_impossible_while_a_voter_is_down():
     with cluster() as sim:
         store(sim, KEYS)
@@ -169,6 +178,7 @@ def test_a_repair_is_not_called_impossible_while_a_voter_is_down():
         assert not sim.events("repair_impossible")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["truncated", "deleted"])
 def test_data_that_is_lost_while_the_disk_is_full_is_refilled(fault):
     with cluster() as sim:

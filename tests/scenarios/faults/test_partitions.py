@@ -64,6 +64,7 @@ def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_conv
         sim.assert_replicas_equal()
 
 
+@pytest.mark.slow
 def test_a_partitioned_node_does_not_raise_its_term_and_so_cannot_depose_the_leaders():
     """The node campaigns throughout the partition. Without PreVote its term would be far ahead when it returns."""
     with Sim(shards=3) as sim:
@@ -78,6 +79,7 @@ def test_a_partitioned_node_does_not_raise_its_term_and_so_cannot_depose_the_lea
         sim.assert_replicas_equal()
 
 
+@pytest.mark.slow
 def test_the_coordinator_moves_to_a_node_that_reaches_both_shards():
     """Only the link between the coordinator and the other shard's leader is lost."""
     with Sim(shards=2, cluster_timeout_ms=10_000) as sim:  # noticing the loss takes as long as the default

@@ -68,6 +68,7 @@ def reported_loss(output):
     return tuple(map(int, re.search(r"gives up (\d+) keys? .* has (\d+) lost key", output).groups()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_stopped_shard_returns_with_all_other_keys(nodes, capsys):
     with cluster(nodes) as sim:
@@ -97,6 +98,7 @@ def test_a_stopped_shard_returns_with_all_other_keys(nodes, capsys):
             assert files_with(sim, name, content, "shard-0.damaged-*")
 
 
+@pytest.mark.slow
 def test_an_intact_replica_is_kept_instead_of_an_equally_recent_corrupt_one(capsys):
     with cluster(3) as sim:
         corrupt_a_name(sim, "ab")
@@ -108,6 +110,7 @@ def test_an_intact_replica_is_kept_instead_of_an_equally_recent_corrupt_one(caps
         assert sim.client("a").mget(list(DATA)) == list(DATA.values())
 
 
+@pytest.mark.slow
 def test_a_rebuild_can_follow_a_recovery_that_kept_the_corrupt_files(capsys):
     with cluster(1) as sim:
         corrupt_a_name(sim, "a")
@@ -118,6 +121,7 @@ def test_a_rebuild_can_follow_a_recovery_that_kept_the_corrupt_files(capsys):
         assert check.run(sim["a"].disk.root) == 0
 
 
+@pytest.mark.slow
 def test_an_interrupted_rebuild_is_resumed(monkeypatch):
     def fail(*_args):
         raise KeyboardInterrupt
@@ -132,6 +136,7 @@ def test_an_interrupted_rebuild_is_resumed(monkeypatch):
         assert check.run(sim["a"].disk.root) == 0
 
 
+@pytest.mark.slow
 def test_a_summary_that_lacks_the_corruption_is_refused(tmp_path, capsys):
     with cluster(1) as sim:
         corrupt_a_name(sim, "a")
@@ -150,6 +155,7 @@ def corrupt_hash(sim, key):
     corrupt(sim, "a", row_hash[4:])
 
 
+@pytest.mark.slow
 def test_a_collection_with_a_dropped_page_becomes_a_lost_key():
     with cluster(1) as sim:
         client = sim.client("a")
@@ -180,6 +186,7 @@ def test_no_system_record_is_dropped(capsys):
         assert "has hit its internal records" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_replicas_are_equal_after_a_rebuild_with_an_untrimmed_log():
     with Sim(3, read_cache_bytes=0, engine="rocksdb") as sim:
         sim.client("a").mset(DATA)
@@ -193,6 +200,7 @@ def test_the_replicas_are_equal_after_a_rebuild_with_an_untrimmed_log():
             assert sim.call(name, ["GET", NAME]) is None
 
 
+@pytest.mark.slow
 def test_no_node_deletes_the_writes_that_a_recovery_has_given_up():
     with Sim(3, engine="bitcask", **SMALL_FILES) as sim:
         store(sim, ["old"])

@@ -137,6 +137,7 @@ def assert_repairs_itself(sim, name):
     sim.assert_replicas_equal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "reply"), [("GET", VALUE), ("STRLEN", len(VALUE))], ids=["GET", "STRLEN"])
 def test_a_read_that_hits_corruption_is_served_by_another_replica(sim, command, reply):
     key = corrupt_value(sim, "b")
@@ -144,6 +145,7 @@ def test_a_read_that_hits_corruption_is_served_by_another_replica(sim, command, 
     assert_repairs_itself(sim, "b")
 
 
+@pytest.mark.slow
 def test_a_write_that_hits_corruption_is_applied_once_or_reported_as_unknown(sim):
     """APPEND reads the value on the leader, where it executes."""
     key = corrupt_value(sim, "b")
@@ -175,6 +177,7 @@ def test_corruption_found_by_a_merge_is_repaired(sim):
     assert_repairs_itself(sim, "c")
 
 
+@pytest.mark.slow
 def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(sim):
     key = next(key for key in OLD if sim.shard_of(key) == 1)
     flip_value(sim, "b", key)
@@ -187,6 +190,7 @@ def test_a_leader_does_not_propagate_corruption_to_a_wiped_node(sim):
     assert sim.call("b", ["GET", key]) == OLD[key]
 
 
+@pytest.mark.slow
 def test_a_leader_verifies_its_files_again_for_the_next_snapshot(sim):
     key = next(key for key in OLD if sim.shard_of(key) == 1)
     replace_directory(sim, "c", {})

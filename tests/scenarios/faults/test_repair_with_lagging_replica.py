@@ -11,6 +11,7 @@ from tests.sim.corruption import corrupt_value, has_intact_copy, store, value_of
 from tests.sim.storage import SMALL_FILES, edited, trim_logs
 from tests.support.replies import error
 
+pytestmark = pytest.mark.slow
 KEYS = [f"key:{number}" for number in range(5)]
 
 

@@ -46,6 +46,7 @@ def assert_all_values(sim, keys=KEYS):
     assert sim.client(sim.running[-1]).mget(keys) == list(map(value_of, keys))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", "c"], ids=["leader", "follower"])
 def test_a_corrupt_replica_votes_until_its_replacement_is_installed(name):
     with cluster() as sim:
@@ -63,6 +64,7 @@ def test_a_corrupt_replica_votes_until_its_replacement_is_installed(name):
         assert len(sim.events("snapshot_installed")) == 1
 
 
+@pytest.mark.slow
 @finds("discards_before_replacement", "corrupt_files_not_offered")
 def test_three_replicas_with_a_different_corrupt_value_each_repair_each_other():
     with cluster() as sim:
@@ -74,6 +76,7 @@ def test_three_replicas_with_a_different_corrupt_value_each_repair_each_other():
         assert_all_values(sim)
 
 
+@pytest.mark.slow
 def test_a_read_waits_while_corrupt_replicas_repair_each_other():
     with cluster() as sim:
         store(sim, KEYS)
@@ -88,6 +91,7 @@ def test_a_read_waits_while_corrupt_replicas_repair_each_other():
         assert sim.call(leader, ["GET", key]) == value_of(key)
 
 
+@pytest.mark.slow
 @finds("rebuild_skips_entries")
 def test_a_stuck_replica_brings_its_data_up_to_date_for_a_rebuild():
     with cluster() as sim:
@@ -109,6 +113,7 @@ def test_a_stuck_replica_brings_its_data_up_to_date_for_a_rebuild():
         assert sim.client("c").mget(KEYS) == [*map(value_of, KEYS[:3]), *[b"later"] * 27]
 
 
+@pytest.mark.slow
 def test_replicas_that_are_stuck_at_different_entries_repair_each_other():
     """A write cannot be applied if the block with its key is corrupt, and then nobody knows that block's other keys."""
     with cluster() as sim:
@@ -128,6 +133,7 @@ def test_replicas_that_are_stuck_at_different_entries_repair_each_other():
         assert sim.client("c").mget(keys) == [value_of(key)[:200] for key in keys]
 
 
+@pytest.mark.slow
 @finds("replaced_files_not_kept")
 def test_a_value_that_is_corrupt_on_every_replica_becomes_a_lost_key():
     with cluster() as sim:
@@ -142,6 +148,7 @@ def test_a_value_that_is_corrupt_on_every_replica_becomes_a_lost_key():
         wait_intact(sim)
 
 
+@pytest.mark.slow
 def test_a_corrupt_single_node_rebuilds_its_files_to_gain_replicas():
     with cluster(1) as sim:
         store(sim, KEYS)
@@ -160,6 +167,7 @@ def begin_to_grow(sim):
     sim.run_until("replica_rebuilding")
 
 
+@pytest.mark.slow
 def test_a_leader_that_rebuilds_its_files_serves_no_stale_read():
     with cluster(1) as sim:
         store(sim, KEYS)
@@ -170,6 +178,7 @@ def test_a_leader_that_rebuilds_its_files_serves_no_stale_read():
         assert (sim.call("a", "SET k new"), sim.call("a", "GET k")) == (b"OK", b"new")
 
 
+@pytest.mark.slow
 def test_a_rebuild_that_finds_the_disk_full_is_repeated(monkeypatch):
     def fail_once(*_args, **_options):
         monkeypatch.undo()
@@ -193,6 +202,7 @@ def test_a_rebuild_refuses_a_log_with_missing_entries():
 SMALL = {f"small:{number}": value_of(f"small:{number}")[:200] for number in range(200)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("first", ["GET small:100", "SET small:100 1"])
 def test_the_keys_of_a_block_that_is_corrupt_everywhere_become_lost_keys(nodes, first):
@@ -213,6 +223,7 @@ def test_the_keys_of_a_block_that_is_corrupt_everywhere_become_lost_keys(nodes, 
         wait_intact(sim)
 
 
+@pytest.mark.slow
 @finds("offers_without_end")
 def test_a_key_name_that_is_corrupt_everywhere_ends_the_repair_and_deletes_nothing():
     with cluster() as sim:
@@ -246,11 +257,13 @@ def change_a_byte_during_a_transfer(sender, receiver):
         assert has_intact_copy(sim, name, "key:5")
 
 
+@pytest.mark.slow
 @finds("snapshot_not_verified")
 def test_a_byte_that_changes_during_a_transfer_is_not_installed():
     change_a_byte_during_a_transfer("bitcask", "bitcask")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sender", ["bitcask", "rocksdb"])
 def test_a_rocksdb_replica_verifies_the_snapshot_of_either_engine(sender):
     change_a_byte_during_a_transfer(sender, "rocksdb")

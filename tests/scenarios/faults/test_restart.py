@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sim.cluster import Sim
 from tests.sim.storage import SMALL_FILES, trim_logs
 
@@ -15,6 +17,7 @@ def test_a_node_that_missed_a_few_writes_catches_up_from_the_log():
         assert not sim.events("snapshot_installed")
 
 
+@pytest.mark.slow
 def test_a_node_killed_while_installing_a_snapshot_still_catches_up():
     with Sim(**SMALL_FILES) as sim:
         sim.kill("b")

@@ -44,6 +44,7 @@ def test_the_listed_replicas_report_that_role_and_accept_writes(sim):
             assert b"role:" + role[0] in wire("INFO replication")
 
 
+@pytest.mark.slow
 def test_a_node_without_a_majority_names_no_master_and_closes_data_clients(sim):
     master = agreed_master(sim)
     idle, blocked, cluster_view = sim.connect(master), sim.connect(master), sim.connect(master, cluster_view=True)
@@ -69,6 +70,7 @@ def test_a_node_without_a_majority_names_no_master_and_closes_data_clients(sim):
     assert cluster_view("PING") == b"PONG"
 
 
+@pytest.mark.slow
 def test_a_degraded_sentinel_master_is_replaced(sim):
     master = agreed_master(sim)
     assert sim.call(master, "CONFIG SET maxmemory 1") == b"OK"

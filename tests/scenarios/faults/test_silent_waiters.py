@@ -31,6 +31,7 @@ def block(sim: Sim, name: str, command: str = "BLPOP jobs 0"):
     return worker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "write", "_elements"), CONSUMERS)
 def test_an_element_goes_to_the_next_client_if_the_first_one_is_cut_off(command, write, _elements):
     with Sim() as sim:

@@ -27,6 +27,7 @@ def assert_times_out(sim, name, followers):
     assert 0.3 <= sim.world.now - began < 0.4
 
 
+@pytest.mark.slow
 def test_wait_counts_followers_and_returns_when_there_are_enough(sim):
     for name in "abc":
         for required, timeout_ms in ((0, 0), (1, 0), (2, 100_000)):

@@ -106,6 +106,7 @@ def test_a_running_node_repairs_its_journal_from_memory_at_the_verify_interval()
         assert_written(sim, range(7))
 
 
+@pytest.mark.slow
 @finds("journal_not_scrubbed")
 def test_a_requested_comparison_repairs_the_same_entry_in_all_journals():
     with Sim(tunables=UNSYNCED_DATA, verify_interval_s=0) as sim:
@@ -118,6 +119,7 @@ def test_a_requested_comparison_repairs_the_same_entry_in_all_journals():
         assert_written(sim, range(5))
 
 
+@pytest.mark.slow
 def test_segments_that_are_recycled_during_a_verification_are_not_corrupt():
     with Sim(nodes=1, verify_interval_s=1, journal_keep_bytes=0, journal_segment_bytes=4096) as sim:
         sim.slow_disk("a", 0.3)
@@ -163,6 +165,7 @@ def test_a_salvage_that_is_repeated_for_lack_of_space_leaves_one_quarantine(monk
         assert len(quarantines_of(journal_of(sim, "a"))) == 1
 
 
+@pytest.mark.slow
 @finds("journal_not_salvaged")
 def test_all_replicas_stay_voters_if_the_first_frames_of_their_journals_are_corrupt():
     with Sim(shards=2) as sim:
@@ -187,6 +190,7 @@ def lose_power(sim, **corrupt_numbers):
         corrupt(sim, name, *numbers)
 
 
+@pytest.mark.slow
 @finds("journal_not_salvaged", "missing_entries_not_requested", "log_cut_at_missing_entry")
 def test_replicas_with_different_missing_entries_restore_them_from_each_other():
     with Sim(tunables=UNSYNCED_DATA) as sim:
@@ -198,6 +202,7 @@ def test_replicas_with_different_missing_entries_restore_them_from_each_other():
         wait_repaired(sim)
 
 
+@pytest.mark.slow
 def test_missing_entries_survive_a_second_power_failure_and_further_corruption():
     with Sim(tunables=UNSYNCED_DATA) as sim:
         write(sim, range(6))
@@ -212,6 +217,7 @@ def test_missing_entries_survive_a_second_power_failure_and_further_corruption()
         wait_repaired(sim)
 
 
+@pytest.mark.slow
 @finds("missing_entry_passed")
 def test_a_leader_resends_missing_entries_without_the_messages_of_version_4():
     with Sim(tunables=UNSYNCED_DATA) as sim:
@@ -239,6 +245,7 @@ def test_a_follower_gets_a_snapshot_if_the_others_have_trimmed_its_missing_entry
         wait_repaired(sim)
 
 
+@pytest.mark.slow
 def test_the_chunks_of_a_large_command_are_restored():
     with Sim(tunables=Tunables(data_sync_every_s=1e6, log_chunk_bytes=1000, replication_message_bytes=1000)) as sim:
         large = b"".join((2 * value(number).center(100)).ljust(1000) for number in range(8))
@@ -251,6 +258,7 @@ def test_the_chunks_of_a_large_command_are_restored():
         wait_repaired(sim)
 
 
+@pytest.mark.slow
 @finds("campaign_with_missing_entries", "log_cut_at_missing_entry")
 def test_a_shard_waits_for_the_only_intact_copy_of_a_committed_entry():
     with Sim(tunables=UNSYNCED_DATA) as sim:
@@ -342,6 +350,7 @@ def test_a_replica_whose_vote_may_be_in_the_corrupt_frame_becomes_a_stranger():
         assert sim.replica("c").group.log.voter_status is VoterStatus.STRANGER
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_random_corruption_of_all_journals_loses_nothing(seed):
     """In each round, any frames are corrupted that leave every entry intact on one replica."""

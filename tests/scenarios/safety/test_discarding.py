@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from respkv.control.verification.messages import CHECKSUM_REQUEST, CHECKSUM_RESPONSE, START
 from respkv.shard.replica.discard import Need
 from respkv.shard.replica.quarantine import quarantines_of
@@ -38,6 +40,7 @@ def quarantines(sim, name):
     return quarantines_of(sim[name].disk.root / "shard-0")
 
 
+@pytest.mark.slow
 @finds("never_discards")
 def test_a_follower_makes_room_for_a_snapshot_in_place_of_its_files():
     with cluster() as sim:
@@ -48,6 +51,7 @@ def test_a_follower_makes_room_for_a_snapshot_in_place_of_its_files():
         assert not sim.events("damaged_files_kept") + sim.events("damaged_files_removed")
 
 
+@pytest.mark.slow
 @finds("discards_unverified")
 def test_a_follower_without_room_keeps_the_last_intact_copy_of_a_record():
     with cluster() as sim:
@@ -61,6 +65,7 @@ def test_a_follower_without_room_keeps_the_last_intact_copy_of_a_record():
         assert sim.events("discard_postponed", on="c")
 
 
+@pytest.mark.slow
 @finds("discarding_replica_is_compared")
 def test_two_followers_do_not_rely_on_each_other():
     with cluster() as sim:
@@ -84,6 +89,7 @@ def test_a_comparison_that_began_before_the_need_permits_nothing():
         assert has_intact_copy(sim, "c", KEYS[5])
 
 
+@pytest.mark.slow
 @finds("quarantine_deletes_older", "quarantine_deleted_unverified")
 def test_older_quarantines_stay_until_all_voters_have_been_verified():
     with cluster() as sim:

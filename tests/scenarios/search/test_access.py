@@ -51,6 +51,7 @@ def replies_by_route(wire: SimWire, *, with_scripts: bool) -> dict[str, Any]:
     return replies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster_view", [False, True], ids=["port", "cluster-port"])
 def test_every_route_checks_the_prefixes(sim: Sim, cluster_view: bool) -> None:
     keys = add_red(sim, 6)
@@ -63,6 +64,7 @@ def test_every_route_checks_the_prefixes(sim: Sim, cluster_view: bool) -> None:
             assert found(reply) == keys, route
 
 
+@pytest.mark.slow
 def test_one_selector_must_allow_both_the_command_and_all_keys(sim: Sim) -> None:
     keys = add_red(sim, 2)
     for rules in ("~doc:?", "~doc:1*", "%W~doc:*", r"~doc:\*", "~doc[0-]*", "~*:", "~mine:* (+get ~doc:*)"):
@@ -71,6 +73,7 @@ def test_one_selector_must_allow_both_the_command_and_all_keys(sim: Sim) -> None
         assert found(log_in(sim, f"+ft.search {rules}")(RED)) == keys, rules
 
 
+@pytest.mark.slow
 def test_an_alias_an_aggregation_and_an_index_of_all_keys_are_checked_too(sim: Sim) -> None:
     sim.connect("a").pipeline("FT.ALIASADD alias docs", "FT.CREATE all SCHEMA color TAG")
     wire = log_in(sim, "+@all ~mine:*")
@@ -88,6 +91,7 @@ def test_a_denial_names_the_missing_access_but_not_the_prefix(sim: Sim) -> None:
         assert "to create or change the index: read and write access" in str(reader(command)), command
 
 
+@pytest.mark.slow
 def test_permission_to_read_all_keys_covers_an_index_without_a_prefix(sim: Sim) -> None:
     sim.call("a", "FT.CREATE all SCHEMA color TAG")
     keys = add_red(sim, 2)

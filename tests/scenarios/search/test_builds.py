@@ -36,6 +36,7 @@ def test_a_query_waits_for_a_build_that_writes_overtake(sim: Sim) -> None:
     assert len(sim.events("index_build_finished", on="a", shard=0)) == 1
 
 
+@pytest.mark.slow
 def test_a_query_fails_if_a_build_outlasts_the_request_timeout(sim: Sim) -> None:
     add_red(sim, 60)
     stall_indexing(sim, "a")
@@ -44,6 +45,7 @@ def test_a_query_fails_if_a_build_outlasts_the_request_timeout(sim: Sim) -> None
     assert "TRYAGAIN" in str(sim.connect("b").pipeline("MULTI", RED, "EXEC")[-1][0])
 
 
+@pytest.mark.slow
 def test_a_restarted_node_leads_again_only_after_its_build(sim: Sim) -> None:
     sim.call("a", CREATE)
     keys = add_red(sim, 60)

@@ -86,6 +86,7 @@ def test_a_new_leader_answers_without_a_build(sim: Sim) -> None:
     assert red(sim, "c") == keys
 
 
+@pytest.mark.slow
 def test_a_query_fails_if_one_shard_cannot_answer() -> None:
     with Sim(shards=3, replicas=1) as sim:
         sim.call("a", CREATE)
@@ -112,6 +113,7 @@ def test_a_write_that_was_queried_but_never_committed_leaves_no_trace() -> None:
         assert red(sim) == keys
 
 
+@pytest.mark.slow
 def test_a_query_waits_for_a_committed_transaction_that_a_shard_has_not_applied() -> None:
     with Sim(shards=3) as sim:
         sim.call("a", CREATE)
@@ -138,6 +140,7 @@ def test_a_replica_indexes_a_snapshot() -> None:
         assert red(sim, "c") == keys
 
 
+@pytest.mark.slow
 def test_each_document_is_found_once_throughout_a_migration() -> None:
     with Sim(shards=3, tunables=replace(DEFAULT_TUNABLES, page_items_max=4)) as sim:
         sim.call("a", CREATE)
@@ -155,6 +158,7 @@ def test_each_document_is_found_once_throughout_a_migration() -> None:
         sim.run_until(lambda: not indexes_of(sim, "a").started[0].index.numbers, "the source has dropped them")
 
 
+@pytest.mark.slow
 def test_added_and_removed_shards_keep_the_index_whole() -> None:
     with Sim() as sim:
         sim.call("a", CREATE)
@@ -177,6 +181,7 @@ def test_a_script_on_the_cluster_port_cannot_query_only_its_own_shard(sim: Sim) 
             assert "FT.SEARCH is not allowed from a script on cluster-port" in str(reply)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [RED.replace("docs", "live"), "FT.TAGVALS live color", "FT.INFO live"])
 def test_the_results_of_two_definitions_are_not_merged(command: str) -> None:
     with Sim(shards=3) as sim:

@@ -54,6 +54,7 @@ def store(sim: Sim, key: str = KEY) -> None:
     sim.run(6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [0, 1], ids=["leader", "follower"])
 @pytest.mark.parametrize("has_deltas", [False, True])
 def test_background_indexing(sim: Sim, monkeypatch, shard: int, has_deltas: bool) -> None:
@@ -67,6 +68,7 @@ def test_background_indexing(sim: Sim, monkeypatch, shard: int, has_deltas: bool
     sim.run_until(lambda: parsed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_indexed", [False, True])
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_a_query(sim: Sim, monkeypatch, is_indexed: bool, in_transaction: bool) -> None:
@@ -79,12 +81,14 @@ def test_a_query(sim: Sim, monkeypatch, is_indexed: bool, in_transaction: bool) 
     assert len(parsed) == (1 if is_indexed else 2)
 
 
+@pytest.mark.slow
 def test_a_command_with_a_path(sim: Sim, monkeypatch) -> None:
     store(sim)
     parsed = stall_parsing(sim, monkeypatch)
     assert (sim.call("b", f"JSON.GET {KEY} $.color"), len(parsed)) == (b'["red"]', 1)
 
 
+@pytest.mark.slow
 def test_a_pin_keeps_a_document_without_parsing_it(sim: Sim, monkeypatch) -> None:
     sim.call("b", CREATE)
     sim.connect("b").pipeline(*(["JSON.SET", f"{KEY}{number}", "$", "{}"] for number in range(20)))

@@ -31,16 +31,19 @@ def sim() -> Iterator[Sim]:
         yield sim
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster_view", [False, True])
 def test_the_page_is_that_of_the_combined_statistics(sim: Sim, cluster_view: bool) -> None:
     assert [sim.connect(name, cluster_view=cluster_view)(SEARCH) for name in "abc"] == [BEST] * 3
 
 
+@pytest.mark.slow
 def test_both_passes_may_be_slow_and_keep_their_place_in_a_pipeline(sim: Sim) -> None:
     slow_down_queries(sim.replica(sim.leader(0)))
     assert sim.connect("b").pipeline(SEARCH, "DEL doc:{a}0") == [BEST, 1]
 
 
+@pytest.mark.slow
 def test_a_transaction_or_script_fails_instead_of_ranking_wrongly(sim: Sim) -> None:
     (queued,) = sim.connect("b").pipeline("MULTI", SEARCH, "EXEC")[-1]
     scripted = sim.call("b", ["EVAL", "return redis.call(unpack(ARGV))", 0, *SEARCH.split()])
@@ -65,17 +68,20 @@ def test_the_second_pass_finds_a_term_that_the_statistics_lack(sim: Sim, monkeyp
     assert reply == [30, b"doc:new", b"doc:{a}0"]
 
 
+@pytest.mark.slow
 def test_the_hits_are_merged_by_the_statistics_that_the_shards_were_given(sim: Sim, monkeypatch) -> None:
     writes = [f"HSET doc:{{two}}{number} t blue" for number in range(40)]  # makes `red` the rarer word
     assert between_passes(sim, monkeypatch, lambda: sim.connect("a").pipeline(*writes)) == [69, *BEST[1:]]
 
 
+@pytest.mark.slow
 def test_the_statistics_are_not_used_for_another_index(sim: Sim, monkeypatch) -> None:
     writes = ["HSET new:1 t blue", "HSET new:2 t blue", "HSET new:3 t red"]
     sim.connect("a").pipeline("FT.CREATE new PREFIX 1 new: SCHEMA t TEXT", *writes)
     assert between_passes(sim, monkeypatch, lambda: sim.call("a", "FT.ALIASUPDATE live new")) == [3, b"new:3", b"new:1"]
 
 
+@pytest.mark.slow
 def test_the_query_starts_again_if_slots_have_moved_to_a_new_shard(sim: Sim, monkeypatch) -> None:
     sim.connect("a").pipeline(*(f"HSET doc:{number} t red" for number in range(40)))
     monkeypatch.setattr(scoring, "growth_max", lambda *_: math.inf)  # these even out the shards

@@ -56,6 +56,7 @@ def begin(sim: Sim, *commands: str, through: str = "b") -> SimWire:
     return wire
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", "ab")
 def test_other_clients_read_and_write_meanwhile(sim: Sim, through: str) -> None:
     slow, other = begin(sim, through=through), sim.connect(through)
@@ -66,6 +67,7 @@ def test_other_clients_read_and_write_meanwhile(sim: Sim, through: str) -> None:
     assert found(later.reply()) == [*KEYS[1:-1], "doc:{a}new"]
 
 
+@pytest.mark.slow
 def test_it_returns_the_earlier_content_of_a_changed_json_document(sim: Sim) -> None:
     wire, text = sim.connect("c"), json.dumps({"color": "red", "filler": "x" * 5000})
     wire.pipeline("FT.DROPINDEX docs DD", "FT.CREATE docs ON JSON SCHEMA $.color AS color TAG")
@@ -76,11 +78,13 @@ def test_it_returns_the_earlier_content_of_a_changed_json_document(sim: Sim) -> 
     assert colors(slow.reply()) == ALL_RED
 
 
+@pytest.mark.slow
 def test_it_keeps_its_place_in_a_pipeline(sim: Sim) -> None:
     slow = begin(sim, f"HSET {FIRST} color blue", SLOW, f"HSET {LAST} color blue")
     assert (slow.reply(), colors(slow.reply()), slow.reply()) == (0, ALL_RED | {FIRST: "blue"}, 0)
 
 
+@pytest.mark.slow
 def test_it_omits_what_had_expired_when_it_was_sent(sim: Sim) -> None:
     commands = ["DEBUG SET-ACTIVE-EXPIRE 0", f"PEXPIRE {FIRST} 100", f"PEXPIRE {LAST} 100000"]
     assert sim.connect("a").pipeline(*commands) == [b"OK", 1, 1]
@@ -90,6 +94,7 @@ def test_it_omits_what_had_expired_when_it_was_sent(sim: Sim) -> None:
     assert colors(slow.reply()) == dict.fromkeys(KEYS[1:], "red")
 
 
+@pytest.mark.slow
 def test_it_starts_again_if_a_large_document_changes(sim: Sim) -> None:
     sim.call("a", ["HSET", LAST, *range(100)])
     slow = begin(sim)
@@ -97,12 +102,14 @@ def test_it_starts_again_if_a_large_document_changes(sim: Sim) -> None:
     assert colors(slow.reply()) == ALL_RED | {FIRST: "blue", LAST: "blue"}
 
 
+@pytest.mark.slow
 def test_it_starts_again_if_a_transaction_needs_the_index(sim: Sim) -> None:
     slow = begin(sim)
     assert found(sim.connect("c").pipeline("MULTI", f"HSET {FIRST} color blue", RED, "EXEC")[-1][1]) == KEYS[1:]
     assert colors(slow.reply()) == ALL_RED | {FIRST: "blue"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["FLUSHALL", "FT.DROPINDEX docs"])
 def test_it_fails_if_its_index_is_dropped(sim: Sim, command: str) -> None:
     slow = begin(sim)
@@ -117,6 +124,7 @@ def test_it_outlasts_a_failover(sim: Sim) -> None:
     assert colors(slow.reply()) == ALL_RED
 
 
+@pytest.mark.slow
 def test_it_outlasts_a_handover(sim: Sim) -> None:
     begin_move(sim, "{a}", target=1)
     sim.run(2)
@@ -125,6 +133,7 @@ def test_it_outlasts_a_handover(sim: Sim) -> None:
     assert colors(slow.reply()) == ALL_RED
 
 
+@pytest.mark.slow
 def test_it_fails_at_its_time_limit_and_returns_nothing(sim: Sim) -> None:
     add_red(sim, 80, "doc:{a}more")
     assert "Timeout limit was reached after 100 ms" in str(sim.call("b", "FT.SEARCH docs * LIMIT 0 300 TIMEOUT 100"))
@@ -134,6 +143,7 @@ def test_it_fails_at_its_time_limit_and_returns_nothing(sim: Sim) -> None:
     assert not [entry for entry in sim.call("a", "SLOWLOG GET -1") if entry[3][0].startswith(b"\0")]
 
 
+@pytest.mark.slow
 def test_it_is_abandoned_when_its_client_disconnects(sim: Sim) -> None:
     add_red(sim, 1000, "doc:{a}more")
     sim.run(1)
@@ -143,6 +153,7 @@ def test_it_is_abandoned_when_its_client_disconnects(sim: Sim) -> None:
     assert not sim.replica("a").machine.slow_queries
 
 
+@pytest.mark.slow
 def test_the_prefixes_are_checked_in_the_background_too(sim: Sim) -> None:
     sim.call("a", "ACL SETUSER alice on >secret +@all ~doc:*")
     sim.wait_caught_up()
@@ -153,6 +164,7 @@ def test_the_prefixes_are_checked_in_the_background_too(sim: Sim) -> None:
     assert "NOPERM" in str(second.replies(2)[1])
 
 
+@pytest.mark.slow
 def test_a_lost_pin_does_not_make_background_indexing_skip_a_key(sim: Sim) -> None:
     sim.connect("c").pipeline("FT.DROPINDEX docs DD", "FT.CREATE docs PREFIX 1 doc: SCHEMA color TAG text TEXT")
     sim.run(1)
@@ -168,6 +180,7 @@ def test_a_lost_pin_does_not_make_background_indexing_skip_a_key(sim: Sim) -> No
     assert colors(slow.reply()) == {FIRST: "red", LAST: "red"}
 
 
+@pytest.mark.slow
 def test_it_leaves_no_background_work_when_its_replica_stops(sim: Sim) -> None:
     begin(sim).socket.close()
     assert sim.call("c", f"HSET {FIRST} color blue") == 0
@@ -175,6 +188,7 @@ def test_it_leaves_no_background_work_when_its_replica_stops(sim: Sim) -> None:
     assert sim.replica("a").indexing._task is None
 
 
+@pytest.mark.slow
 def test_writes_to_any_number_of_keys_do_not_wait_for_it() -> None:
     with Sim(tunables=SMALL_STEPS) as sim:
         sim.call("a", CREATE)
@@ -197,6 +211,7 @@ def test_it_ends_with_an_error_when_its_user_is_deleted(sim: Sim) -> None:
     assert "the connection was closed before the query ended" in str(slow.replies(2)[1])
 
 
+@pytest.mark.slow
 def test_a_repeated_query_replaces_its_earlier_attempt_on_other_shards() -> None:
     with Sim(shards=3) as sim:
         sim.call("a", CREATE)

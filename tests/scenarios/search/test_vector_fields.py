@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import struct
 
+import pytest
+
 from tests.sim.cluster import Sim
 
 CREATE = "FT.CREATE docs SCHEMA v VECTOR HNSW 8 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 EF_CONSTRUCTION 20"
@@ -28,6 +30,7 @@ def nearest(vector: bytes) -> list[bytes]:
     ]
 
 
+@pytest.mark.slow
 def test_every_replica_builds_its_graph_and_frees_removed_vectors() -> None:
     with Sim(shards=1) as sim:
         sim.call("a", CREATE)

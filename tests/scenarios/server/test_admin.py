@@ -145,6 +145,7 @@ def test_info_counts_keyspace_hits_and_misses_for_every_read_route(wire: Wire) -
     assert (stats["keyspace_hits"], stats["keyspace_misses"]) == ("6", "3")
 
 
+@pytest.mark.slow
 def test_info_reports_stale_keys_and_active_expiry_statistics(sim: Sim, wire: Wire) -> None:
     wire("DEBUG SET-ACTIVE-EXPIRE 0")
     for number in range(300):

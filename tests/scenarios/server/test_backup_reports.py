@@ -65,6 +65,7 @@ def test_an_archiver_that_has_not_read_its_archive_keeps_the_previous_position(s
     assert (fields(sim)["restorable_time"], sim["a"].server.archivers.needed_after(0, 1)) == ("5", 4)
 
 
+@pytest.mark.slow
 def test_the_problem_of_an_archiver_that_was_replaced_is_not_shown(sim: Sim) -> None:
     sim.call("a", report(problem="disk full"))
     sim.run(archivers.RECENT_S + 1)
@@ -73,6 +74,7 @@ def test_the_problem_of_an_archiver_that_was_replaced_is_not_shown(sim: Sim) -> 
     assert fields(sim)["problem"] == ""
 
 
+@pytest.mark.slow
 def test_an_archiver_that_has_stopped_is_shown_beside_one_that_runs(sim: Sim) -> None:
     sim.call("a", report(archive="dead", run="dead", restorable_ms=page(sim, "a", 1).now_ms, destination="s3://b/p"))
     sim.run(archivers.RECENT_S + 1.1)

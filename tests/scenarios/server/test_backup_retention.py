@@ -45,6 +45,7 @@ def has_usual_size(sim: Sim, name: str) -> bool:
     return sim.replica(name).group.log.bytes <= KEEP_BYTES
 
 
+@pytest.mark.slow
 def test_every_replica_keeps_the_entries_after_the_lowest_reported_index(sim: Sim) -> None:
     first, second = write(sim, 0.3), write(sim, 0.3)
     tell_all(sim, {0: first})
@@ -67,6 +68,7 @@ def test_the_whole_log_of_an_omitted_shard_is_kept_unless_all_are_omitted(indexe
         assert [base == 1 for base in bases(sim)] == [bool(indexes)] * 3
 
 
+@pytest.mark.slow
 def test_an_archiver_that_has_fallen_too_far_behind_holds_nothing(sim: Sim) -> None:
     tell_all(sim, {0: write(sim, 0.1)})
     write(sim, ARCHIVE_TIMES_MAX - 0.5)
@@ -91,6 +93,7 @@ def test_an_idle_log_is_trimmed_only_as_far_as_it_is_stored() -> None:
         assert bases(sim) == [last]
 
 
+@pytest.mark.slow
 def test_the_entries_are_kept_across_a_restart(sim: Sim) -> None:
     stored = write(sim, 0.2)
     tell_all(sim, {0: stored})
@@ -101,6 +104,7 @@ def test_the_entries_are_kept_across_a_restart(sim: Sim) -> None:
     assert bases(sim) == [stored] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shortage", ["disk", "nearly disk", "memory"])
 def test_a_node_that_is_short_of_a_resource_holds_nothing(sim: Sim, shortage: str) -> None:
     tell_all(sim, {0: write(sim, 0.1)})
@@ -113,6 +117,7 @@ def test_a_node_that_is_short_of_a_resource_holds_nothing(sim: Sim, shortage: st
     assert [has_usual_size(sim, name) for name in "abc"] == [False, True, False]
 
 
+@pytest.mark.slow
 def test_kept_entries_do_not_make_a_snapshot_transfer_exceed_its_rate(sim: Sim) -> None:
     tell_all(sim, {0: write(sim, 0.1)})
     write(sim, ARCHIVE_TIMES_MAX - 0.5)
@@ -120,6 +125,7 @@ def test_kept_entries_do_not_make_a_snapshot_transfer_exceed_its_rate(sim: Sim) 
     assert sim.replica("a").maintenance.retention_used() <= RETENTION_IDLE
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_transferred_while_entries_are_kept(sim: Sim) -> None:
     sim.kill("c")
     stored = write(sim, 3)

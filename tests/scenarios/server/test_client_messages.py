@@ -88,6 +88,7 @@ def keys_before_marker(wire):
     return [event[3] for event in iter(wire.reply, [b"pmessage", b"__key*", b"__keyend", b"x"])]
 
 
+@pytest.mark.slow
 def test_events_for_all_shards_are_sent_only_on_the_node_that_enabled_them():
     with Sim(nodes=3, shards=3, replicas=2) as sim:  # each node holds two of the three shards
         sim.call("a", "CONFIG SET notify-keyspace-events E$")
@@ -145,6 +146,7 @@ def test_a_blocked_client_receives_push_messages(sim, name):
     assert blocked.replies(2) == [[b"jobs", b"one"], b"PONG"]
 
 
+@pytest.mark.slow
 def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(sim):
     for name in "abc":
         with tracking(sim.connect(name)) as reader:
@@ -154,6 +156,7 @@ def test_tracking_clients_on_any_node_are_invalidated_by_writes_on_any_other(sim
                 assert reader.reply() == [b"invalidate", [key]]
 
 
+@pytest.mark.slow
 def test_flushall_invalidates_a_tracking_client_on_any_node_once(sim):
     readers = [tracking(sim.connect(name)) for name in "abc"]
     for reader in readers:
@@ -164,6 +167,7 @@ def test_flushall_invalidates_a_tracking_client_on_any_node_once(sim):
         assert reader("PING") == b"PONG"
 
 
+@pytest.mark.slow
 def test_noloop_skips_own_writes_on_remote_shards(sim):
     """Covers single-key and multi-key writes, most of them to keys that other nodes lead."""
     reader, keys = tracking(sim.connect("a"), "NOLOOP"), keys_of_all_shards(sim, 2)

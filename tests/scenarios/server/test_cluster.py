@@ -52,6 +52,7 @@ def slots(wire: Wire) -> list[Any]:
     return found
 
 
+@pytest.mark.slow
 def test_cluster_slots_covers_every_slot_once_and_names_its_leader(wire: Wire) -> None:
     rows = slots(wire)
     assert [row[0] for row in rows] == [0, *(row[1] + 1 for row in rows[:-1])]
@@ -61,6 +62,7 @@ def test_cluster_slots_covers_every_slot_once_and_names_its_leader(wire: Wire) -
         assert all(replica[0] != leader[0] for replica in replicas)
 
 
+@pytest.mark.slow
 def test_no_node_is_listed_as_both_master_and_replica(wire: Wire) -> None:
     rows = slots(wire)
     masters = {row[2][0] for row in rows}
@@ -70,6 +72,7 @@ def test_no_node_is_listed_as_both_master_and_replica(wire: Wire) -> None:
     assert not masters & replicas
 
 
+@pytest.mark.slow
 def test_cluster_nodes_has_a_line_for_every_node(wire: Wire) -> None:
     text = wire("CLUSTER NODES").decode()
     lines = [line.split(" ") for line in text.splitlines()]
@@ -86,6 +89,7 @@ def test_cluster_nodes_has_a_line_for_every_node(wire: Wire) -> None:
     assert error(wire(f"CLUSTER REPLICAS {lines[3][0]}")) == "ERR The specified node is not a master"
 
 
+@pytest.mark.slow
 def test_cluster_shards_lists_every_shard_with_all_replicas(wire: Wire) -> None:
     shards = wire("CLUSTER SHARDS")
     assert isinstance(shards, list)
@@ -102,6 +106,7 @@ def test_cluster_shards_lists_every_shard_with_all_replicas(wire: Wire) -> None:
     assert owned == SLOTS
 
 
+@pytest.mark.slow
 def test_cluster_info_and_links_describe_all_nodes(wire: Wire) -> None:
     info = wire("CLUSTER INFO").decode().split("\r\n")
     assert {"cluster_state:ok", "cluster_slots_ok:16384", "cluster_known_nodes:4", "cluster_size:3"} < set(info)
@@ -115,6 +120,7 @@ def test_cluster_info_and_links_describe_all_nodes(wire: Wire) -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_scan_returns_a_large_slot_in_parts_through_any_node(sim: Sim, client: RedisCluster) -> None:
     keys = [b"{large}:%d" % number for number in range(1200)]
     assert client.mset(dict.fromkeys(keys, b"v"))
@@ -128,6 +134,7 @@ def test_scan_returns_a_large_slot_in_parts_through_any_node(sim: Sim, client: R
     assert max(map(len, calls)) < 600
 
 
+@pytest.mark.slow
 def test_cluster_commands_count_and_list_the_keys_of_a_slot(sim: Sim, client: RedisCluster, wire: Wire) -> None:
     key = next(f"k{i}" for i in range(1000) if slot_of(f"k{i}".encode()) in range(*slots(wire)[0][:2]))
     slot = slot_of(key.encode())
@@ -145,6 +152,7 @@ def test_cluster_commands_count_and_list_the_keys_of_a_slot(sim: Sim, client: Re
         assert leader("CLUSTER MYSHARDID") == leader("CLUSTER MYID")
 
 
+@pytest.mark.slow
 def test_waitaof_counts_the_replicas_that_have_synced_every_write(wire: Wire) -> None:
     assert wire("WAITAOF 1 2 10000") == [1, 2]
     assert wire("WAITAOF 0 3 10") == [1, 2]
@@ -182,12 +190,14 @@ def test_followers_in_a_running_cluster_log_their_leader() -> None:
         sim.run_until(lambda: all(sim.events("leader_known", on=name, leader="a") for name in "bc"))
 
 
+@pytest.mark.slow
 def test_bumpepoch_and_saveconfig_are_no_ops(wire: Wire) -> None:
     epoch = parse_info(wire("CLUSTER INFO").decode())["cluster_current_epoch"]
     assert wire("CLUSTER BUMPEPOCH") == f"STILL {epoch}".encode()
     assert wire("CLUSTER SAVECONFIG") == b"OK"
 
 
+@pytest.mark.slow
 def test_manual_topology_commands_are_rejected(wire: Wire) -> None:
     for command in ("ADDSLOTS 1", "MEET 127.0.0.1 1", "SETSLOT 1 STABLE", "FAILOVER", "FORGET x", "REPLICATE x"):
         assert " is not supported: " in error(wire("CLUSTER " + command))
@@ -207,6 +217,7 @@ def test_redis_py_cluster_client_sees_all_keys_and_nodes(client: RedisCluster) -
     assert len(client.get_replicas()) == 1
 
 
+@pytest.mark.slow
 def test_replicas_have_the_same_digest(sim: Sim, client: RedisCluster) -> None:
     for i in range(50):
         client.set(f"key:{i}", i, ex=1000)
@@ -241,6 +252,7 @@ def found_in_slots(wire: Wire, node: str) -> list[Any]:
     return next(entry for row in slots(wire) for entry in row[2:] if entry[2] == node.encode())
 
 
+@pytest.mark.slow
 def test_readonly_lets_a_follower_serve_reads_from_its_replica(sim: Sim, wire: Wire) -> None:
     leader, slot = leader_of(wire, b"follow"), slot_of(b"follow")
     moved = f"MOVED {slot} host-{leader}:2"
@@ -261,6 +273,7 @@ def test_readonly_lets_a_follower_serve_reads_from_its_replica(sim: Sim, wire: W
     assert answered == 2
 
 
+@pytest.mark.slow
 def test_followers_serve_hash_reads_while_a_field_expires(sim: Sim, wire: Wire) -> None:
     leader = leader_of(wire, b"follow")
     with sim.connect(leader) as client:
@@ -277,6 +290,7 @@ def test_followers_serve_hash_reads_while_a_field_expires(sim: Sim, wire: Wire) 
         assert set(seen) <= {0, 1, 2}  # 0 while the follower lags
 
 
+@pytest.mark.slow
 def test_announced_addresses_propagate_to_other_nodes(sim: Sim, wire: Wire) -> None:
     second = id_of("b")
     key = next(key for key in map(b"%d".__mod__, range(1000)) if leader_of(wire, key) == "b")
@@ -301,6 +315,7 @@ def test_announced_addresses_propagate_to_other_nodes(sim: Sim, wire: Wire) -> N
         sim.run_until(lambda: b"host-b:2@3 " in wire("CLUSTER NODES"))
 
 
+@pytest.mark.slow
 def test_failure_reports_are_zero_and_cluster_slaves_is_an_alias(wire: Wire) -> None:
     for name in "ab":
         assert wire(f"CLUSTER COUNT-FAILURE-REPORTS {id_of(name)}") == 0

@@ -74,6 +74,7 @@ def outdated_masters(cluster: Cluster) -> list[SimWire]:
 # --- a master that has lost one of its shards
 
 
+@pytest.mark.slow
 def test_with_a_current_map_every_key_is_seen_once_and_a_flush_stays_on_its_node(cluster: Cluster) -> None:
     outdated_masters(cluster)
     masters = [cluster.view(name) for name in "abc"]
@@ -83,12 +84,14 @@ def test_with_a_current_map_every_key_is_seen_once_and_a_flush_stays_on_its_node
     assert len(cluster.keys) == 10
 
 
+@pytest.mark.slow
 def test_a_flush_stays_on_a_node_that_has_never_led_another_shard(cluster: Cluster) -> None:
     outdated_masters(cluster)
     assert cluster.view("c")("FLUSHALL") == b"OK"
     assert len(cluster.keys) == 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("commands", [["FLUSHALL"], ["FLUSHDB"], ["MULTI", "FLUSHALL", "EXEC"]], ids=" ".join)
 def test_a_flush_misses_no_shard_on_connections_that_are_newer_than_the_map(
@@ -115,6 +118,7 @@ def test_a_flush_covers_slots_that_left_the_node_before_it_restarted(cluster: Cl
     assert not any(b"{g}" in key for key in cluster.keys)
 
 
+@pytest.mark.slow
 def test_functions_are_replaced_on_all_shards_on_connections_that_are_newer_than_the_map(cluster: Cluster) -> None:
     def library(result: int) -> bytes:
         return b"#!lua name=library\nredis.register_function('f', function() return %d end)" % result
@@ -131,6 +135,7 @@ def test_functions_are_replaced_on_all_shards_on_connections_that_are_newer_than
     assert all("Function not found" in str(reply) for reply in send_to_old_masters(b"FLUSH"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commands", [["FLUSHALL"], ["FLUSHDB"], ["MULTI", "FLUSHALL", "EXEC"]], ids=" ".join)
 def test_scan_and_flush_cover_a_shard_that_an_unknown_master_has_taken(cluster: Cluster, commands: list[str]) -> None:
     masters = outdated_masters(cluster)
@@ -170,6 +175,7 @@ def test_a_connection_that_reloads_the_map_forgets_its_former_shards(cluster: Cl
     assert lost.pipeline("CLUSTER SLOTS", "DBSIZE")[-1] == len(scan(lost)) == 10
 
 
+@pytest.mark.slow
 def test_a_scan_that_spans_a_leader_move_returns_the_shard_on_any_connection(cluster: Cluster) -> None:
     expected = set(cluster.view("a")("KEYS *") + cluster.view("b")("KEYS *"))
     cluster.lead("b", 0)
@@ -212,6 +218,7 @@ def test_scripts_are_loaded_and_flushed_on_all_shards(cluster: Cluster) -> None:
 # --- replicas
 
 
+@pytest.mark.slow
 def test_a_replica_reads_its_shards_and_refuses_to_flush_them(cluster: Cluster) -> None:
     queued = cluster.view("a", "MULTI", "FLUSHALL")
     cluster.lead("b", 0)
@@ -259,6 +266,7 @@ def test_a_former_master_keeps_sending_keyspace_notifications(cluster: Cluster) 
     assert subscriber.reply()[2].startswith(b"notified")
 
 
+@pytest.mark.slow
 def test_after_readonly_a_replica_serves_blocking_reads_and_transactions(cluster: Cluster) -> None:
     cluster.lead("b", 0)
     assert error_code(cluster.view("a")("XREAD BLOCK 0 STREAMS events{a} $")) == "MOVED"

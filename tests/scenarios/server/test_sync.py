@@ -66,6 +66,7 @@ def test_the_password_of_a_user_who_cannot_export_is_not_kept(sim: Sim, wire: Wi
     assert kept_passwords(sim) == []
 
 
+@pytest.mark.slow
 def test_several_shards_need_cluster_version_2() -> None:
     with Sim(nodes=3, shards=2, start=False) as sim:
         sim.start("abc")

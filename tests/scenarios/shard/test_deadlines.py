@@ -87,6 +87,7 @@ def test_pysyncobj_alone_never_answers_a_lost_request(sim, monkeypatch, scenario
 # -- a busy leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "error"), [("APPEND log x", "TIMEOUT"), ("GET log", "CLUSTERDOWN")])
 def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(sim, command, error):
     leader, requests = sim.handle("a"), sim.hold(FORWARD, READ)

@@ -32,6 +32,7 @@ def put(sim, name, **sizes):
     return sim.send(name, *([b"SET", key.encode(), bytes(size)] for key, size in sizes.items()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", "ab", ids=["leader", "follower"])
 def test_large_and_small_values_are_applied_together_on_every_replica(sim, name):
     client = put(sim, name, log=3, **MIXED)
@@ -48,6 +49,7 @@ def test_large_and_small_values_are_applied_together_on_every_replica(sim, name)
     assert_converged(sim, b"behind")
 
 
+@pytest.mark.slow
 def test_chunks_are_sent_only_as_fast_as_a_majority_stores_them(sim):
     group, entries = sim.replica("a").group, sim.hold(APPEND, where=lambda message: message[7])
     before, client = group.log.bytes, put(sim, "a", log=20_000)
@@ -58,6 +60,7 @@ def test_chunks_are_sent_only_as_fast_as_a_majority_stores_them(sim):
     assert client.outcome() == b"OK"
 
 
+@pytest.mark.slow
 def test_a_value_that_its_leader_leaves_unfinished_is_proposed_again_in_full(sim):
     before, client = last_index(sim, "a"), put(sim, "b", log=20_000)
     sim.run_until(lambda: sim.replica("a").group.commit > before + 20)
@@ -71,6 +74,7 @@ def test_a_value_that_its_leader_leaves_unfinished_is_proposed_again_in_full(sim
     assert kinds[chunking.PIECE] >= 20 + 20_000 // CHUNK_BYTES
 
 
+@pytest.mark.slow
 def test_appending_pauses_during_a_leadership_transfer_and_then_resumes(sim):
     client = put(sim, "a", log=20_000)
     sim.run_until(lambda: sim.replica("a").group.appending)

@@ -108,6 +108,7 @@ def test_a_batch_that_the_leader_may_still_apply_is_not_retried(sim, state):
     assert_applied(sim, b"01" if state == "queued" else b"1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sim", [{"tunables": Tunables(large_value_bytes=100, log_chunk_bytes=100)}], indirect=True)
 @pytest.mark.parametrize("state", ["executing", "partly appended"])
 def test_the_leader_gives_no_outcome_while_an_entry_is_being_built(sim, state):
@@ -152,6 +153,7 @@ def test_an_uncommitted_entry_of_an_isolated_leader_is_not_taken_for_applied(sim
     assert_applied(sim, b"1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sim", [{"nodes": 6, "replicas": 5}], indirect=True)
 def test_the_outcome_survives_several_failovers(sim):
     first = forward(sim, "APPEND log 1", lose=FORWARDED, name="f")
@@ -216,6 +218,7 @@ def test_trimming_while_the_node_is_idle_loses_no_evidence(sim):
     assert_applied(sim, b"123")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sim", [{"tunables": Tunables(entry_replies_bytes_max=1)}], indirect=True)
 def test_a_batch_whose_replies_are_not_in_the_log_is_not_retried(sim):
     client = forward(sim, "APPEND log 1", lose=FORWARDED)
@@ -224,6 +227,7 @@ def test_a_batch_whose_replies_are_not_in_the_log_is_not_retried(sim):
     assert_applied(sim, b"1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sim",
     [{"tunables": Tunables(log_chunk_bytes=100)}, {"tunables": Tunables(log_chunk_bytes=100, large_value_bytes=100)}],
@@ -239,6 +243,7 @@ def test_a_chunked_entry_is_found(sim):
     assert_applied(sim, b"x" * 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_link_closed", [True, False])
 def test_a_script_is_retried_unless_it_may_have_made_the_leader_hang(sim, is_link_closed):
     client = forward(sim, script("s"), lose=FORWARD)
@@ -369,6 +374,7 @@ def last_block(forwards):
     return Block.decode(run.commands[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evidence", ["served", "not served", "trimmed"])
 def test_the_log_shows_what_a_leader_has_forgotten_about_a_blocked_client(sim, evidence):
     forwards, client = sim.record(FORWARD), forward(sim, "BLPOP jobs 0")

@@ -94,6 +94,7 @@ def test_the_encoding_is_sparse_up_to_a_limit(shard: OneShard) -> None:
     assert ask(shard, "PFCOUNT k") == 4
 
 
+@pytest.mark.slow
 def test_corrupt_values_are_rejected_or_counted(shard: OneShard) -> None:
     rng = random.Random(1)
     for count in [3] * 100 + [300] * 50 + [3000] * 20:

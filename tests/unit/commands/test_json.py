@@ -307,6 +307,7 @@ def test_many_elements_of_one_array_are_deleted_in_one_change(shard: OneShard) -
     assert shard("JSON.GET k") == serialize([[[1], {"b": 2}] * 1500, 3])
 
 
+@pytest.mark.slow
 def test_a_write_cannot_exceed_the_limit_on_size(shard: OneShard) -> None:
     padding = b"x" * (DOCUMENT_BYTES_MAX - len(TEXT) - 1)
     assert shard([b"JSON.STRAPPEND", b"k", b"s", b'"%b"' % padding]) == len(padding) + 2
@@ -320,17 +321,20 @@ def test_a_write_cannot_exceed_the_limit_on_size(shard: OneShard) -> None:
     assert (shard("JSON.SET k n 11"), shard("JSON.ARRPOP k a")) == (OK, b"3")
 
 
+@pytest.mark.slow
 def test_the_limit_on_size_applies_to_the_printed_value(shard: OneShard) -> None:
     text = b'[1e15,"%b"]' % (b"x" * (DOCUMENT_BYTES_MAX - 10))
     assert "would exceed the limit" in shard([b"JSON.SET", b"k", b"$", text]).text
 
 
+@pytest.mark.slow
 def test_the_work_of_a_write_is_limited(shard: OneShard) -> None:
     shard(b"JSON.SET k $ " + (text := serialize([0] * 1000)))
     assert "takes too long" in shard(b'JSON.SET k $[*] "%b"' % (b"x" * (1 << 20))).text
     assert shard("JSON.GET k") == text
 
 
+@pytest.mark.slow
 def test_a_reply_that_repeats_a_large_value_is_limited(shard: OneShard) -> None:
     shard(b'JSON.SET k $ ["%b"]' % (b"x" * (4 << 20)))
     repeated = f"$[{','.join('0' * 1000)}]"

@@ -307,6 +307,7 @@ def test_restore_sets_the_idle_time(shard: OneShard) -> None:
     assert shard("OBJECT IDLETIME k") == 0
 
 
+@pytest.mark.slow
 def test_idle_times_are_never_overestimated_and_take_bounded_memory(shard: OneShard) -> None:
     for second in range(10_000):
         shard.db.now_ms = NOW_MS + second * 1000

@@ -69,6 +69,7 @@ def random_request(rng: random.Random, model: Model) -> Request:
     )
 
 
+@pytest.mark.slow
 def test_random_changes_keep_every_quorum_and_end_when_cancelled() -> None:
     for seed in range(300):
         rng = random.Random(seed)
@@ -101,6 +102,7 @@ def test_random_changes_keep_every_quorum_and_end_when_cancelled() -> None:
             assert all(len(set(on)) == len(on) and set(on) <= set(model.map.node_ids) for on in model.voters), seed
 
 
+@pytest.mark.slow
 def test_new_replica_counts_use_as_many_zones_as_possible_and_move_nothing_else() -> None:
     for seed in range(300):
         rng = random.Random(seed)

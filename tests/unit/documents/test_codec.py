@@ -63,6 +63,7 @@ def test_siblings_and_brackets_in_strings_are_not_nesting() -> None:
     assert parse(serialize(value)) == value
 
 
+@pytest.mark.slow
 def test_the_size_of_a_text_is_limited() -> None:
     assert parse(b"1".ljust(DOCUMENT_BYTES_MAX)) == 1
     with pytest.raises(RespError, match="would exceed the limit"):

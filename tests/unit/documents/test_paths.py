@@ -149,6 +149,7 @@ def test_the_nesting_of_a_path_is_limited() -> None:
             values("$" + "[?@" * depth + "]" * depth, [1])
 
 
+@pytest.mark.slow
 def test_the_matches_are_limited() -> None:
     with pytest.raises(RespError, match="matches more than 1000000 values"):
         values("$" + f"[{','.join('0' * 101)}]" * 3, [[[1]]])

@@ -124,6 +124,7 @@ def test_a_bad_payload_is_refused_and_changes_nothing(shard: OneShard) -> None:
     assert shard("GET k") == b"old"
 
 
+@pytest.mark.slow
 def test_the_limits_are_exact(shard: OneShard) -> None:
     assert all(restore(shard, payload) == OK for payload in nested(DEPTH_MAX))
     longest = b'["%b",1000000000000000.0]' % (b"x" * (DOCUMENT_BYTES_MAX - 23))

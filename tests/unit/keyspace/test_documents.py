@@ -123,6 +123,7 @@ def test_a_document_that_shrinks_frees_its_space(shard: OneShard) -> None:
     assert shard("MEMORY USAGE k") < 2000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", ["bitcask"], indirect=True)
 @pytest.mark.parametrize(
     ("line", "is_rewritten"),

@@ -45,6 +45,7 @@ def fill(shard: OneShard, numbers: range, prefix: bytes) -> None:
     engine.commit(batch, engine.applied + 1, engine.applied_term, engine.clock_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [b"key:", b"{tag}:"])
 def test_six_times_the_keys_do_not_double_the_work_of_any_step(shard: OneShard, prefix: bytes) -> None:
     rng = random.Random(1)

@@ -109,6 +109,7 @@ def test_a_cursor_inside_a_slot_stays_valid_when_slots_may_not_be_split_any_more
     assert (cursor, sorted(first + rest)) == (SLOT + 1, sorted(KEYS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", [0, 3])
 def test_cursors_inside_a_slot_are_valid_on_all_shards_and_replicas(tmp_path: Path, database: int) -> None:
     """Adjacent slots belong to different shards, and the replicas of a shard split their tables at different keys."""

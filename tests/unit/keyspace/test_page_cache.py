@@ -78,6 +78,7 @@ def test_hot_pages_of_a_large_collection_stay_cached(shard: OneShard, monkeypatc
     assert len(read) <= 30
 
 
+@pytest.mark.slow
 def test_a_large_list_stays_correct_while_its_parts_are_packed_and_unpacked(shard: OneShard) -> None:
     """Runs a random mix of reads and updates and compares the list with a model."""
     pages, rng, items = shard.db.pages, random.Random(3), [b"item:%d" % number for number in range(60_000)]

@@ -91,6 +91,7 @@ def test_a_command_that_needs_no_index_builds_none(leader: Leader, monkeypatch: 
     assert len(rows) < 100
 
 
+@pytest.mark.slow
 def test_an_index_counts_toward_the_page_cache(leader: Leader) -> None:
     before = leader.machine.db.pages.used_bytes
     leader.read([b"XPENDING", b"s", b"g"])

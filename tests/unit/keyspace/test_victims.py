@@ -110,6 +110,7 @@ def test_memory_grows_and_shrinks_with_keys_their_names_and_their_expiries(db: D
     assert keys_bytes(db, RNG) == KEY_BYTES + 2 + EXPIRY_BYTES
 
 
+@pytest.mark.slow
 def test_the_parts_of_a_large_collection_count_until_they_are_removed(db: Db) -> None:
     before = keys_bytes(db, RNG)
     with writing(db):

@@ -59,6 +59,7 @@ def test_a_node_and_check_refuse_a_newer_format(directory: Path, upgrade: Callab
     assert files(directory) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("upgrade", [newer_data_file, newer_hint])
 def test_the_storage_library_refuses_a_newer_format(directory: Path, upgrade: Callable[[Path], None]) -> None:
     upgrade(directory)

@@ -405,6 +405,7 @@ async def test_more_than_the_send_buffer_holds_breaks_the_link() -> None:
         await until(lambda: "n1" not in two.peers.links)
 
 
+@pytest.mark.slow
 @in_a_loop
 async def test_a_flooding_peer_is_limited_to_its_budget_per_iteration() -> None:
     cluster = topology(peer_ports(3))

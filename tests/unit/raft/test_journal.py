@@ -660,6 +660,7 @@ def _live_on(path: Path, disk: PowerLossDisk, synced: list[dict[int, State]]) ->
         journal.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_names", [False, True])
 def test_a_crash_before_any_disk_call_loses_nothing_that_was_synced(tmp_path: Path, keeps_names: bool) -> None:
     calls, ended = 0, False

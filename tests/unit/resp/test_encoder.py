@@ -134,6 +134,7 @@ def test_a_collection_is_encoded_as_its_items_are(last: Any, count: int, protoco
             assert encode(Pairs(pairs), 3) == b"*2\r\n".join([b"*%d\r\n" % count, *each])
 
 
+@pytest.mark.slow
 def test_large_replies_take_linear_time() -> None:
     reply = [[b"%d" % n, n, {b"k": n}] for n in range(20_000)]
     assert read(encode(reply, 3)) == reply

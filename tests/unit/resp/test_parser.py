@@ -300,6 +300,7 @@ def test_large_values_are_assembled_in_twice_their_size(chunk_bytes: int) -> Non
     assert parser.pending_bytes == 0
 
 
+@pytest.mark.slow
 def test_a_command_of_many_arguments() -> None:
     command = [b"MSET", *(b"%d" % n for n in range(_DECLARED_MAX + 2))]
     data = encode_commands([command, command])

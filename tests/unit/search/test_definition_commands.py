@@ -100,6 +100,7 @@ def test_tagvals_lists_the_tags_of_live_documents(shard: OneShard) -> None:
     assert shard("FT.TAGVALS alias tag").items == [b"a", b"b", b"c"]
 
 
+@pytest.mark.slow
 def test_tagvals_is_limited_on_a_shard_and_after_merging(shard: OneShard) -> None:
     strategy, step = resolve([b"FT.TAGVALS", b"index", b"tag"]).fan_out, TAG_VALUES_MAX // 10
     for start in range(0, TAG_VALUES_MAX, step):

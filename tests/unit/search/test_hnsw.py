@@ -102,6 +102,7 @@ def test_results_are_merged_from_several_graphs() -> None:
     assert vectors.scanned == 3 * 20
 
 
+@pytest.mark.slow
 def test_a_filter_yields_the_full_count_wherever_its_documents_are(large: tuple[Observed, np.ndarray]) -> None:
     vectors, matrix = large
     query = points(1, seed=1)[0]
@@ -134,6 +135,7 @@ def test_a_range_query_finds_a_result_of_any_size(large: tuple[Observed, np.ndar
     assert (vectors.scanned < len(matrix)) == (count <= 50)
 
 
+@pytest.mark.slow
 def test_copies_of_a_vector_do_not_hide_nearer_ones() -> None:
     matrix = points(3000)
     matrix[::2] = np.tile(matrix[1:11:2] / 4, (300, 1))
@@ -155,6 +157,7 @@ def test_vectors_of_extreme_length_are_found() -> None:
             assert list(vectors.nearest(blob(vectors, query), 1, ALL, no_check, 10)) == [number]
 
 
+@pytest.mark.slow
 def test_replacing_all_vectors_many_times_keeps_the_recall_and_bounds_the_memory() -> None:
     matrix, rng = points(1000), np.random.default_rng(1)
     vectors = build(matrix)

@@ -94,6 +94,7 @@ def test_a_value_whose_write_was_interrupted_anywhere_is_absent(tmp_path: Path) 
             assert cask.get(b"behind").value == b"x"  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 def test_a_large_value_with_a_flipped_bit_is_never_served(tmp_path: Path) -> None:
     with Bitcask(tmp_path, tunables=SMALL_SLICES) as cask:
         for job in begin_large(cask, b"long", bytes(20_000)):

@@ -101,6 +101,7 @@ def test_writes_are_synced_during_slow_background_work(replica: Replica) -> None
     assert max(unsynced) <= SYNC_BYTES // FRAME_BYTES
 
 
+@pytest.mark.slow
 def test_disk_usage_stays_bounded_when_the_same_keys_are_overwritten(replica: Replica) -> None:
     cask, keys = replica.engine, [b"%d" % n for n in range(FRAME_RECORDS)]
     sizes, records = encode_puts(keys, [bytes(1000)] * FRAME_RECORDS)

@@ -71,6 +71,7 @@ def test_the_event_loop_runs_before_a_very_large_string_is_loaded(tmp_path: Path
         assert any(leader.machine.suspender.resume() for _ in range(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "expected"),
     [(ValueError("a bug"), CommandAborted), (Damaged(Path("file"), 0, "checksum"), CommandHitCorruption)],

@@ -491,6 +491,7 @@ def test_a_file_is_synced_before_its_seal_is_written(tmp_path: Path) -> None:
     assert len(seals) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", [b"key:%d", b"%08d"], ids=["of several sizes", "of one size"])
 def test_a_location_takes_32_bytes_of_memory(tmp_path: Path, pattern: bytes) -> None:
     """A location computed by addition would get a spare digit: 36 bytes, which the allocator rounds up to 48."""

@@ -413,6 +413,7 @@ def test_a_chain_may_change_at_any_moment_of_a_merge(tmp_path: Path, tunables: T
     assert step > 10
 
 
+@pytest.mark.slow
 def test_a_tally_counts_every_record_of_a_chain_in_slices(cask: Bitcask) -> None:
     cask.segment_bytes = 4 << 20
     roll_over(cask)

@@ -61,6 +61,7 @@ def test_it_agrees_with_a_dict_under_random_writes_and_clock_changes(seed: int) 
             model = {key: at_ms for key, at_ms in model.items() if crc32(key) % buckets}
 
 
+@pytest.mark.slow
 @LAYOUTS
 def test_renewing_jittered_ttls_takes_no_memory(buckets: int) -> None:
     deadlines, rng = Deadlines(buckets), random.Random(1)
@@ -90,6 +91,7 @@ def test_no_table_is_large_or_visited_by_the_garbage_collector(buckets: int) -> 
         assert not any(map(gc.is_tracked, leaves))
 
 
+@pytest.mark.slow
 @LAYOUTS
 def test_steady_expiry_examines_few_deadlines_per_key(buckets: int) -> None:
     deadlines = Deadlines(buckets)

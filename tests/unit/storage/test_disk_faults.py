@@ -480,6 +480,7 @@ def test_a_corrupt_identity_starts_a_new_incarnation(tmp_path: Path) -> None:
 # --- receiving a snapshot ---
 
 
+@pytest.mark.slow
 def test_a_failed_call_while_receiving_a_snapshot_leaves_the_old_or_the_new_state(tmp_path: Path) -> None:
     with Bitcask(tmp_path / "source", segment_bytes=1024, buckets=7) as source:
         for number in range(60):

@@ -226,6 +226,7 @@ def test_a_hint_that_runs_out_of_space_is_retried_later(tmp_path: Path) -> None:
         assert all(file.hinted for file in cask.files[:-1])
 
 
+@pytest.mark.slow
 def test_an_explicit_merge_retries_at_once_after_a_full_disk(tmp_path: Path) -> None:
     disk, full = full_disk(".1.data.tmp")
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
+
 from respkv.storage import Bitcask, check
 from respkv.storage.bitcask import maintenance
 from tests.support.casks import contents, keep_up
@@ -63,6 +65,7 @@ def test_a_sweep_waits_until_a_bursty_load_has_ended(tmp_path: Path) -> None:
         assert cask.file_bytes < cask.written_bytes // 10
 
 
+@pytest.mark.slow
 def test_a_full_reclaim_continues_while_it_frees_any_space(tmp_path: Path) -> None:
     left = []
     for wholly in (False, True):
@@ -129,6 +132,7 @@ def test_the_largest_gain_is_merged_first_and_then_smaller_ones(tmp_path: Path) 
         assert given_back[-1] == 0, "there is nothing left"
 
 
+@pytest.mark.slow
 def test_a_merge_that_would_use_the_reserve_yields_to_one_that_fits(tmp_path: Path) -> None:
     disk = FaultDisk(free=free_of(DISK_BYTES))
     with Bitcask(tmp_path, segment_bytes=SEGMENT, disk=disk) as cask:

@@ -86,6 +86,7 @@ def test_old_frames_after_a_truncation_never_reappear(tmp_path: Path) -> None:
     cask.close()
 
 
+@pytest.mark.slow
 def test_any_flipped_bit_that_a_later_sync_covers_is_refused(tmp_path: Path) -> None:
     cask = opened(tmp_path)
     cask.put(b"a", b"1" * 20)
@@ -183,6 +184,7 @@ def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_returned(tmp_path: P
     assert healed <= FRAME_HEAD_BYTES
 
 
+@pytest.mark.slow
 def test_a_corrupt_hint_is_rebuilt_from_its_data_file(tmp_path: Path) -> None:
     state = sealed_log(tmp_path)
     hint = tmp_path / "000001.0.hint"

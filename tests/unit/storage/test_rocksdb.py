@@ -100,6 +100,7 @@ def is_corrupt(path: Path) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_verification_of_an_open_database_notices_every_byte_that_a_restart_would(tmp_path: Path) -> None:
     """The end of a table file has its filter, index, properties and footer, which RocksDB reads when it opens it."""
     table = next(written_store(tmp_path / "open").glob("*.sst"))
@@ -160,6 +161,7 @@ except Damaged as corruption:
 """
 
 
+@pytest.mark.slow
 def test_a_corrupt_record_type_in_the_manifest_is_reported_instead_of_hanging(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FLIP_RECORD_TYPE, str(tmp_path)]
     assert subprocess.check_output(command, timeout=100).split() == [b"True", b"True"]
@@ -295,6 +297,7 @@ def test_a_newer_format_is_refused(tmp_path: Path) -> None:
             use(tmp_path)
 
 
+@pytest.mark.slow
 def test_counts_are_restored_from_any_position_among_the_summaries(tmp_path: Path) -> None:
     cycle = metadata.SUMMARIES_MAX
     for index, end in pairwise([0, 1, 2, cycle - 1, cycle, cycle + 1, cycle + 2, 2 * cycle, 2 * cycle + 1]):
@@ -380,6 +383,7 @@ def test_a_database_that_a_frozen_view_keeps_alive_opens_for_reading(tmp_path: P
         assert engine.key_count(ALL) == 2
 
 
+@pytest.mark.slow
 def test_estimates_in_a_large_bucket_are_close(tmp_path: Path) -> None:
     with open_rocksdb(tmp_path) as engine:
         keys = fill_large_bucket(engine, expire_ms=5)

@@ -103,6 +103,7 @@ def results(sim, *pending):
 # -- outdated requests
 
 
+@pytest.mark.slow
 @from_either_shard
 @pytest.mark.parametrize("leader_has_map", [False, True])
 def test_outdated_requests_are_refused(sim, leader_has_map):
@@ -116,6 +117,7 @@ def test_outdated_requests_are_refused(sim, leader_has_map):
     assert not any(sim.handle(name, source).pending_bytes for name in "abc")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", "bc")
 def test_requests_keep_their_epoch_when_the_node_adopts_the_map(sim, name):
     hand_over(sim)
@@ -128,6 +130,7 @@ def test_requests_keep_their_epoch_when_the_node_adopts_the_map(sim, name):
     assert stored(sim, "b", "g", 1) == b"old"
 
 
+@pytest.mark.slow
 def test_outdated_reads_stay_out_of_a_later_batch_of_their_client(sim):
     hand_over(sim)
     request = partial(submit, sim, "c", shard=1)
@@ -143,6 +146,7 @@ def test_the_rest_of_a_batch_that_is_cut_keeps_its_epoch():
     assert batch.cut(1, 0).slot_epoch == 10
 
 
+@pytest.mark.slow
 @from_either_shard
 def test_every_write_during_a_handover_reaches_the_target_or_is_refused(sim):
     tag, clients = MOVED_KEY[sim.migration.source], {}
@@ -160,6 +164,7 @@ def test_every_write_during_a_handover_reaches_the_target_or_is_refused(sim):
     assert sim("MGET " + " ".join(replies)) == [b"v" if reply == b"OK" else None for reply in replies.values()]
 
 
+@pytest.mark.slow
 @from_shard_0
 def test_a_new_leader_applies_its_log_before_it_proposes_plain_sets(sim):
     sim.hold(FORWARD)  # a participant's queued request for the outcome would delay the SET too
@@ -176,6 +181,7 @@ def test_a_new_leader_applies_its_log_before_it_proposes_plain_sets(sim):
 # -- requests that are ahead of the leader
 
 
+@pytest.mark.slow
 def test_newer_requests_wait_until_the_leader_has_the_map(sim):
     hand_over(sim)
     adopt_map(sim, "a")
@@ -187,6 +193,7 @@ def test_newer_requests_wait_until_the_leader_has_the_map(sim):
     assert [client.reply() for client in clients] == [b"old", 1, b"OK"]
 
 
+@pytest.mark.slow
 def test_newer_requests_wait_until_the_replica_has_applied_the_handover(sim):
     for name in "abc":
         route_ahead(sim, name, 2)
@@ -197,6 +204,7 @@ def test_newer_requests_wait_until_the_replica_has_applied_the_handover(sim):
     assert (local.reply(), forwarded.reply()) == (1, None)
 
 
+@pytest.mark.slow
 def test_a_request_that_waits_too_long_is_not_applied(sim):
     sim.handle("b", 1).timeout_s = 0.2
     route_ahead(sim, "b", 1)
@@ -227,6 +235,7 @@ def test_immediate_reads_need_the_map_that_matches_the_replica(sim):
     assert (leader.serves_reads, serves_stale_reads(sim, "c")) == (True, True)
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_replaces_the_record_disables_immediate_reads(sim):
     entries, outcome = (
         sim.hold(sources="b", targets="c", where=lambda message: message[:2] == [APPEND, 1]),
@@ -255,6 +264,7 @@ def submit_client_and_internal_requests(sim, name):
     return [plain_set, command], [record, submit(sim, name, OUTCOME_REQUEST)]
 
 
+@pytest.mark.slow
 @from_shard_0
 @pytest.mark.parametrize("name", "ab")
 def test_internal_operations_in_an_outdated_batch_execute(sim, name):
@@ -264,6 +274,7 @@ def test_internal_operations_in_an_outdated_batch_execute(sim, name):
     assert sim.machine(0).read([b"EXISTS", b"m", b"{m}n"]) == 0
 
 
+@pytest.mark.slow
 @from_shard_0
 def test_internal_operations_overtake_waiting_commands(sim):
     route_ahead(sim, "a", 0)
@@ -277,6 +288,7 @@ def test_internal_operations_overtake_waiting_commands(sim):
 # -- blocked clients
 
 
+@pytest.mark.slow
 def test_a_withdrawal_waits_for_the_registration(sim):
     hand_over(sim)
     adopt_map(sim, "a")
@@ -287,6 +299,7 @@ def test_a_withdrawal_waits_for_the_registration(sim):
     assert not sim.machine(2).wait_queues.of_key
 
 
+@pytest.mark.slow
 def test_a_client_that_registers_again_is_not_served_from_a_moved_key(sim):
     """These waiters have no connection, so the server does not route them again when it adopts the map."""
     blocked, moved, staying, leaving = sim.handle("a", 1).blocked, [], [], []
@@ -310,6 +323,7 @@ def transaction(*command):
     return exec_args([], [list(command)], CROSS_OP)
 
 
+@pytest.mark.slow
 def test_a_participant_refuses_a_round_that_was_routed_by_the_old_map(sim):
     hand_over(sim)
     assert sim.on(0, transaction(b"MSET", b"g", b"new", b"s", b"new")) == shard_unavailable()
@@ -319,6 +333,7 @@ def test_a_participant_refuses_a_round_that_was_routed_by_the_old_map(sim):
     assert (stored(sim, "b", "g", 1), sim("GET g")) == (b"old", b"new")
 
 
+@pytest.mark.slow
 def test_a_round_keeps_the_epochs_of_the_map_that_routed_it(sim):
     class AdoptsMap(NoServer):
         def called(self, *_call):

@@ -66,6 +66,7 @@ def test_the_search_finds_the_same_objects_as_a_scan(day):
         assert needed(*point_at(Catalog(Archive(day)), time_us, None)) == [base.index_name, *logs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time_us", [NOON_US, END_US])
 def test_each_bad_header_that_is_read_is_named_and_avoided(day, time_us):
     point_at(Catalog(Archive(day)), time_us, None)

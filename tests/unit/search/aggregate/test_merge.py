@@ -54,6 +54,7 @@ def test_a_request_beyond_a_limit_fails_and_is_not_truncated(shards: Shards, req
     assert limit in error.text
 
 
+@pytest.mark.slow
 def test_the_largest_page_is_returned_whole(shards: Shards) -> None:
     assert len(rows_of(shards("* LOAD 3 @__key @n @x LIMIT 0 10000"))) == ROWS_MAX
 

@@ -32,6 +32,7 @@ def index() -> Index:
     return fill(new_index(DECLARATION), COUNT)
 
 
+@pytest.mark.slow
 def test_the_memory_estimate_is_close_and_falls_with_removals() -> None:
     index = new_index(DECLARATION)
     tracemalloc.start()
@@ -48,6 +49,7 @@ def test_the_memory_estimate_is_close_and_falls_with_removals() -> None:
         assert index.memory_bytes <= remaining * full
 
 
+@pytest.mark.slow
 def test_the_garbage_collector_does_not_visit_each_document(index: Index) -> None:
     tracked = {id(each): each for each in gc.get_objects() if not isinstance(each, type)}
     pending, visited = [index], 0

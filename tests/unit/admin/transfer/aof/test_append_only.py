@@ -70,6 +70,7 @@ def test_a_key_with_an_unsupported_name_takes_part_in_the_replay() -> None:
     assert replay(f"SET {long} {long}; APPEND {long} x; RENAME {long} a") == {b"a": f"{long}x".encode()}
 
 
+@pytest.mark.slow
 def test_swapdb_is_replayed_for_databases_of_any_size() -> None:
     many = " ".join(f"k{number} 1" for number in range(SWAPPED_MAX + 1))
     assert len(replay(f"MSET {many}; SWAPDB 0 1")) == SWAPPED_MAX + 1

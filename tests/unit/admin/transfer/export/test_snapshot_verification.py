@@ -35,6 +35,7 @@ def flipped(data, at):
     return data[:at] + bytes([data[at] ^ 0x10]) + data[at + 1 :]
 
 
+@pytest.mark.slow
 def test_every_corrupt_byte_is_found_even_without_a_position(cask):
     for number in range(6):
         cask.put(b"key %d" % (number % 4), bytes(900))
@@ -55,6 +56,7 @@ def test_a_missing_last_frame_is_found(cask):
         verify(files, data, copy_of(cask)[2])
 
 
+@pytest.mark.slow
 def test_a_large_record_is_verified_in_bounded_memory(cask):
     cask.put(b"large", bytes(20 << 20))
     cask.put(b"small", b"value")
