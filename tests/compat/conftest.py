@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from redis import Redis
 
 from tests.compat.import_sources import Sources
 from tests.compat.targets import LocalTarget, SocketTarget, StringsTarget
@@ -29,6 +30,18 @@ def cluster(shared_cluster: TestCluster) -> TestCluster:
         client.flushall()
     shared_cluster.wait_preferred_leaders()  # the previous test may have restarted a node
     return shared_cluster
+
+
+@pytest.fixture(params=["n1", "n2", "n3"])
+def node(request: pytest.FixtureRequest, cluster: TestCluster) -> NodeProcess:
+    """Parametrizes a test over every node of the cluster."""
+    return cluster[request.param]
+
+
+@pytest.fixture(params=[2, 3], ids=["RESP2", "RESP3"])
+def client(request: pytest.FixtureRequest, node: NodeProcess) -> Iterator[Redis]:
+    with node.client(protocol=request.param) as client:
+        yield client
 
 
 @pytest.fixture(scope="package")

@@ -17,21 +17,6 @@ from redis.cluster import ClusterNode, RedisCluster
 from respkv.config import load
 from tests.support.cluster import NodeProcess, TestCluster, wait_until
 
-NODES = ["n1", "n2", "n3"]
-
-
-@pytest.fixture(params=NODES)
-def node(request: pytest.FixtureRequest, cluster: TestCluster) -> NodeProcess:
-    """Parametrizes a test over every node of the cluster."""
-    return cluster[request.param]
-
-
-@pytest.fixture(params=[2, 3], ids=["RESP2", "RESP3"])
-def client(request: pytest.FixtureRequest, node: NodeProcess) -> Iterator[redis.Redis]:
-    with node.client(protocol=request.param) as client:
-        yield client
-
-
 # --- one client ---
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator
 
 import pytest
 import redis
@@ -13,19 +12,7 @@ from redis.cluster import ClusterNode, RedisCluster
 
 from tests.support.cluster import NodeProcess, TestCluster
 
-NODES = ["n1", "n2", "n3"]
 LONG = bytes(range(256)) * 4096 * 5  # 5 MiB
-
-
-@pytest.fixture(params=NODES)
-def node(request: pytest.FixtureRequest, cluster: TestCluster) -> NodeProcess:
-    return cluster[request.param]
-
-
-@pytest.fixture(params=[2, 3], ids=["RESP2", "RESP3"])
-def client(request: pytest.FixtureRequest, node: NodeProcess) -> Iterator[redis.Redis]:
-    with node.client(protocol=request.param) as client:
-        yield client
 
 
 def test_a_pipeline_is_a_transaction(client: redis.Redis) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from respkv.raft import replication
 from respkv.raft.configuration import UNKNOWN
 from respkv.raft.messages import APPEND
-from tests.unit.raft.world import World, applied
+from tests.unit.raft.world import World, WorldNode, applied
 
 
 def test_lost_appends_are_sent_again_without_a_new_link(make: Callable[..., World]) -> None:
@@ -46,8 +46,8 @@ def test_the_retransmission_timeout_is_bounded_and_reset_by_a_new_link() -> None
     assert [now for now in range(1000, 1012) if window.has_timed_out(now)] == [1005]
 
 
-def test_a_follower_behind_the_base_needs_a_snapshot_and_continues_after_it(make: Callable[..., World]) -> None:
-    world = make(3)
+def leave_c_behind_the_base(world: World) -> WorldNode:
+    """Returns the leader."""
     leader = world.leader()
     world.isolate("c")
     world.write(*[b"%d" % n for n in range(50)], on=leader)
@@ -55,6 +55,11 @@ def test_a_follower_behind_the_base_needs_a_snapshot_and_continues_after_it(make
     leader.group.log.trim(leader.group.applied - 3)
     world.heal()
     world.run(0.4)
+    return leader
+
+
+def test_a_follower_behind_the_base_needs_a_snapshot_and_continues_after_it(make: Callable[..., World]) -> None:
+    leader = leave_c_behind_the_base(world := make(3))
     assert leader.group.leader
     assert leader.group.needs_snapshot == {"c"}
     assert len(applied(world.nodes["c"])) == 0
@@ -66,14 +71,7 @@ def test_a_follower_behind_the_base_needs_a_snapshot_and_continues_after_it(make
 
 
 def test_a_delivered_snapshot_is_not_wanted_again_before_the_follower_responds(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
-    world.isolate("c")
-    world.write(*[b"%d" % n for n in range(50)], on=leader)
-    world.run(0.4)
-    leader.group.log.trim(leader.group.applied - 3)
-    world.heal()
-    world.run(0.4)
+    leader = leave_c_behind_the_base(world := make(3))
     world.supply_snapshots()
     leader.group.snapshot_delivered("c", leader.group.applied)
     leader.group.replicator.heartbeat()
