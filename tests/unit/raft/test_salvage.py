@@ -88,8 +88,9 @@ def test_corrupt_frames_before_an_outline_cost_only_commands_and_later_ones_are_
     write_history(tmp_path, rng)
     intact, tombstones, frames = read_logs(tmp_path)[0], read_tombstones(tmp_path), scan(tmp_path)[0]
     outline = max(f.sequence for f in frames if any(record[:3:2] == (3, 0) for record in f.records()))
-    for frame in frames[:-1]:
-        corrupt = {frame, *rng.sample(frames[:-1], rng.randrange(3))}
+    synced = [frame for frame in frames if frame.sequence <= frames[-1].synced]  # a later one would count as torn
+    for frame in synced:
+        corrupt = dict.fromkeys([frame, *rng.sample(synced, rng.randrange(3))])  # a set's order would vary
         flips = [(each.file, each.offset + rng.randrange(FRAME.size + len(each.body))) for each in corrupt]
         for place in flips:
             flip(*place)
