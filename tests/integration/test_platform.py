@@ -62,7 +62,7 @@ def test_only_the_platform_module_uses_linux_calls() -> None:
     names = {name for names in LINUX_ONLY.values() for name in names} | DIFFERENT_ON_MACOS
     found = [
         f"{file}:{node.lineno}"
-        for file, module in modules("|".join([*names, "/proc"])).items()
+        for file, module in modules("|".join([*names, "/proc"]))
         if file != Path(platform.__file__)
         for node in ast.walk(module)
         if (isinstance(node, ast.Attribute) and node.attr in names)

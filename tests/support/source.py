@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,13 +22,14 @@ class LogEvent(NamedTuple):
     name: str
 
 
-_parse = cache(ast.parse)
+def modules(pattern: str = "") -> Iterator[tuple[Path, ast.Module]]:
+    """Yields each file of the package in which the regular expression `pattern` occurs, with its syntax tree.
 
-
-def modules(pattern: str = "") -> dict[Path, ast.Module]:
-    """Returns the syntax tree of each file of the package in which the regular expression `pattern` occurs."""
-    texts = {file: file.read_text() for file in sorted(Path(respkv.__file__).parent.rglob("*.py"))}
-    return {file: _parse(text) for file, text in texts.items() if re.search(pattern, text)}
+    The trees are not cached: their million objects would slow down every later full garbage collection.
+    """
+    for file in sorted(Path(respkv.__file__).parent.rglob("*.py")):
+        if re.search(pattern, text := file.read_text()):
+            yield file, ast.parse(text)
 
 
 def statements(node):
@@ -42,7 +42,7 @@ def statements(node):
 
 def log_events() -> Iterator[LogEvent]:
     """Yields every log call in respkv; a conditional name yields both of its values."""
-    for file, module in modules(rf"\.({'|'.join(LEVELS)})\(").items():
+    for file, module in modules(rf"\.({'|'.join(LEVELS)})\("):
         for node in ast.walk(module):
             match node:
                 case ast.Call(func=ast.Attribute(value=logger, attr=level), args=args) if level in LEVELS:

@@ -27,7 +27,7 @@ def docstring_terms(module):
 
 def test_no_term_is_defined_twice():
     definitions = [(term, "the glossary") for term in glossary_terms()]
-    for path, module in modules().items():
+    for path, module in modules():
         definitions += [(term, str(path.relative_to(ROOT))) for term in docstring_terms(module)]
     places = defaultdict(list)
     for term, place in definitions:

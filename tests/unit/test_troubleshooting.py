@@ -52,7 +52,7 @@ def literals(node: ast.AST) -> Iterator[str]:
 
 def error_prefixes() -> Iterator[str]:
     """Yields the first word of every error reply whose text starts with a literal."""
-    for module in modules(r"RespError\(").values():
+    for _, module in modules(r"RespError\("):
         for node in ast.walk(module):
             match node:
                 case ast.Call(func=ast.Name("RespError"), args=[ast.Constant() | ast.JoinedStr() as text, *_]):
@@ -64,7 +64,7 @@ def test_every_row_quotes_a_whole_message_or_its_first_sentence() -> None:
         """Omits the error prefix, which the code may add later, and the names of the variable parts."""
         return re.sub(r"<\w+>", "<>", re.sub(r"^[A-Z]+ ", "", text.replace("`", "")))
 
-    messages = {comparable(text) for module in modules().values() for text in literals(module)}
+    messages = {comparable(text) for _, module in modules() for text in literals(module)}
     messages |= {"".join(message.partition(". ")[:2]).rstrip() for message in messages}
     quotes = first_cells(PAGE.read_text().replace(section(PAGE, "Log events"), ""))
     assert "`CLUSTERDOWN no leader for the shard of this key`" in quotes

@@ -81,7 +81,7 @@ def late_callbacks(trees):
 
 
 def test_no_callback_is_assigned_to_another_object():
-    trees = {str(file.relative_to(ROOT)): tree for file, tree in modules().items()}
+    trees = {str(file.relative_to(ROOT)): tree for file, tree in modules()}
     assert late_callbacks(trees) == set(EXCEPTIONS), "pass the callback to the constructor"
 
 
