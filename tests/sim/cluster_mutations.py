@@ -19,19 +19,19 @@ from respkv.node.replica_set import ReplicaSet
 from respkv.raft.configuration import Configuration
 from respkv.server.metrics import readiness
 from respkv.shard.state.executor import Executor
-from tests.sim import directed_cluster as scripts
-from tests.sim.membership_mutations import Replace, found_in
+from tests.sim.membership_mutations import Replace
+from tests.sim.planting import mutation
 
 # --- the map ---
 
 
-@found_in(scripts.concurrent_requests, "the version is raised before every directory is marked")
+@mutation("the version is raised before every directory is marked")
 def upgrade_without_marks(replace: Replace) -> None:
     original = MembershipChanges._prepare
     replace(MembershipChanges, "_prepare", lambda self, current, _changed, view: original(self, current, current, view))
 
 
-@found_in(scripts.concurrent_requests, "a map overwrites one that it was not derived from")
+@mutation("a map overwrites one that it was not derived from")
 def map_written_without_compare(replace: Replace) -> None:
     def overwrite(self: Executor, name: bytes, _known: bytes, version: bytes, content: bytes) -> int:
         self._db.set_system_record(name, SystemRecord(int(version), content))
@@ -40,7 +40,7 @@ def map_written_without_compare(replace: Replace) -> None:
     replace(Executor, "_set_system_record", overwrite)
 
 
-@found_in(scripts.power_loss_after_a_new_map, "a map takes effect before it is synced", appendfsync="no", clients=0)
+@mutation("a map takes effect before it is synced")
 def map_published_before_sync(replace: Replace) -> None:
     def poll(self: MapRecord, replica: Any) -> None:
         self._sync_journal = lambda: None
@@ -51,7 +51,7 @@ def map_published_before_sync(replace: Replace) -> None:
     replace(MapRecord, "poll", poll)
 
 
-@found_in(scripts.restart_after_a_change, "a node does not store the map that it adopts")
+@mutation("a node does not store the map that it adopts")
 def map_not_stored(replace: Replace) -> None:
     original = MapStore._store
     replace(MapStore, "_store", lambda self, stored: stored.map.has_changed or original(self, stored))
@@ -60,50 +60,45 @@ def map_not_stored(replace: Replace) -> None:
 # --- the coordinator ---
 
 
-@found_in(scripts.only_replica_leaves, "a change goes on before the shard has reached its target")
+@mutation("a change goes on before the shard has reached its target")
 def step_not_awaited(replace: Replace) -> None:
     replace(steps, "why_not_at_target", lambda cluster_map, view, shard: "")
     replace(steps, "_refill_reason", lambda cluster_map, view: "")
 
 
-@found_in(scripts.only_replica_leaves, "a removed node keeps running")
+@mutation("a removed node keeps running")
 def removed_node_keeps_running(replace: Replace) -> None:
     original = MapGossip.__init__
     replace(MapGossip, "__init__", lambda *args, **options: original(*args, **options | {"stop": lambda: None}))
 
 
-@found_in(scripts.only_replica_leaves, "the id of a removed node may join again")
+@mutation("the id of a removed node may join again")
 def removed_id_reused(replace: Replace) -> None:
     original = planner.join
     replace(planner, "join", lambda current, view, **options: original(changed(current, removed=()), view, **options))
 
 
-@found_in(scripts.second_change_during_the_first, "a change begins while another is running")
+@mutation("a change begins while another is running")
 def two_changes_at_once(replace: Replace) -> None:
     replace(planner, "admit", lambda cluster_map, title, *nodes: None)
 
 
-@found_in(scripts.cancel_with_a_dead_target, "a cancelled step waits for a new replica that is down")
+@mutation("a cancelled step waits for a new replica that is down")
 def cancelled_step_not_rolled_back(replace: Replace) -> None:
     replace(steps, "_roll_back", lambda cluster_map, change, view: None)
 
 
-@found_in(scripts.change_during_a_refill, "a change completes while a wiped voter is being refilled")
+@mutation("a change completes while a wiped voter is being refilled")
 def completes_during_refill(replace: Replace) -> None:
     replace(steps, "_refill_reason", lambda cluster_map, view: "")
 
 
-@found_in(scripts.change_during_a_refill, "a wiped voter is ready while it is being refilled")
+@mutation("a wiped voter is ready while it is being refilled")
 def ready_during_refill(replace: Replace) -> None:
     replace(readiness, "is_voting", lambda group: True)
 
 
-_ZONES = {"a": "east", "b": "west", "c": "west", "d": "north"}
-
-
-@found_in(
-    scripts.zone_fails_after_growing, "new replicas are placed regardless of zones", nodes=4, clients=0, zones=_ZONES
-)
+@mutation("new replicas are placed regardless of zones")
 def zones_ignored(replace: Replace) -> None:
     original = planner.choose_replicas
     replace(
@@ -114,12 +109,12 @@ def zones_ignored(replace: Replace) -> None:
 # --- empty nodes ---
 
 
-@found_in(scripts.founder_returns_empty, "a wiped founder keeps the replicas of its configuration")
+@mutation("a wiped founder keeps the replicas of its configuration")
 def configured_replicas_kept(replace: Replace) -> None:
     replace(ReplicaSet, "_is_obsolete", lambda self, empty, is_uninvited: False)
 
 
-@found_in(scripts.new_replica_restarts_empty, "a new replica that restarts empty is taken for a lost disk")
+@mutation("a new replica that restarts empty is taken for a lost disk")
 def new_replica_taken_for_lost_disk(replace: Replace) -> None:
     def all_shards(self: ClusterMap, node: str) -> tuple[int, ...]:
         return tuple(shard.id for shard in self.topology.shards_of(node))
@@ -140,34 +135,32 @@ def _ignore_invitations(replace: Replace) -> None:
     replace(Vetting, "_may_replace_data", may_replace_data)
 
 
-@found_in(scripts.shrink_onto_an_empty_replica, "an invited replica that restarts empty is taken for a lost disk")
+@mutation("an invited replica that restarts empty is taken for a lost disk")
 def invited_replica_taken_for_lost_disk(replace: Replace) -> None:
     _ignore_invitations(replace)
 
 
-@found_in(scripts.survivor_restarts_empty, "a survivor that restarts before it is refilled waits for every node")
+@mutation("a survivor that restarts before it is refilled waits for every node")
 def invited_survivor_suspended(replace: Replace) -> None:
     _ignore_invitations(replace)
 
 
 # --- recovery ---
 
-_RECOVERY: dict[str, Any] = {"think_s": 0.01}
 
-
-@found_in(scripts.majority_is_lost_and_returns, "a recovery keeps a log that is not the most recent", **_RECOVERY)
+@mutation("a recovery keeps a log that is not the most recent")
 def oldest_log_recovered(replace: Replace) -> None:
     original = plan._place
     replace(plan, "_place", lambda *args: original(*args)[::-1])
 
 
-@found_in(scripts.majority_is_lost_and_returns, "a recovery drops the entries that are not applied", **_RECOVERY)
+@mutation("a recovery drops the entries that are not applied")
 def unapplied_entries_not_recovered(replace: Replace) -> None:
     original = survey._read_replica
     replace(survey, "_read_replica", lambda path, _log, *args: changed(original(path, None, *args), is_intact=True))
 
 
-@found_in(scripts.majority_is_lost_and_returns, "a recovery keeps the lost voters", **_RECOVERY)
+@mutation("a recovery keeps the lost voters")
 def lost_voters_kept(replace: Replace) -> None:
     def keep(shard: int, replica: Any, configuration: Configuration, *args: Any) -> None:
         original(shard, replica, changed(configuration, voters=dict.fromkeys(replica.voters, "")), *args)
@@ -176,7 +169,7 @@ def lost_voters_kept(replace: Replace) -> None:
     replace(rewrite, "_make_only_voter", keep)
 
 
-@found_in(scripts.majority_is_lost_and_returns, "a recovery reuses a recorded term", **_RECOVERY)
+@mutation("a recovery reuses a recorded term")
 def recovered_in_old_term(replace: Replace) -> None:
     def force(shard_log: Any, _identity: Any, configuration: Configuration, _term: int) -> int:
         shard_log.setCurrentTerm(0, None)
@@ -186,7 +179,7 @@ def recovered_in_old_term(replace: Replace) -> None:
     replace(rewrite, "force_configuration", force)
 
 
-@found_in(scripts.majority_is_lost_and_returns, "a recovery does not fence off the old members", **_RECOVERY)
+@mutation("a recovery does not fence off the old members")
 def old_members_not_fenced(replace: Replace) -> None:
     def make_plan(survivors: Any) -> plan.RecoveryPlan:
         made = original(survivors)

@@ -26,15 +26,8 @@ from respkv.shard.state.local import LocalState
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.recent_writes import RecentWrites
-from tests.sim import directed_cross_shard as scripts
 from tests.sim.membership_mutations import Replace
-from tests.sim.parameters import LARGE_VALUES
-from tests.sim.planting import Plant, mutation
-
-
-def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
-    """Declares a mutation that a directed script finds."""
-    return mutation(about, **scripts.PARAMETERS | {"script": script.__name__} | bias)
+from tests.sim.planting import mutation
 
 
 def _wrap(replace: Replace, place: type, name: str, wrapper: Callable[..., Any]) -> None:
@@ -46,7 +39,7 @@ def _wrap(replace: Replace, place: type, name: str, wrapper: Callable[..., Any])
 # --- holding a participant ---
 
 
-@found_in(scripts.round_during_a_write, "a participant begins a round with entries in flight")
+@mutation("a participant begins a round with entries in flight")
 def round_begins_early(replace: Replace) -> None:
     is_caught_up = vars(Participant)["_is_caught_up"].fget
     replace(Participant, "_is_caught_up", property(lambda self: self._part is None or is_caught_up(self)))
@@ -61,28 +54,28 @@ def _admit_writes_while_prepared(replace: Replace, *, commands: bool) -> None:
     _wrap(replace, Participant, "advance", advance)
 
 
-@found_in(scripts.writes_to_a_prepared_shard, "a prepared shard executes other commands")
+@mutation("a prepared shard executes other commands")
 def commands_while_prepared(replace: Replace) -> None:
     _admit_writes_while_prepared(replace, commands=True)
 
 
-@found_in(scripts.writes_to_a_prepared_shard, "a prepared shard proposes plain SETs")
+@mutation("a prepared shard proposes plain SETs")
 def plain_sets_while_prepared(replace: Replace) -> None:
     _admit_writes_while_prepared(replace, commands=False)
 
 
-@found_in(scripts.prepared_shard_restarts, "a new leader proposes plain SETs before its first entry is applied")
+@mutation("a new leader proposes plain SETs before its first entry is applied")
 def sets_before_first_entry(replace: Replace) -> None:
     _wrap(replace, Participant, "advance", lambda original, self: self._handle.group.readable and original(self))
     replace(LeaderRole, "_knows_slot_epoch", property(lambda _self: True))  # it holds the same SETs back
 
 
-@found_in(scripts.prepared_shard_restarts, "a new leader ignores a stored intent")
+@mutation("a new leader ignores a stored intent")
 def intent_not_taken_over(replace: Replace) -> None:
     replace(Participant, "is_active", property(lambda self: bool(self._part or self._next)))
 
 
-@found_in(scripts.continuous_rounds, "a round begins although writes have waited for the previous one")
+@mutation("a round begins although writes have waited for the previous one")
 def no_entry_between_rounds(replace: Replace) -> None:
     replace(Participant, "_is_next_due", property(lambda self: self._next is not None))
     replace(RoundPacer, "advance", lambda _self: False)  # its delay between rounds usually lets the writes through too
@@ -112,37 +105,37 @@ def _keep_fast_path(replace: Replace, name: str) -> None:
     _wrap(replace, LocalState, "_bypass_locked_keys", bypass)
 
 
-@found_in(scripts.reads_of_a_prepared_shard, "GET's fast path reads locked keys")
+@mutation("GET's fast path reads locked keys")
 def plain_get_ignores_locks(replace: Replace) -> None:
     _keep_fast_path(replace, "get_plain")
 
 
-@found_in(scripts.reads_of_a_prepared_shard, "the read cache serves locked keys")
+@mutation("the read cache serves locked keys")
 def cached_get_ignores_locks(replace: Replace) -> None:
     _keep_fast_path(replace, "get_cached")
 
 
-@found_in(scripts.reads_of_a_prepared_shard, "the batched route reads locked keys")
+@mutation("the batched route reads locked keys")
 def answer_ignores_locks(replace: Replace) -> None:
     _ignore_locks(replace, "answer")
 
 
-@found_in(scripts.reads_of_a_prepared_shard, "queued and forwarded reads see locked keys")
+@mutation("queued and forwarded reads see locked keys")
 def read_ignores_locks(replace: Replace) -> None:
     _ignore_locks(replace, "read", operations.uses_only_named_keys)
 
 
-@found_in(scripts.reads_of_a_prepared_shard, "a locked large value is read", **LARGE_VALUES | {"value_bytes": (5000,)})
+@mutation("a locked large value is read")
 def large_read_ignores_locks(replace: Replace) -> None:
     _ignore_locks(replace, "large_value")
 
 
-@found_in(scripts.reads_of_a_prepared_shard, "a read that names no keys does not wait for the intent")
+@mutation("a read that names no keys does not wait for the intent")
 def keyless_read_ignores_locks(replace: Replace) -> None:
     replace(locks, "uses_only_named_keys", lambda _args: True)
 
 
-@found_in(scripts.read_during_a_flush, "a prepared FLUSHALL locks no keys")
+@mutation("a prepared FLUSHALL locks no keys")
 def flush_locks_nothing(replace: Replace) -> None:
     replace(Locks, "covers", lambda self, key: key in self.intent.writes.keys)
 
@@ -150,17 +143,17 @@ def flush_locks_nothing(replace: Replace) -> None:
 # --- reads without locks ---
 
 
-@found_in(scripts.write_between_two_reads, "validation ignores the writes since the read")
+@mutation("validation ignores the writes since the read")
 def validation_ignores_writes(replace: Replace) -> None:
     replace(RecentWrites, "note", lambda *_: None)
 
 
-@found_in(scripts.prepare_between_two_reads, "validation ignores locks")
+@mutation("validation ignores locks")
 def validation_ignores_locks(replace: Replace) -> None:
     _ignore_locks(replace, "read", lambda args: args[0] == VALIDATE_OP)
 
 
-@found_in(scripts.expiry_between_two_reads, "validation ignores expiry")
+@mutation("validation ignores expiry")
 def validation_ignores_expiry(replace: Replace) -> None:
     replace(recent_writes, "_may_have_expired", lambda *_: False)
 
@@ -168,7 +161,7 @@ def validation_ignores_expiry(replace: Replace) -> None:
 # --- preparing and deciding ---
 
 
-@found_in(scripts.slow_prepare, "a participant answers the last request as soon as it has proposed its intent")
+@mutation("a participant answers the last request as soon as it has proposed its intent")
 def prepared_before_commit(replace: Replace) -> None:
     def run(original: Any, self: Participant, part: Any, now_ms: int) -> None:
         original(self, part, now_ms)
@@ -179,7 +172,7 @@ def prepared_before_commit(replace: Replace) -> None:
     _wrap(replace, Participant, "_run", run)
 
 
-@found_in(scripts.slow_prepare, "the coordinator decides without waiting for the participants to prepare")
+@mutation("the coordinator decides without waiting for the participants to prepare")
 def decision_before_prepare(replace: Replace) -> None:
     def prepare(self: Round) -> None:
         self.wait()
@@ -189,7 +182,7 @@ def decision_before_prepare(replace: Replace) -> None:
     replace(Round, "prepare", prepare)
 
 
-@found_in(scripts.silent_read_only_participant, "a participant that has only read is not prepared")
+@mutation("a participant that has only read is not prepared")
 def read_only_not_prepared(replace: Replace) -> None:
     def request(original: Any, self: Round, branch: Any, is_last: bool) -> None:
         is_read_only = not branch.is_open and all(map(operations.can_read, branch.buffered))
@@ -198,7 +191,7 @@ def read_only_not_prepared(replace: Replace) -> None:
     _wrap(replace, Round, "_request", request)
 
 
-@found_in(scripts.slow_decision, "a commit is announced when the decision is proposed")
+@mutation("a commit is announced when the decision is proposed")
 def commit_announced_early(replace: Replace) -> None:
     def decide(original: Any, self: TransactionCoordinator, db: Any) -> None:
         if self._round is not None:
@@ -208,7 +201,7 @@ def commit_announced_early(replace: Replace) -> None:
     _wrap(replace, TransactionCoordinator, "decide", decide)
 
 
-@found_in(scripts.slow_decision, "a broken link aborts a round whose decision has been proposed")
+@mutation("a broken link aborts a round whose decision has been proposed")
 def abort_after_decision(replace: Replace) -> None:
     def link_down(original: Any, self: TransactionCoordinator, peer: str) -> None:
         if self._decided is not None:
@@ -221,7 +214,7 @@ def abort_after_decision(replace: Replace) -> None:
 # --- outcomes ---
 
 
-@found_in(scripts.slow_decision, "the outcome query is a read of shard 0's applied state")
+@mutation("the outcome query is a read of shard 0's applied state")
 def outcome_read_from_state(replace: Replace) -> None:
     def ask(original: Any, self: Participant, part: Any) -> None:
         def read(args: list[bytes], on_reply: Any) -> None:
@@ -236,7 +229,7 @@ def outcome_read_from_state(replace: Replace) -> None:
     replace(operations.OPERATIONS, OUTCOME_OP, operations.Operation(is_read=lambda _args: True))
 
 
-@found_in(scripts.abort_is_not_heard, "the decision of any round means commit")
+@mutation("the decision of any round means commit")
 def any_decision_commits(replace: Replace) -> None:
     def ask(original: Any, self: Participant, part: Any) -> None:
         def submit(args: list[bytes], on_reply: Any) -> None:
@@ -250,7 +243,7 @@ def any_decision_commits(replace: Replace) -> None:
     _wrap(replace, Participant, "_ask", ask)
 
 
-@found_in(scripts.response_to_an_aborted_round, "the coordinator accepts a response to an earlier round")
+@mutation("the coordinator accepts a response to an earlier round")
 def responses_of_any_round(replace: Replace) -> None:
     def receive(original: Any, self: TransactionCoordinator, peer: str, message: Any) -> None:
         if isinstance(message, Executed) and self._round is not None:
@@ -263,7 +256,7 @@ def responses_of_any_round(replace: Replace) -> None:
     _wrap(replace, TransactionCoordinator, "receive", receive)
 
 
-@found_in(scripts.two_outcomes_at_once, "a participant accepts the outcome of another round")
+@mutation("a participant accepts the outcome of another round")
 def outcomes_of_any_round(replace: Replace) -> None:
     def receive(original: Any, self: Participant, peer: str, message: Any) -> None:
         if isinstance(message, Outcome) and self._part is not None:
@@ -273,7 +266,7 @@ def outcomes_of_any_round(replace: Replace) -> None:
     _wrap(replace, Participant, "receive", receive)
 
 
-@found_in(scripts.request_after_the_participant_gave_up, "a follow-up request begins a new run")
+@mutation("a follow-up request begins a new run")
 def follow_up_without_run(replace: Replace) -> None:
     def on_execute(original: Any, self: Participant, peer: str, message: Any, part: Any) -> None:
         original(self, peer, changed(message, is_first=part is None), part)
@@ -296,17 +289,17 @@ def _keep_after_abort(replace: Replace, owner: Callable[[Machine], Any], method:
     _wrap(replace, Participant, "_settle", settle)
 
 
-@found_in(scripts.aborted_change_of_a_collection, "an aborted round's pages stay in memory", page_items=4)
+@mutation("an aborted round's pages stay in memory")
 def abort_keeps_pages(replace: Replace) -> None:
     _keep_after_abort(replace, lambda machine: machine.db.pages, "forget")
 
 
-@found_in(scripts.aborted_push_to_a_blocked_client, "a waiter that an aborted round has served is not queued again")
+@mutation("a waiter that an aborted round has served is not queued again")
 def abort_keeps_waiters_served(replace: Replace) -> None:
     _keep_after_abort(replace, lambda machine: machine.wait_queues, "roll_back", instead="applied")
 
 
-@found_in(scripts.aborted_function_load, "the libraries of an aborted round stay loaded")
+@mutation("the libraries of an aborted round stay loaded")
 def abort_keeps_libraries(replace: Replace) -> None:
     _keep_after_abort(replace, lambda machine: machine.scripts, "invalidate")
 
@@ -314,7 +307,7 @@ def abort_keeps_libraries(replace: Replace) -> None:
 # --- clients ---
 
 
-@found_in(scripts.write_of_a_watched_key, "watched keys on other shards are not compared")
+@mutation("watched keys on other shards are not compared")
 def remote_watches_ignored(replace: Replace) -> None:
     def are_unchanged(original: Any, self: CrossShardTransaction, watched: list[Any]) -> bool:
         return bool(original(self, [each for each in watched if self._owner_of(each) == COORDINATOR_SHARD]))
@@ -322,7 +315,7 @@ def remote_watches_ignored(replace: Replace) -> None:
     _wrap(replace, CrossShardTransaction, "_are_unchanged", are_unchanged)
 
 
-@found_in(scripts.write_of_a_watched_key, "watched keys are compared after the commands have executed")
+@mutation("watched keys are compared after the commands have executed")
 def watches_compared_last(replace: Replace) -> None:
     def execute(original: Any, self: CrossShardTransaction, transaction: Any) -> Any:
         result = original(self, changed(transaction, watched=[]))
@@ -331,17 +324,17 @@ def watches_compared_last(replace: Replace) -> None:
     _wrap(replace, CrossShardTransaction, "execute", execute)
 
 
-@found_in(scripts.mixed_pipelines, "a cross-shard command overtakes its client's earlier commands")
+@mutation("a cross-shard command overtakes its client's earlier commands")
 def earlier_commands_not_awaited(replace: Replace) -> None:
     replace(GeneralRoute, "_is_cross_shard", lambda _self, _call: False)
 
 
-@found_in(scripts.mixed_pipelines, "a client's later commands overtake its cross-shard command")
+@mutation("a client's later commands overtake its cross-shard command")
 def later_commands_not_held(replace: Replace) -> None:
     _hold_only_if(replace, lambda call: call.spec.kind == "server")
 
 
-@found_in(scripts.mixed_pipelines, "a client's later commands overtake its cross-shard EXEC")
+@mutation("a client's later commands overtake its cross-shard EXEC")
 def commands_after_exec_not_held(replace: Replace) -> None:
     _hold_only_if(replace, lambda call: not call.spec.routing.runs_transaction)
 

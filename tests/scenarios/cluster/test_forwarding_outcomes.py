@@ -7,6 +7,7 @@ from typing import Any
 from respkv.shard.protocol.messages import APPLIED, FORWARDED, OUTCOME_REPORT, SERVED
 from tests.scenarios.cluster.changes import waiters
 from tests.sim.cluster import Sim
+from tests.sim.mutations import finds
 
 
 def has_replies_of_shard_0(message: Any) -> bool:
@@ -15,6 +16,7 @@ def has_replies_of_shard_0(message: Any) -> bool:
     return (has_replies or (kind == OUTCOME_REPORT and message[5])) and message[1] == 0
 
 
+@finds("outcomes_never_queried", "outcome_log_not_searched", "waiter_search_ignores_log")
 def test_commands_are_applied_once_and_answered_although_their_responses_are_lost() -> None:
     with Sim(nodes=4, shards=2) as sim:
         assert 0 not in sim["d"].replicas

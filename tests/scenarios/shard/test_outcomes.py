@@ -22,6 +22,7 @@ from respkv.tunables import Tunables
 from tests.scenarios.shard.support import append, assert_converged, last_index, outcomes, script, take_for_older_release
 from tests.sim.cluster import Sim
 from tests.sim.executions import make_next_execution_endless, submit
+from tests.sim.mutations import finds
 from tests.sim.network import raft
 from tests.sim.storage import trim_logs
 
@@ -78,19 +79,20 @@ def test_several_batches_are_in_flight_up_to_the_limit(sim):
     assert [message[3] for message in forwards] == [sim.replica("a").group.term] * IN_FLIGHT_MAX
 
 
-@pytest.mark.parametrize("is_reelected", [False, True])
-def test_a_delayed_batch_is_refused_after_it_was_reported_as_not_applied(sim, is_reelected):
-    client = forward(sim, "APPEND log 1", lose=FORWARD)
-    for name in "ba" if is_reelected else "":
-        sim.transfer(0, name)
-    sim.reconnect("d", "a")
-    assert client.outcome() == 1
-    sim.deliver("d", "a", *client.lost)
-    assert_applied(sim, b"1")
+@finds("request_not_fenced")
+def test_a_delayed_batch_is_refused_after_it_was_reported_as_not_applied():
+    for new_leaders in ("", "ba"):
+        with Sim(nodes=4) as sim:
+            client = forward(sim, "APPEND log 1", lose=FORWARD)
+            for name in new_leaders:
+                sim.transfer(0, name)
+            sim.reconnect("d", "a")
+            assert client.outcome() == 1
+            sim.deliver("d", "a", *client.lost)
+            assert_applied(sim, b"1")
 
 
-@pytest.mark.parametrize("state", ["proposed", "queued", "timed out at the leader"])
-def test_a_batch_that_the_leader_may_still_apply_is_not_retried(sim, state):
+def query_an_undecided_batch(sim, state):
     if state == "timed out at the leader":
         sim.handle("a").timeout_s = 0.01
     acks, responses, forwards = sim.hold(ACK), sim.hold(FORWARDED), sim.record(FORWARD)
@@ -106,6 +108,13 @@ def test_a_batch_that_the_leader_may_still_apply_is_not_retried(sim, state):
     acks.release()
     assert client.outcome() == (2 if state == "queued" else 1)
     assert_applied(sim, b"01" if state == "queued" else b"1")
+
+
+@finds("unanswered_batch_reported_lost")
+def test_a_batch_that_the_leader_may_still_apply_is_not_retried():
+    for state in ("queued", "proposed", "timed out at the leader"):
+        with Sim(nodes=4) as sim:
+            query_an_undecided_batch(sim, state)
 
 
 @pytest.mark.slow
