@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -90,6 +91,14 @@ def set_target(sim: Sim, names: str) -> None:
     submit_change(sim, request)
 
 
+def change_map(sim: Sim, names: str) -> None:
+    """Sets the target, and waits until `b` has that map. The epoch rises even if the target stays the same."""
+    maps = sim["b"].core.maps
+    epoch = maps.current.topology.epoch
+    set_target(sim, names)
+    sim.run_until(lambda: maps.current.topology.epoch > epoch, "b has the new map", WAIT_S)
+
+
 def wait_for_voters(sim: Sim, names: str) -> None:
     def is_committed() -> bool:
         leader = sim.world.leader_of(SHARD)
@@ -128,12 +137,18 @@ def add_non_voters(sim: Sim, names: str) -> Hold:
 
 
 @contextmanager
+def without_steps(sim: Sim) -> Iterator[None]:
+    """Keeps the leader `b` from appending configuration entries."""
+    with patch.object(sim.replica("b", SHARD).membership, "advance", lambda: None):
+        yield
+
+
+@contextmanager
 def filled_non_voters(sim: Sim, names: str) -> Iterator[None]:
-    """Adds non-voters that have all the data and may vote. The leader `b` takes no step until the block ends."""
-    hold, membership = add_non_voters(sim, names), sim.replica("b", SHARD).membership
-    membership.advance = lambda: None
-    hold.discard()
-    sim.run_until(lambda: all(group(sim, name).votes for name in names), f"{names} are filled", WAIT_S)
-    sim.run(0.1)
-    yield
-    del membership.advance
+    """Adds non-voters that have all the data and may vote. They are not promoted until the block ends."""
+    hold = add_non_voters(sim, names)
+    with without_steps(sim):
+        hold.discard()
+        sim.run_until(lambda: all(group(sim, name).votes for name in names), f"{names} are filled", WAIT_S)
+        sim.run(0.1)
+        yield

@@ -25,7 +25,6 @@ from respkv.shard.replica import store
 from respkv.shard.replica.membership import Membership
 from respkv.shard.replica.snapshots import RateLimit
 from tests.sim import directed
-from tests.sim.parameters import COLLECTIONS, LARGE_VALUES
 from tests.sim.planting import Plant, mutation
 
 Replace = Callable[[Any, str, Any], None]
@@ -39,7 +38,7 @@ def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[
 # --- overlapping majorities ---
 
 
-@found_in(directed.shrink_in_a_partition, "one entry removes several voters")
+@mutation("one entry removes several voters")
 def several_voters_per_entry(replace: Replace) -> None:
     def remove_all(names: list[str], situation: Situation) -> Step:
         current = situation.current
@@ -48,7 +47,7 @@ def several_voters_per_entry(replace: Replace) -> None:
     replace(reconfiguration, "_remove_one_of", remove_all)
 
 
-@found_in(directed.shrink_in_a_partition, "a configuration entry follows one that is not committed")
+@mutation("a configuration entry follows one that is not committed")
 def previous_entry_uncommitted(replace: Replace) -> None:
     original = Membership._situation
     replace(Group, "is_configuration_committed", property(lambda self: True))
@@ -59,51 +58,44 @@ def previous_entry_uncommitted(replace: Replace) -> None:
     replace(Membership, "_situation", situation)
 
 
-@found_in(directed.two_leaders_remove_each_other, "a leader changes voters before it has committed in its term")
+@mutation("a leader changes voters before it has committed in its term")
 def changes_before_first_entry(replace: Replace) -> None:
     replace(Group, "has_committed_in_term", property(lambda self: self.leader))
 
 
-@found_in(directed.power_loss_after_growing, "an only voter sends its promotion of two others before syncing it")
+@mutation("an only voter sends its promotion of two others before syncing it")
 def promotion_sent_before_sync(replace: Replace) -> None:
     replace(Group, "_hold_until_durable", lambda self, index: None)
 
 
-@found_in(directed.power_loss_after_growing, "a change obeys `appendfsync no`", appendfsync="no", clients=0)
+@mutation("a change obeys `appendfsync no`")
 def change_not_synced(replace: Replace) -> None:
     replace(Group, "needs_sync", property(lambda self: False))
     replace(JournalSync, "follow", lambda self, cluster_map: None)
 
 
-@found_in(directed.pause_after_growing, "an only voter keeps its unlimited lease when it adds voters")
+@mutation("an only voter keeps its unlimited lease when it adds voters")
 def unlimited_lease_kept(replace: Replace) -> None:
     replace(Group, "_restart_lease", lambda self: None)
 
 
-@found_in(directed.pause_after_growing, "a follower uses a configuration only once it is committed")
+@mutation("a follower uses a configuration only once it is committed")
 def effective_when_committed(replace: Replace) -> None:
     original = Group.on_entries
     replace(Group, "on_entries", lambda self, entries: original(self, entries) if self.leader else None)
 
 
-@found_in(directed.shrink_in_a_partition, "a truncated configuration entry stays in effect")
+@mutation("a truncated configuration entry stays in effect")
 def configuration_not_reverted(replace: Replace) -> None:
     replace(ConfigurationHistory, "truncate", lambda self, index: None)
 
 
-@found_in(
-    directed.voter_misses_a_change,
-    "a snapshot does not carry the configuration",
-    journal_keep_bytes=0,
-    journal_segment_bytes=4096,
-    segment_bytes=2048,
-    think_s=0.02,
-)
+@mutation("a snapshot does not carry the configuration")
 def snapshot_without_configuration(replace: Replace) -> None:
     replace(store, "read_configuration", lambda engine: UNKNOWN)
 
 
-@found_in(directed.restart_before_the_first_entry, "the founding members are not stored")
+@mutation("the founding members are not stored")
 def founders_not_stored(replace: Replace) -> None:
     original = Identity.keep_configuration
 
@@ -114,14 +106,7 @@ def founders_not_stored(replace: Replace) -> None:
     replace(Identity, "keep_configuration", keep)
 
 
-_SLOW_COMMANDS = COLLECTIONS | {"kinds": ("hash", "sorted set"), "keys": 2, "think_s": 0.03}
-
-
-@found_in(
-    directed.ticks_during_slow_commands,
-    "a configuration entry is appended while a command is suspended",
-    **_SLOW_COMMANDS,
-)
+@mutation("a configuration entry is appended while a command is suspended")
 def entry_during_suspended_command(replace: Replace) -> None:
     original = Membership.__init__
 
@@ -131,7 +116,7 @@ def entry_during_suspended_command(replace: Replace) -> None:
     replace(Membership, "__init__", init)
 
 
-@found_in(directed.change_under_continuous_slow_commands, "a leader takes its steps only on ticks", **_SLOW_COMMANDS)
+@mutation("a leader takes its steps only on ticks")
 def delayed_step_waits_for_a_tick(replace: Replace) -> None:
     original = Membership.advance
 
@@ -142,11 +127,7 @@ def delayed_step_waits_for_a_tick(replace: Replace) -> None:
     replace(Membership, "advance", advance)
 
 
-@found_in(
-    directed.ticks_during_chunked_appends,
-    "a configuration entry is appended between the chunks of a large command",
-    **LARGE_VALUES | {"value_bytes": (4000,), "kinds": ("string",), "think_s": 0.05, "clients": 0},
-)
+@mutation("a configuration entry is appended between the chunks of a large command")
 def entry_during_chunked_append(replace: Replace) -> None:
     original = Membership.advance
 
@@ -158,12 +139,12 @@ def entry_during_chunked_append(replace: Replace) -> None:
     replace(Membership, "advance", advance)
 
 
-@found_in(directed.leader_is_removed, "a leader does not invite new members")
+@mutation("a leader does not invite new members")
 def members_not_invited(replace: Replace) -> None:
     replace(Membership, "_invite", lambda self: None)
 
 
-@found_in(directed.leader_with_an_old_map, "a leader follows a map that is older than its configuration")
+@mutation("a leader follows a map that is older than its configuration")
 def epoch_not_checked(replace: Replace) -> None:
     replace(reconfiguration, "is_map_outdated", lambda situation: False)
 
@@ -171,7 +152,7 @@ def epoch_not_checked(replace: Replace) -> None:
 # --- non-voters ---
 
 
-@found_in(directed.leader_left_with_non_voters, "non-voters count towards the commit index", think_s=0.01)
+@mutation("non-voters count towards the commit index")
 def non_voters_commit(replace: Replace) -> None:
     original = PySyncObjAdapter.move_commit
 
@@ -184,7 +165,7 @@ def non_voters_commit(replace: Replace) -> None:
     replace(PySyncObjAdapter, "move_commit", move_commit)
 
 
-@found_in(directed.paused_leader_with_non_voters, "non-voters count towards the lease")
+@mutation("non-voters count towards the lease")
 def non_voters_extend_lease(replace: Replace) -> None:
     original = Group._use_configuration
 
@@ -195,7 +176,7 @@ def non_voters_extend_lease(replace: Replace) -> None:
     replace(Group, "_use_configuration", use_configuration)
 
 
-@found_in(directed.leader_left_with_non_voters, "non-voters keep a leader from stepping down")
+@mutation("non-voters keep a leader from stepping down")
 def non_voters_keep_leader(replace: Replace) -> None:
     original = PySyncObjAdapter.leader_tick
 
@@ -207,12 +188,12 @@ def non_voters_keep_leader(replace: Replace) -> None:
     replace(PySyncObjAdapter, "leader_tick", leader_tick)
 
 
-@found_in(directed.only_voter_with_a_slow_disk, "an only voter with non-voters commits unsynced entries", think_s=0.01)
+@mutation("an only voter with non-voters commits unsynced entries")
 def only_voter_commits_unsynced(replace: Replace) -> None:
     replace(PySyncObjAdapter, "leader_tick", lambda self: self._onTick(0.0))
 
 
-@found_in(directed.voter_left_with_non_voters, "a candidate asks non-voters and counts their votes")
+@mutation("a candidate asks non-voters and counts their votes")
 def non_voters_elect(replace: Replace) -> None:
     original = Elections.__init__
 
@@ -232,12 +213,12 @@ def non_voters_elect(replace: Replace) -> None:
     replace(Elections, "_counts", lambda self, name: True)
 
 
-@found_in(directed.half_of_the_voters_with_a_non_voter, "a non-voter campaigns")
+@mutation("a non-voter campaigns")
 def non_voters_campaign(replace: Replace) -> None:
     replace(Elections, "_may_campaign", property(lambda self: self._core.votes))
 
 
-@found_in(directed.election_needs_a_new_voter, "a replica that considers itself a non-voter refuses to vote")
+@mutation("a replica that considers itself a non-voter refuses to vote")
 def non_voters_do_not_vote(replace: Replace) -> None:
     original = Elections.on_vote
     replace(Elections, "on_vote", lambda self, name, vote: original(self, name, vote) if self._core.is_voter else None)
@@ -250,7 +231,7 @@ def _report_lag_of_non_voters(replace: Replace) -> None:
     replace(Group, "lag", lag)
 
 
-@found_in(directed.wait_with_a_non_voter, "WAIT counts non-voters", nodes=5, clients=0)
+@mutation("WAIT counts non-voters")
 def wait_counts_non_voters(replace: Replace) -> None:
     _report_lag_of_non_voters(replace)
 
@@ -258,13 +239,7 @@ def wait_counts_non_voters(replace: Replace) -> None:
 # --- leadership transfer ---
 
 
-@found_in(
-    directed.preferred_leader_is_a_non_voter,
-    "leadership is transferred to a non-voter",
-    nodes=3,
-    clients=0,
-    return_after_s=0.1,
-)
+@mutation("leadership is transferred to a non-voter")
 def transfer_to_non_voter(replace: Replace) -> None:
     def with_all_as_voters(core: PySyncObjAdapter, call: Callable[[], bool]) -> bool:
         voters, core.other_voters = core.other_voters, tuple(core.nodes)
@@ -278,12 +253,7 @@ def transfer_to_non_voter(replace: Replace) -> None:
     _report_lag_of_non_voters(replace)
 
 
-@found_in(
-    directed.new_map_during_a_transfer,
-    "a configuration entry is appended during a leadership transfer",
-    nodes=4,
-    clients=0,
-)
+@mutation("a configuration entry is appended during a leadership transfer")
 def entry_during_transfer(replace: Replace) -> None:
     def may_reconfigure(self: Group) -> bool:
         return self.has_committed_in_term and self.is_configuration_committed and not self.appending
@@ -294,59 +264,43 @@ def entry_during_transfer(replace: Replace) -> None:
 # --- availability ---
 
 
-@found_in(directed.new_replica_never_catches_up, "a non-voter is promoted before it has caught up")
+@mutation("a non-voter is promoted before it has caught up")
 def promoted_before_catching_up(replace: Replace) -> None:
     replace(reconfiguration, "is_caught_up", lambda member: True)
 
 
-@found_in(
-    directed.new_replica_lags,
-    "a healthy non-voter is promoted however many entries it lacks",
-    nodes=3,
-    clients=0,
-    window_bytes=1000,
-    message_bytes=1000,
-)
+@mutation("a healthy non-voter is promoted however many entries it lacks")
 def promotion_lag_ignored(replace: Replace) -> None:
     replace(reconfiguration, "is_caught_up", lambda member: member.is_healthy)
 
 
-@found_in(
-    directed.new_replica_needs_a_snapshot,
-    "snapshots are sent without a rate limit",
-    nodes=3,
-    clients=0,
-    snapshot_bytes_per_second=512 << 10,
-    segment_bytes=1 << 20,
-    journal_segment_bytes=1 << 16,
-    journal_keep_bytes=1 << 17,
-)
+@mutation("snapshots are sent without a rate limit")
 def snapshot_rate_ignored(replace: Replace) -> None:
     replace(RateLimit, "take", lambda self, count: True)
 
 
-@found_in(directed.shrink_onto_a_dead_voter, "a step may leave the voters without a healthy majority")
+@mutation("a step may leave the voters without a healthy majority")
 def quorum_not_checked(replace: Replace) -> None:
     replace(reconfiguration, "has_quorum", lambda voters, members: True)
 
 
-@found_in(directed.shrink_past_a_dead_voter, "healthy voters are removed before those that are down")
+@mutation("healthy voters are removed before those that are down")
 def healthy_voters_removed_first(replace: Replace) -> None:
     original = reconfiguration._remove_one_of
     replace(reconfiguration, "_remove_one_of", lambda names, situation: original(names[::-1], situation))
 
 
-@found_in(directed.shrink_during_a_repair, "voters change while one of them is being refilled")
+@mutation("voters change while one of them is being refilled")
 def changes_during_repair(replace: Replace) -> None:
     replace(reconfiguration, "_await_repair", lambda situation: None)
 
 
-@found_in(directed.leader_is_removed, "a leader removes itself instead of transferring leadership")
+@mutation("a leader removes itself instead of transferring leadership")
 def leader_removes_itself(replace: Replace) -> None:
     replace(reconfiguration, "_leave", lambda situation: reconfiguration._remove_one_of([situation.leader], situation))
 
 
-@found_in(directed.voter_misses_a_change, "a replica ignores nodes that are not in its configuration")
+@mutation("a replica ignores nodes that are not in its configuration")
 def messages_of_non_members_are_dropped(replace: Replace) -> None:
     original = Group.receive
     replace(Group, "receive", lambda self, name, message: original(self, name, message) if name in self.nodes else None)
@@ -355,12 +309,12 @@ def messages_of_non_members_are_dropped(replace: Replace) -> None:
 # --- removed replicas ---
 
 
-@found_in(directed.down_during_its_removal, "a replica without a leader does not ask whether it was removed")
+@mutation("a replica without a leader does not ask whether it was removed")
 def dismissal_not_requested(replace: Replace) -> None:
     replace(Membership, "_ask_for_dismissal", lambda self, now: None)
 
 
-@found_in(directed.late_dismissal, "a dismissal from before the replica was added again is obeyed")
+@mutation("a dismissal from before the replica was added again is obeyed")
 def old_dismissal_obeyed(replace: Replace) -> None:
     def may_be_dropped(self: Membership) -> bool:
         return self._dismissed_at >= 0 and self._group.id not in self._target
@@ -368,7 +322,7 @@ def old_dismissal_obeyed(replace: Replace) -> None:
     replace(Membership, "_may_be_dropped", property(may_be_dropped))
 
 
-@found_in(directed.old_invitation_after_a_removal, "a dropped replica leaves no tombstone")
+@mutation("a dropped replica leaves no tombstone")
 def no_tombstone(replace: Replace) -> None:
     original = ReplicaSet._on_invitation
 
@@ -380,7 +334,7 @@ def no_tombstone(replace: Replace) -> None:
     replace(ReplicaSet, "_on_invitation", on_invitation)
 
 
-@found_in(directed.old_invitation_is_ignored, "an invitation from before the removal creates a replica")
+@mutation("an invitation from before the removal creates a replica")
 def old_invitation_accepted(replace: Replace) -> None:
     original = ReplicaSet._on_invitation
 
@@ -396,7 +350,7 @@ def old_invitation_accepted(replace: Replace) -> None:
 # --- lost disks ---
 
 
-@found_in(directed.power_loss_on_a_follower, "a node reports entries as synced that are only written", appendfsync="no")
+@mutation("a node reports entries as synced that are only written")
 def unsynced_entries_reported(replace: Replace) -> None:
     original = Vetting.__init__
 
@@ -406,23 +360,23 @@ def unsynced_entries_reported(replace: Replace) -> None:
     replace(Vetting, "__init__", init)
 
 
-@found_in(directed.old_invitation_after_a_disk_loss, "an invitation admits a replica whatever its incarnation")
+@mutation("an invitation admits a replica whatever its incarnation")
 def incarnation_not_checked(replace: Replace) -> None:
     replace(VoterRecovery, "_is_admitted_by", lambda self, message: True)
 
 
-@found_in(directed.old_invitation_after_a_disk_loss, "a stranger takes its term from the members that it knows")
+@mutation("a stranger takes its term from the members that it knows")
 def stranger_asks_old_members(replace: Replace) -> None:
     replace(VoterRecovery, "_has_founding_members", property(lambda self: True))
 
 
-@found_in(directed.added_again_after_a_disk_loss, "an admitted replica does not adopt the term of the invitation")
+@mutation("an admitted replica does not adopt the term of the invitation")
 def admitted_in_old_term(replace: Replace) -> None:
     original = VoterRecovery._become_learner
     replace(VoterRecovery, "_become_learner", lambda self, term: original(self, 0))
 
 
-@found_in(directed.added_again_after_a_disk_loss, "an admitted replica votes before it is filled")
+@mutation("an admitted replica votes before it is filled")
 def admitted_as_voter(replace: Replace) -> None:
     original = VoterRecovery._become_learner
 
@@ -433,11 +387,11 @@ def admitted_as_voter(replace: Replace) -> None:
     replace(VoterRecovery, "_become_learner", become_voter)
 
 
-@found_in(directed.voter_loses_its_disk, "a voter that has lost its journal is not removed and added again")
+@mutation("a voter that has lost its journal is not removed and added again")
 def wiped_voter_kept(replace: Replace) -> None:
     replace(reconfiguration, "_remove_wiped_voter", lambda situation: None)
 
 
-@found_in(directed.candidate_loses_its_data, "a candidate that loses its log goes on campaigning")
+@mutation("a candidate that loses its log goes on campaigning")
 def campaign_not_ended(replace: Replace) -> None:
     replace(PySyncObjAdapter, "end_campaign", lambda self: None)

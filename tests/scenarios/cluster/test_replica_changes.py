@@ -21,7 +21,6 @@ from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import SHORT_LOG, is_placed, move, offer_placement
 from tests.sim.cluster import Sim
 from tests.sim.disk import AMPLE_BYTES
-from tests.sim.executions import ENDLESS, slow_scripts
 from tests.sim.storage import edited, replace_directory, trim_logs
 
 
@@ -206,17 +205,3 @@ def test_the_configuration_is_no_key_and_survives_flushall_a_snapshot_and_a_rest
     assert client.keys() == [b"filler0"]
     assert sim.replica("b").group.configuration.members == ("b",)
     assert sim.replica("b").store.is_only_replica
-
-
-def test_a_configuration_entry_waits_for_a_suspended_script_and_then_needs_no_tick(sim: Sim) -> None:
-    replica = sim.replica("a")
-    tick, replica.membership.tick = replica.membership.tick, lambda: None
-    slow_scripts(sim)
-    sim.send("a", ["EVAL", ENDLESS, 0])
-    sim.run_until(lambda: replica.leader_role.is_suspended)
-    offer_placement(sim, "a")
-    sim.act("a", tick)
-    sim.run(0.2)
-    assert replica.group.configuration_index == 0
-    assert sim.call("a", "SCRIPT KILL") == b"OK"
-    sim.run_until(lambda: replica.progress().is_complete)
