@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import ssl
 import stat
 import subprocess
 import sys
@@ -482,7 +483,8 @@ def test_a_store_that_rejects_checksums_gets_none(store, error):
 @pytest.mark.parametrize(
     "foreign", ["/x", "log//x", "log/2//x", "log/./x", "z/..", "log/2\x01", "\0", "log/2/", "log/9/"]
 )
-def test_a_foreign_key_does_not_disturb_a_listing(store, prefix, foreign):
+def test_a_foreign_key_does_not_disturb_a_listing(store, prefix, foreign, monkeypatch):
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: None)  # it takes longer than a request
     store.page_size = 2
     own = {f"log/{number}": number for number in range(1, 6)}
     folder = f"{prefix}/" if prefix else ""
