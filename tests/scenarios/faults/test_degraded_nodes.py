@@ -159,6 +159,7 @@ def test_a_degraded_node_that_alone_has_the_whole_log_is_elected_and_hands_over(
     assert leader_and_term(sim)[0] == "c"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_fault", ["disk", "down"])
 def test_writes_stop_before_the_disk_of_a_needed_follower_is_full(sim: Sim, other_fault: str) -> None:
     degrade(sim["b"], 0.4)

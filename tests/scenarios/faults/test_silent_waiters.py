@@ -46,6 +46,7 @@ def test_an_element_goes_to_the_next_client_if_the_first_one_is_cut_off(command,
         assert sim.events("undelivered_element") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "write", "elements"), CONSUMERS)
 def test_an_element_that_is_consumed_right_after_the_cut_is_logged_unless_a_copy_remains(command, write, elements):
     with Sim() as sim:
@@ -70,6 +71,7 @@ def test_a_job_survives_the_crash_of_a_node_that_was_cut_off():
         assert sim.call("a", "LLEN jobs") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_replica", [True, False])
 @pytest.mark.parametrize("fault", ["frozen", "cut off", "deaf"])
 def test_the_client_of_a_silent_node_is_served_when_that_node_responds_again(has_replica, fault):

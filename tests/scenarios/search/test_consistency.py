@@ -40,6 +40,7 @@ def test_a_query_sees_the_earlier_writes_of_its_pipeline_and_transaction(sim: Si
     assert (found(replies[1]), found(replies[3]), red(sim)) == (["doc:3"], [], [])
 
 
+@pytest.mark.slow
 def test_a_transaction_can_query_an_index_that_it_creates_after_a_flush(sim: Sim) -> None:
     add_red(sim, 5)
     replies = sim.connect("b").pipeline("MULTI", "FLUSHDB", CREATE, "HSET doc:x color red", RED, "EXEC")[-1]
@@ -53,6 +54,7 @@ def test_a_script_sees_its_own_writes_on_all_shards(sim: Sim) -> None:
     assert found(sim.call("b", ["EVAL_RO", "return redis.call(unpack(ARGV))", 0, *RED.split()])) == [*keys, "doc:x"]
 
 
+@pytest.mark.slow
 def test_expired_keys_and_fields_are_not_found_before_they_are_removed(sim: Sim) -> None:
     for name in "abc":
         assert sim.call(name, "DEBUG SET-ACTIVE-EXPIRE 0") == b"OK"
@@ -68,6 +70,7 @@ def test_expired_keys_and_fields_are_not_found_before_they_are_removed(sim: Sim)
     assert found(wire("FT.SEARCH docs * NOCONTENT")) == keys[2:]
 
 
+@pytest.mark.slow
 def test_only_database_0_is_indexed(sim: Sim) -> None:
     keys, wire = add_red(sim, 4), sim.connect("b")
     assert wire.pipeline("MOVE doc:0 1", "SELECT 1", "HSET doc:x color red") == [1, b"OK", 1]
@@ -78,6 +81,7 @@ def test_only_database_0_is_indexed(sim: Sim) -> None:
     assert red(sim) == ["doc:0", "doc:x"]
 
 
+@pytest.mark.slow
 def test_a_new_leader_answers_without_a_build(sim: Sim) -> None:
     keys = add_red(sim, 20)
     sim.run(0.5)

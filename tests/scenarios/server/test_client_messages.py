@@ -132,6 +132,7 @@ def test_events_continue_after_a_leader_change():
 # -- client-side caching
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", "abc")
 def test_a_blocked_client_receives_push_messages(sim, name):
     blocked, other = subscribed(tracking(sim.connect(name)), "SUBSCRIBE news"), sim.connect(name)

@@ -145,6 +145,7 @@ def test_scan_and_flush_cover_a_shard_that_an_unknown_master_has_taken(cluster: 
     assert cluster.keys == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["DBSIZE", "KEYS *", "FUNCTION DELETE library"])
 def test_a_command_that_must_not_cover_a_shard_twice_is_refused_once(cluster: Cluster, command: str) -> None:
     lost, unchanged = outdated_masters(cluster)

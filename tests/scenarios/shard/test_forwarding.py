@@ -120,6 +120,7 @@ def test_batches_keep_their_order_across_a_failed_leadership_transfer(sim):
     assert_converged(sim, CHARACTERS.encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("succeeds", [False, True], ids=["failed transfer", "successful transfer"])
 def test_an_abandoned_batch_is_not_overtaken_by_a_later_one(succeeds):
     with Sim(cluster_timeout_ms=2000) as sim:
@@ -227,6 +228,7 @@ def test_replies_too_large_for_the_log_are_lost_with_the_link_to_the_leader(sim,
 # -- scripts, which may be what made a leader fail
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["killed", "killed twice", "hanging"])
 def test_scripts_are_retried_after_one_leader_crash_but_not_after_a_hang(failure):
     with Sim(nodes=5, replicas=5) as sim:

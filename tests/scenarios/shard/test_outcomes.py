@@ -56,6 +56,7 @@ def assert_applied(sim, log, name="d"):
 # -- batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["killed", "silent", "reconnected"])
 def test_applied_batches_get_their_replies_and_the_others_are_retried_in_order(sim, failure):
     clients = [forward(sim, "APPEND log 1", lose=FORWARDED), forward(sim, "APPEND log 2", lose=FORWARD)]
@@ -79,6 +80,7 @@ def test_several_batches_are_in_flight_up_to_the_limit(sim):
     assert [message[3] for message in forwards] == [sim.replica("a").group.term] * IN_FLIGHT_MAX
 
 
+@pytest.mark.slow
 @finds("request_not_fenced")
 def test_a_delayed_batch_is_refused_after_it_was_reported_as_not_applied():
     for new_leaders in ("", "ba"):
@@ -110,6 +112,7 @@ def query_an_undecided_batch(sim, state):
     assert_applied(sim, b"01" if state == "queued" else b"1")
 
 
+@pytest.mark.slow
 @finds("unanswered_batch_reported_lost")
 def test_a_batch_that_the_leader_may_still_apply_is_not_retried():
     for state in ("queued", "proposed", "timed out at the leader"):
@@ -309,6 +312,7 @@ def test_a_batch_lost_with_the_link_to_a_lasting_leader_is_retried_once(sim, has
 # -- older releases and invalid reports
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("older", ["abc", "bc", "b"])
 def test_older_releases_are_never_queried(sim, older):
     take_for_older_release(sim, "d", older)
@@ -341,6 +345,7 @@ def write_tracked(sim, name):
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", "abd")
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_a_tracked_caller_learns_the_outcome_of_an_entry_that_is_not_committed_in_time(sim, through, is_applied):
