@@ -4,7 +4,7 @@
     python -m tests.sim seeds 0 500            run this range of seeds
     python -m tests.sim replay 57 [a,b]        run one seed twice, compare the traces and print the event log
     python -m tests.sim regressions            run the seeds in seeds.txt
-    python -m tests.sim mutations [name ...]   search for a seed that detects each planted bug
+    python -m tests.sim mutations [name ...]   search for a seed that detects each bug that no scenario finds
     python -m tests.sim mutations known        the same search, starting at the recorded seeds
     python -m tests.sim mutations record       the same as `known`, and records the seeds that it finds
     python -m tests.sim planted NAME           print the event log of a seed that detects this bug

@@ -11,8 +11,7 @@ from respkv.admin.backup.sequencer import Sequencer
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
 from respkv.shard.protocol.cross_shard import decode_intent
 from respkv.storage.batch import Batch
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 
 def _stamp_after(replace: Replace, *, entry: bool) -> None:

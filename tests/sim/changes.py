@@ -195,7 +195,7 @@ class Operator:
     def finish(self) -> None:
         """Removes a lost member, and waits until no change is running and all nodes have the same map."""
         world = self._world
-        if not (world.parameters.requests or world.parameters.script or world.parameters.is_scripted):
+        if not (world.parameters.requests or world.parameters.is_scenario):
             return
         end = world.now + FINISH_S
         while reason := self._unfinished():

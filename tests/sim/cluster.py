@@ -45,7 +45,7 @@ from tests.sim.invariants import Broken
 from tests.sim.linearizable import FOREVER, Operation
 from tests.sim.network import Hold
 from tests.sim.node import SimNode
-from tests.sim.parameters import scripted
+from tests.sim.parameters import for_scenario
 from tests.sim.replica import SimReplica
 from tests.sim.sockets import RedisConnection, SimWire, Socket
 from tests.sim.workload import Workload
@@ -82,7 +82,7 @@ class Sim:
         **options: Any,
     ) -> None:
         options = {"enable_debug_command": "yes"} | ({"engine": ENGINE} if ENGINE else {}) | options
-        parameters = scripted(nodes, shards, replicas or min(nodes, 3), tunables, options)
+        parameters = for_scenario(nodes, shards, replicas or min(nodes, 3), tunables, options)
         self.world = World(seed, parameters, disk.directory())
         self.expects_internal_errors = False
         self._starts = start

@@ -19,8 +19,7 @@ from respkv.node.replica_set import ReplicaSet
 from respkv.raft.configuration import Configuration
 from respkv.server.metrics import readiness
 from respkv.shard.state.executor import Executor
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 # --- the map ---
 

@@ -26,8 +26,7 @@ from respkv.shard.state.local import LocalState
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.recent_writes import RecentWrites
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 
 def _wrap(replace: Replace, place: type, name: str, wrapper: Callable[..., Any]) -> None:

@@ -11,8 +11,7 @@ from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.server.limits.connectivity import Connectivity
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.placement import Placement
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 _CUT_LINK: dict[str, Any] = {
     "nodes": 3, "shards": 3, "replicas": 3, "keeps_link_cut": True, "leader_stays": False, "steps": 0,

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from respkv.shard.handle import ShardHandle
 from respkv.shard.replica.leader_transfer import LeaderTransfers
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 
 @mutation("a degraded leader keeps its role")

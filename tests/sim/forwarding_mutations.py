@@ -7,8 +7,7 @@ from respkv.shard.pipeline import outcome_server
 from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.protocol.messages import NOT_APPLIED
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 
 @mutation("a node without a replica never asks for a lost outcome")

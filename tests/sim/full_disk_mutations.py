@@ -13,8 +13,7 @@ from respkv.server.limits import degradation
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.replica.space import SpaceGuard
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 _FULL_DISK: dict[str, Any] = {
     "nodes": 3, "shards": 1, "replicas": 3, "fills_disks": True, "leader_stays": False, "steps": 12,

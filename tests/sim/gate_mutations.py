@@ -23,8 +23,7 @@ from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.protocol.runs import command_of
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 # --- closing and opening ---
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from respkv.control.verification.missing_entries import MissingEntries
@@ -14,9 +13,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.log import ShardLog
 from respkv.raft.rejoin import VoterRecovery
 from respkv.shard.replica import journal_opening, replica
-from tests.sim.planting import mutation
-
-Replace = Callable[..., None]
+from tests.sim.planting import Replace, mutation
 
 
 @mutation("a running node does not verify its journal")

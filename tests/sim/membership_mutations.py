@@ -24,16 +24,7 @@ from respkv.raft.rejoin import VoterRecovery
 from respkv.shard.replica import store
 from respkv.shard.replica.membership import Membership
 from respkv.shard.replica.snapshots import RateLimit
-from tests.sim import directed
-from tests.sim.planting import Plant, mutation
-
-Replace = Callable[[Any, str, Any], None]
-
-
-def found_in(script: Callable[..., None], about: str, **bias: Any) -> Callable[[Plant], Plant]:
-    """Declares a mutation that a directed script finds."""
-    return mutation(about, **directed.PARAMETERS | {"script": script.__name__} | bias)
-
+from tests.sim.planting import Replace, mutation
 
 # --- overlapping majorities ---
 

@@ -30,8 +30,7 @@ from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 # --- copying ---
 

@@ -1,8 +1,8 @@
 """Mutation testing of the simulation: planted bugs, one for each safety mechanism, that it must detect.
 
-Each `Mutation` disables one rule of respkv by replacing a function. Most in this module are named by a scenario
-in `tests/scenarios`, with `finds`. The others name a directed script, which runs beside random clients: `find` runs it
-with one seed after another until it fails, starting at the seed in `mutation_seeds.txt`.
+Each `Mutation` disables one rule of respkv by replacing a function. Most are named by a scenario in `tests/scenarios`,
+with `finds`. The others need random faults: `find` runs one seed after another until one fails, starting at the seed in
+`mutation_seeds.txt`.
 """
 
 from __future__ import annotations
@@ -728,7 +728,7 @@ def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:
     return count, None
 
 
-def scripted() -> list[str]:
+def seeded() -> list[str]:
     """Returns the bugs that `find` searches for. The others are named by a `finds`."""
     return [name for name, mutation in MUTATIONS.items() if mutation.bias]
 
@@ -741,7 +741,7 @@ def recorded_seeds() -> dict[str, int]:
 
 def _record(name: str, seed: int) -> None:
     heading, seeds = SEEDS.read_text().splitlines()[0], recorded_seeds() | {name: seed}
-    SEEDS.write_text("\n".join([heading, *(f"{each} {seeds[each]}" for each in scripted() if each in seeds), ""]))
+    SEEDS.write_text("\n".join([heading, *(f"{each} {seeds[each]}" for each in seeded() if each in seeds), ""]))
 
 
 def search(names: list[str], starts: dict[str, int] | None = None, *, records: bool = False) -> int:
@@ -751,7 +751,7 @@ def search(names: list[str], starts: dict[str, int] | None = None, *, records: b
     it finds replace them.
     """
     missed = 0
-    for name in names or scripted():
+    for name in names or seeded():
         started, start = time.monotonic(), (starts or {}).get(name, 0)
         count, result = find(name, range(start, start + SEEDS_MAX))
         took = f"{time.monotonic() - started:6.1f} s"

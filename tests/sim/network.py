@@ -72,7 +72,6 @@ class Network:
         self.late_s = 2.0
         self.cut: set[tuple[str, str]] = set()  # (from, to)
         self.up: dict[tuple[str, str], int] = {}  # the link's number, stored for both directions
-        self.passes: Callable[[str, str, Any], bool] = lambda _source, _target, _message: True  # for directed drops
         self.holds: list[Hold] = []
         self._links = 0
         self._noticed: dict[tuple[str, str], int] = {}  # by node and peer, the newest link that the node has seen
@@ -116,8 +115,7 @@ class Network:
         if self.up.get((source, node.name)) != link or (source, node.name) in self.cut:
             return
         message = decode(payload)
-        is_held = any(hold.takes(source, node.name, message) for hold in self.holds)
-        if not is_held and self.passes(source, node.name, message):
+        if not any(hold.takes(source, node.name, message) for hold in self.holds):
             self._world.event_log.delivered(source, node.name, message, payload)
             node.deliver(source, message)
 

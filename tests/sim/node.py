@@ -121,8 +121,6 @@ class SimNode:
             segment_bytes=world.segment_bytes,
             journal_segment_bytes=world.journal_segment_bytes,
             journal_keep_bytes=world.journal_keep_bytes,
-            snapshot_bytes_per_second=world.parameters.snapshot_bytes_per_second,
-            zone=world.parameters.zones.get(self.name, ""),
             read_cache_bytes=world.parameters.cache_bytes,
             cluster_timeout_ms=world.timeout_ms,
             cluster=Cluster(shards=len(world.topology.shards), replicas=len(world.topology.shards[0].replicas)),

@@ -100,8 +100,6 @@ class Parameters:
     journal_idles: bool = False  # the journal counts as idle, and shrinks, after a short lull
     window_bytes: int = 8 << 20
     message_bytes: int = 1 << 20
-    snapshot_bytes_per_second: int = Config.snapshot_bytes_per_second
-    zones: dict[str, str] = field(default_factory=dict)  # by node; any other node is a zone of its own
     return_after_s: float = 3.0
     busy_per_s: float = 500.0  # see respkv.shard.replica.placement
     skewed_clients: bool = False  # most clients connect to one node
@@ -150,8 +148,7 @@ class Parameters:
     replica_counts: tuple[int, ...] = (1, 3, 5, 3)  # the cycle that `shard replicas` requests follow
     aimed: float = 0.0  # the probability of a fault right after each step of a change (`tests.sim.aimed_faults`)
     first_faults: tuple[str, ...] = ()  # injected before the random ones, and before the first request
-    script: str = ""  # a directed script (`tests.sim.directed`), which replaces the random faults and requests
-    is_scripted: bool = False  # a `Sim` drives it
+    is_scenario: bool = False  # a `Sim` drives it
     options: dict[str, Any] = field(default_factory=dict)  # further fields of every node's `Config`
     tunables: Tunables | None = None  # by default `small_tunables`
     steps: int = 24
@@ -190,7 +187,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
     )
 
 
-def scripted(nodes: int, shards: int, replicas: int, tunables: Tunables, options: dict[str, Any]) -> Parameters:
+def for_scenario(nodes: int, shards: int, replicas: int, tunables: Tunables, options: dict[str, Any]) -> Parameters:
     """Returns the parameters of a `Sim`: no random faults, and the shipped settings except for smaller files."""
     config = Config(**{"segment_bytes": 1 << 20, "journal_segment_bytes": 1 << 20} | options)
     return Parameters(
@@ -212,7 +209,7 @@ def scripted(nodes: int, shards: int, replicas: int, tunables: Tunables, options
         watch_delay_s=0.3,
         cross_shard=True,
         migrates=True,
-        is_scripted=True,
+        is_scenario=True,
         options=options,
         tunables=tunables,
     )

@@ -7,12 +7,16 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-Plant = Callable[[Callable[[Any, str, Any], None]], None]
+Replace = Callable[[Any, str, Any], None]
+Plant = Callable[[Replace], None]
 
 
 @dataclass(frozen=True)
 class Mutation:
-    """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`; `bias` names its script."""
+    """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`.
+
+    `bias` holds the parameters of the seeds that find the bug. It is empty if a scenario finds it.
+    """
 
     about: str
     plant: Plant

@@ -19,8 +19,7 @@ from respkv.shard.replica.store import ReplicaStore
 from respkv.storage import rebuilding
 from respkv.storage.bitcask.key_log import KeyLogWrite
 from respkv.storage.bitcask.merge import Merge
-from tests.sim.membership_mutations import Replace
-from tests.sim.planting import mutation
+from tests.sim.planting import Replace, mutation
 
 # --- replacing files ---
 

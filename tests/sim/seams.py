@@ -86,7 +86,7 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
 
         def _seed(self) -> None:
             self._context.rng = rng = random.Random(world.rng.getrandbits(32))
-            if not world.parameters.is_scripted:
+            if not world.parameters.is_scenario:
                 self.suspender.now = rng.random  # suspends an execution at most page checks, or at none
                 if world.seed % 3 == 2:
                     self.db.pages.limit(PAGES_BYTES)
@@ -175,7 +175,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
     ]
     if world.parameters.rocksdb_nodes:
         seams += rocksdb_engine.seams(SimOs())
-    if not world.parameters.is_scripted:
+    if not world.parameters.is_scenario:
         seams += [(Script, "check", lambda self: None), (Script, "call", call)]
     return seams
 

@@ -8,12 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from respkv.cluster.map import NEWEST_VERSION
-from tests.sim import (
-    directed,
-    disk,
-    final_checks,
-    seams,
-)
+from tests.sim import disk, final_checks, seams
 from tests.sim.aimed_faults import AimedFaults
 from tests.sim.changes import Operator
 from tests.sim.clients import Client
@@ -106,10 +101,7 @@ def _run(world: World) -> None:
     if parameters.preloads:
         _preload(world)
     operator = Operator(world)
-    if parameters.script:
-        directed.run(world, operator)
-    else:
-        _inject_faults(world, operator)
+    _inject_faults(world, operator)
     final_checks.run(world, operator)
 
 

@@ -17,7 +17,6 @@ import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
 from tests.sim.loop import Worker
-from tests.sim.mutations import scripted
 from tests.sim.parameters import (
     CHANGES_FROM,
     CORRUPTION_FROM,
@@ -49,7 +48,6 @@ CORRUPTION_SEEDS = {  # by an event that shows what else they do
 LOST_COPIES_SEEDS = range(LOST_COPIES_FROM + 7, LOST_COPIES_FROM + 11)
 ROCKSDB_SEEDS = range(ROCKSDB_FROM + 3, ROCKSDB_FROM + 6)
 LOST_BLOCKS_SEEDS = range(LOST_BLOCKS_FROM + 3, LOST_BLOCKS_FROM + 6)
-MUTATION_PARTS = 4  # separate tests, which parallel workers can share
 
 
 def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -192,10 +190,8 @@ def test_a_failing_seed_prints_its_event_log() -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("part", range(MUTATION_PARTS))
-def test_every_planted_bug_is_found(part: int) -> None:
-    names = [name for index, name in enumerate(scripted()) if index * MUTATION_PARTS // len(scripted()) == part]
-    result = simulate("mutations", "known", *names)
+def test_every_planted_bug_without_a_scenario_is_found_by_a_seed() -> None:
+    result = simulate("mutations", "known")
     assert result.returncode == 0, result.stdout + result.stderr
     assert "NOT FOUND" not in result.stdout
 

@@ -58,7 +58,7 @@ class World:
         cluster_map: the newest map that any node has adopted.
         change_step: called with the node and the kind of each step of a membership change, as the step is taken.
         round_step, migration_step: the same for each step of a cross-shard round, and of a slot migration.
-        delays_handover: set by a script, so that no source reports that it is ready for its handover.
+        delays_handover: set by a scenario, so that no source reports that it is ready for its handover.
         logs: the nodes' log events, each with its `event`, its `level` and the node that it occurred `on`.
         slot_tables: by pipeline, the slot tables that its node may have used to route it.
     """
@@ -274,7 +274,7 @@ class World:
     def logged(self, event: str, level: str, values: dict[str, object]) -> None:
         self.logs.append(values | {"event": event, "level": level, "on": self.current and self.current.name})
         was_wiped = self.current is not None and self.current.was_wiped
-        is_random = not self.parameters.is_scripted
+        is_random = not self.parameters.is_scenario
         if event == "replica_damaged" and is_random and not (self._has_corruption or was_wiped):
             raise Broken(f"{self.current.name if self.current else ''}: corruption that was not injected: {values}")
         if event == "peer_history_differs" and is_random and not self.parameters.mistakes:

@@ -35,6 +35,7 @@ def test_a_leader_transfers_leadership_before_it_is_removed():
     with cluster(4) as sim:
         change_to(sim, "bcd")
         leader = group(sim, "b")
+        sim.start_clients()
         set_target(sim, "cd")
         sim.run_until(lambda: not (leader.leader and leader.is_voter))
         assert leader.is_voter, "b has removed itself"

@@ -149,6 +149,7 @@ def test_a_wiped_replica_that_is_admitted_again_neither_follows_nor_elects_a_dep
 def test_a_wiped_voter_is_removed_and_added_again():
     with cluster(4) as sim:
         change_to(sim, "bcd")
+        sim.start_clients()
         wipe_d(sim)
         wait_for_target(sim)
 
