@@ -146,11 +146,14 @@ class ExecCall:
                 caller.put(token, reply)
             self._protocols[position] = connection.session.protocol
 
-        [self._replies[position]] = yield self._call.gather([(enter, request.args)], size=self._size)
-        self._reply_bytes += size_of(self._replies[position])
+        [reply] = yield self._call.gather([(enter, request.args)], size=self._size)
+        if type(reply) is RespError:
+            self._timekeeper.failed(request.args, reply)
+        self._replies[position] = reply
+        self._reply_bytes += size_of(reply)
 
     def _run_timed(self, call: Call) -> Reply | Later:
-        """Runs a server command, counted and timed separately from EXEC. An error becomes the reply."""
+        """Runs a server command, timed separately from EXEC. An error becomes the reply."""
         timekeeper = self._timekeeper
         outer, began_at = timekeeper.running, timekeeper.clock.now()
         try:
@@ -160,8 +163,6 @@ class ExecCall:
         except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
             reply = internal_error(call.connection, call.args, fault)
         timekeeper.ran(call.connection, call.args, timekeeper.clock.now() - began_at, later=reply is LATER)
-        if type(reply) is RespError:
-            timekeeper.failed(call.args, reply)
         timekeeper.running = outer
         return reply
 

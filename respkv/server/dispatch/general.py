@@ -409,11 +409,11 @@ class GeneralRoute:
         if spec.is_write:
             for shard, _ in parts:
                 check_admission(router.handles[shard], spec, call.args)
-        steps = MultiStepCall.of(call, router, self._gate)
+        call = MultiStepCall.of(call, router, self._gate)
         if spec.routing.is_polled:
-            return steps.start(IndexQuery(steps, strategy, self._timekeeper).run())
+            return call.start(IndexQuery(call, strategy, self._timekeeper).run())
         self._timekeeper.is_remote = True
-        return steps.start(_merge_parts(steps, strategy, parts))
+        return call.start(_merge_parts(call, strategy, parts))
 
 
 def _merge_parts(call: MultiStepCall, strategy: FanOut, parts: list[Part]) -> Steps[Reply]:

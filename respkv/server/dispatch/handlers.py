@@ -70,8 +70,8 @@ class Handlers:
 
 
 def _start_steps(call: Call, router: SlotRouter, gate: Gate, handler: Handler, components: tuple[object, ...]) -> Later:
-    steps = MultiStepCall.of(call, router, gate)
-    return steps.start(steps.repeating(partial(handler, steps, *components)))
+    call = MultiStepCall.of(call, router, gate)
+    return call.start(call.repeating(partial(handler, call, *components)))
 
 
 @cache

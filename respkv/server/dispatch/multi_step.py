@@ -1,7 +1,8 @@
 """Runs a command that must wait, once or several times, before it can reply.
 
 Such a command is a generator. It yields a `Step` for each wait, is sent that step's result, and returns the reply or
-raises RespError. A step that completes at once does not return to the event loop.
+raises RespError. A step that completes at once does not return to the event loop. Any other may resume the generator
+while a shard is applying an entry; `sleep(0)` gets it out of there.
 
 A handover may happen during any wait. `ask` and `proceed` therefore wait for the gate, and raise `SlotsMoved` if the
 routing that the command began with is outdated.
@@ -31,6 +32,7 @@ T = TypeVar("T")
 Step = Callable[[Callable[..., None]], object]
 """Starts some work, and calls its argument once, with the result if there is one."""
 Steps = Generator[Step, Any, T]
+"""A generator of steps, which returns a `T`."""
 
 
 class SlotsMoved(Exception):
@@ -93,13 +95,13 @@ class MultiStepCall(Call, kw_only=True):
         return replies
 
     def begin(self) -> Steps[None]:
-        """Waits until the gate is open. The command must route its keys again afterwards."""
+        """Waits until the gate is open, and adopts the current slot table. Route keys only after this."""
         if self.gate.is_closed:
             yield self.gate.run
         self.shard_of_slot = self.router.shard_of_slot
 
     def proceed(self) -> Steps[None]:
-        """Waits until the gate is open. Raises SlotsMoved."""
+        """Waits until the gate is open. Raises SlotsMoved unless the slot table is still that of `begin`."""
         if self.gate.is_closed:
             yield self.gate.run
         if self.have_slots_moved:

@@ -43,6 +43,11 @@ def test_a_transaction_waits_for_it(sim: Sim) -> None:
     assert (list(map(sum, counts)), echo) == ([KEYS + 1, KEYS + 1], b"end")
 
 
+def test_its_error_is_counted_inside_and_outside_of_a_transaction(sim: Sim) -> None:
+    sim.connect("a").pipeline("DEBUG POPULATE x", "MULTI", "DEBUG POPULATE x", "EXEC")
+    assert sim.info("a")["errorstat_ERR"] == "count=2"
+
+
 def test_it_starts_again_after_slots_have_moved(sim: Sim) -> None:
     wire = sim.send("c", "DEBUG TWICE 15")
     sim.operate("ADD-SHARD 2")

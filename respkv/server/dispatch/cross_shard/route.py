@@ -143,8 +143,8 @@ class CrossShardRoute:
 
     def start(self, call: Call) -> Later:
         """Executes a single command that has been admitted."""
-        steps = MultiStepCall.of(call, self.router, self.gate)
-        return steps.start(self.run_command(steps, call.args))
+        call = MultiStepCall.of(call, self.router, self.gate)
+        return call.start(self.run_command(call, call.args))
 
     def run_command(self, call: MultiStepCall, args: list[bytes], on_overdue: Overdue | None = None) -> Steps[Reply]:
         """Executes one command atomically in the client's database, and returns its reply."""
