@@ -61,10 +61,10 @@ def start_redis(directory: Path, tls: bool = False) -> Iterator[Target]:
 
 
 @contextmanager
-def start_redis_replicated(directory: Path, program: str = "redis-server") -> Iterator[Target]:
+def start_redis_replicated(directory: Path) -> Iterator[Target]:
     """Starts a redis-server with two replicas, all with fdatasync enabled."""
     with ExitStack() as servers:
-        start = partial(_start_redis_server, servers, program=program)
+        start = partial(_start_redis_server, servers)
         master = start(directory / "master")
         replicas = [start(directory / f"replica{i}", master) for i in range(REDIS_REPLICAS)]
 
@@ -78,8 +78,8 @@ def start_redis_replicated(directory: Path, program: str = "redis-server") -> It
 
 @contextmanager
 def start_redis_with_waitaof(directory: Path) -> Iterator[Target]:
-    """Starts replicated Redis 7.2 or newer: the one that .ci/redis installs, or else the one on PATH."""
-    with start_redis_replicated(directory, shutil.which(REDIS_8) or "redis-server") as target:
+    """Starts replicated Redis, and checks that it is version 7.2 or newer."""
+    with start_redis_replicated(directory) as target:
         if ask(target.port, "COMMAND", "INFO", "WAITAOF") == [None]:
             raise PeerError(
                 f"redis-server {target.facts['version']} has no WAITAOF; put Redis 7.2 or newer on PATH, "
@@ -88,15 +88,18 @@ def start_redis_with_waitaof(directory: Path) -> Iterator[Target]:
         yield target
 
 
-def _start_redis_server(
-    servers: ExitStack, directory: Path, master: int | None = None, program: str = "redis-server"
-) -> int:
-    binary = shutil.which(program)
+def _find_redis() -> str:
+    """Returns the redis-server of every comparison: the Redis 8 that .ci/redis installs, or else the one on PATH."""
+    binary = shutil.which(REDIS_8) or shutil.which("redis-server")
     if binary is None:
         raise PeerError("redis-server was not found; install it, for example with .ci/redis")
+    return str(binary)
+
+
+def _start_redis_server(servers: ExitStack, directory: Path, master: int | None = None) -> int:
     directory.mkdir()
     port = free_ports(1)
-    command = [binary, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
+    command = [_find_redis(), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
     command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
     # Start the initial sync immediately instead of after 5 s. The load comes later and is not affected.
     command += ["--repl-diskless-sync-delay", "0"]
