@@ -1,7 +1,7 @@
 """`python -m tests.bench` starts respkv and the servers it is compared with, and prints throughput and ratios.
 
 Run it from the repository root. Progress goes to stderr and the table to stdout. The exit status is 1 if a row could
-not be measured; a missed goal is only reported. To add a measurement, define a subcommand with `@app.command`.
+not be measured. To add a measurement, define a subcommand with `@app.command`.
 """
 
 import json
@@ -145,7 +145,7 @@ def compare_cpu(
         Client profiles for this version, separated by commas: default, user, database, user-database, tls, production,
         tracking. By default, the default client with --against, and otherwise five profiles.
     only
-        Names of workloads on one node, separated by commas. By default, the ten of the geometric mean with --against,
+        Names of workloads on one node, separated by commas. By default, nine commands and bullmq with --against,
         and otherwise get, setex, hgetall, incr, hset and limit.
     rounds
         Number of alternating measurements; the medians are printed.

@@ -1,19 +1,15 @@
 """Turns the results of the application workloads into a JSON report and into Markdown."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
-from functools import partial
 from statistics import geometric_mean, median
 from typing import Any
 
-from tests.bench.applications import JOB_DURATION_FACTOR, ONE_NODE, REPLICATED_WRITES, THREE_NODES
+from tests.bench.applications import JOB_DURATION_FACTOR, MEAN_WORKLOADS, ONE_NODE, THREE_NODES
 from tests.bench.runs import Results
 
 Json = dict[str, Any]
 
-MEAN_TARGET = 0.6
-LOWEST_TARGET = 0.35
-REPLICATED_TARGET = 1.0
 FIGURES = ("rps", "p50_ms", "p99_ms", "server_cpu_us", "client_cpu")
 NOT_MEASURED = "-"
 # A ratio is named after the peer that respkv is divided by. These ratios divide other rows.
@@ -32,7 +28,6 @@ def build_report(measured: Sequence[Results], machine: dict[str, str], elapsed_s
         "rounds": measured[0].rounds,
         "load": {name: getattr(load, name) for name in ("seconds", "connections", "keyspace", "value_bytes")},
         "workloads": workloads,
-        "targets": list(_targets(workloads)),
         "notes": [f"{results.cells[0].name}: {note}" for results in measured for note in results.notes],
     }
 
@@ -60,26 +55,10 @@ def _workload_report(results: Results) -> Json:
     }
 
 
-def _medians(workloads: Json, names: Sequence[str], peer: str) -> list[float]:
-    """Returns the median ratio of each named workload, or nothing if one was not measured."""
-    found = [workloads.get(name, {}).get("ratios", {}).get(peer) for name in names]
+def _medians(workloads: Json, peer: str) -> list[float]:
+    """Returns the median ratio of each workload in the geometric mean, or nothing if one was not measured."""
+    found = [workloads[name]["ratios"].get(peer) for name in MEAN_WORKLOADS]
     return [ratio["median"] for ratio in found] if all(found) else []
-
-
-def _targets(workloads: Json) -> Iterator[Json]:
-    """Yields each target for which all workloads were measured."""
-    ratios = partial(_medians, workloads)
-
-    def target(title: str, value: float, goal: float) -> Json:
-        return {"title": title, "value": value, "target": goal, "met": value >= goal}
-
-    if found := ratios([workload.name for workload in ONE_NODE if workload.in_mean], "redis"):
-        yield target("One node: geometric mean of ten workloads", geometric_mean(found), MEAN_TARGET)
-    if found := ratios([workload.name for workload in ONE_NODE], "redis"):
-        yield target("One node: lowest ratio", min(found), LOWEST_TARGET)
-    for peer, title in (("redis", "Redis with `WAITAOF`"), ("redis-wait", "Redis with `WAIT`"), ("etcd", "etcd")):
-        if found := ratios([workload.name for workload in REPLICATED_WRITES], peer):
-            yield target(f"Three nodes, put and lock: lower ratio to {title}", min(found), REPLICATED_TARGET)
 
 
 # ---- Markdown ----
@@ -92,8 +71,7 @@ def to_markdown(report: Json) -> str:
         for group in (ONE_NODE, THREE_NODES)
     )
     parts = [_conditions(report), _one_node_table(one_node), _production_table(report), _floor_table(one_node)]
-    parts += [_three_node_table(three_nodes), _target_table(report)]
-    parts += [f"Note: {note}" for note in report["notes"]]
+    parts += [_three_node_table(three_nodes), *(f"Note: {note}" for note in report["notes"])]
     return "\n\n".join(filter(None, parts))
 
 
@@ -158,9 +136,8 @@ def _production_table(report: Json) -> str:
             systems = [workload["systems"].get(name) for name in OTHER_RATIOS["production"]]
             row = [workload["title"], *map(_throughput, systems), _ratio(workload, "production")]
             rows.append([*row, _ratio(workload, "redis"), _latency(systems[0]), " / ".join(map(_client_cpu, systems))])
-    names = [workload.name for workload in ONE_NODE if workload.in_mean and not workload.is_job]
-    if report["workloads"].keys() >= set(names):
-        means = (_mean(_medians(report["workloads"], names, peer), len(names)) for peer in ("production", "redis"))
+    if report["workloads"].keys() >= set(MEAN_WORKLOADS):
+        means = (_mean(_medians(report["workloads"], peer), len(MEAN_WORKLOADS)) for peer in ("production", "redis"))
         rows.append(["Geometric mean of nine workloads", "", "", *means, "", ""])
     return _table(header, rows)
 
@@ -187,14 +164,6 @@ def _three_node_table(workloads: Sequence[Json]) -> str:
             first, ratio = (workload["title"], "") if name == "respkv" else ("", _ratio(workload, name))
             rows.append([first, title, _throughput(system), ratio, _latency(system), _client_cpu(system)])
     return _table(header, rows)
-
-
-def _target_table(report: Json) -> str:
-    rows = [
-        [target["title"], f"{target['value']:.2f}", f"{target['target']:g}", "Yes" if target["met"] else "No"]
-        for target in report["targets"]
-    ]
-    return _table(["Summary", "Ratio", "Target", "Met"], rows)
 
 
 def _throughput(system: Json | None) -> str:

@@ -40,8 +40,8 @@ class Workload(Cell):
     """A row of the tables. `key` selects it on the command line.
 
     `fill` creates one key or member of the data set. `is_job` means that `key` names a job queue library, which sends
-    the commands. `returns_zero` means that 0 is the normal reply and not a miss. `in_mean` includes the workload in
-    the geometric mean. `has_floor` means that the floor implements the command.
+    the commands. `returns_zero` means that 0 is the normal reply and not a miss. `has_floor` means that the floor
+    implements the command.
     """
 
     pipeline: int = 1
@@ -49,7 +49,6 @@ class Workload(Cell):
     fill: str = ""
     is_job: bool = False
     returns_zero: bool = False
-    in_mean: bool = True
     has_floor: bool = False
 
     @property
@@ -68,13 +67,7 @@ ONE_NODE = (
     Workload("`HGETALL`", "HGETALL user:%k", key="hgetall", fill=_FILL_HASH),
     Workload("`INCR`", COMMANDS["incr"], key="incr", fill=_FILL_COUNTER, has_floor=True),
     Workload(
-        "`INCR`, one client",
-        COMMANDS["incr"],
-        connections=1,
-        key="incr-single",
-        fill=_FILL_COUNTER,
-        has_floor=True,
-        in_mean=False,
+        "`INCR`, one client", COMMANDS["incr"], connections=1, key="incr-single", fill=_FILL_COUNTER, has_floor=True
     ),
     Workload("`HSET`", "HSET user:%k last_seen %r", key="hset", fill=_FILL_HASH, returns_zero=True),
     Workload("`XADD`", "XADD events MAXLEN ~ 100000 * user %k data %v", key="xadd"),
@@ -82,10 +75,11 @@ ONE_NODE = (
     Workload("Rate-limit script", COMMANDS["limit"], key="limit"),
     Workload("`ZADD` on {keys:,} members", "ZADD leaderboard %r %k", key="zadd", fill=_FILL_ZSET, returns_zero=True),
     Workload("BullMQ jobs", "", key="bullmq", is_job=True),
-    # These libraries use more CPU than Redis does, which moves their ratios toward 1 and would inflate the mean.
-    Workload("RQ jobs", "", key="rq", is_job=True, in_mean=False),
-    Workload("Celery jobs", "", key="celery", is_job=True, in_mean=False),
+    Workload("RQ jobs", "", key="rq", is_job=True),
+    Workload("Celery jobs", "", key="celery", is_job=True),
 )
+# Jobs are left out, because the libraries' own CPU time moves their ratios toward 1.
+MEAN_WORKLOADS = [workload.name for workload in ONE_NODE if not workload.is_job and workload.connections is None]
 
 THREE_NODES = (
     Workload("Put", COMMANDS["set"], key="cluster-put", fill=_FILL_STRING),
@@ -95,7 +89,7 @@ THREE_NODES = (
 REPLICATED_WRITES = (THREE_NODES[0], THREE_NODES[2])
 
 # The defaults of the CPU benchmark: with another version, and without.
-VERSION_WORKLOADS = ",".join(workload.name for workload in ONE_NODE if workload.in_mean)
+VERSION_WORKLOADS = ",".join([*MEAN_WORKLOADS, "bullmq"])
 PROFILE_WORKLOADS = "get,setex,hgetall,incr,hset,limit"
 COMPARED_PROFILES = "user,database,tls,production,tracking"
 

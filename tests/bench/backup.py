@@ -30,14 +30,11 @@ from tests.bench.peers import Target
 from tests.bench.plan import COMMANDS
 from tests.bench.processes import PeerError, cpu_seconds, last_line, memory_bytes, running, wait_until_ready
 from tests.bench.runs import Bench
-from tests.bench.sharding import format_spread, format_verdict, hash_tags, markdown, ratios
+from tests.bench.sharding import format_spread, hash_tags, markdown, ratios
 from tests.bench.wire import HOST, ask
 from tests.support.cluster import environment
 from tests.support.synthetic_archive import DAY_S, END_US, SECOND, synthetic_archive
 
-SLOWDOWN_MAX = 0.10
-REPLAY_RATIO_MIN = 5.0
-GROWTH_MIB_MAX = 16  # two base pieces: heap fragmentation varies the peak by more than one
 SIZE_FACTOR = 10
 LARGE_VALUE_BYTES = 1000
 FOLLOWED_RATE = 5000.0  # SETs per second while the memory is measured
@@ -183,17 +180,10 @@ class BackupBench:
                 cost_rows.append([workload.title, *_cost_cells(found)])
                 archiver_rows.append([workload.title, *_archiver_cells(found, archiver)])
                 replay_rows.append([workload.title, *self._replay_cells(found, archiver)])
-        cost = ["Writes/s without", "With", "Ratio (quartiles)", f"At most {SLOWDOWN_MAX:.0%} fewer"]
+        cost = ["Writes/s without", "With", "Ratio (quartiles)"]
         cost += ["Leader's CPU us without", "With", "Ratio (quartiles)"]
         usage = ["CPU, cores", "Greatest lag, s", "Archive bytes per write"]
-        replay = [
-            "Writes",
-            "Fetch, s",
-            "Apply, s",
-            "Replayed/s",
-            "Ratio to written/s",
-            f"At least {REPLAY_RATIO_MIN:g}",
-        ]
+        replay = ["Writes", "Fetch, s", "Apply, s", "Replayed/s", "Ratio to written/s"]
         setup = f"{self.bench.load.connections} clients and {'one node' if self.nodes == 1 else 'three nodes'}"
         return [
             markdown(f"Without and with an archiver, {setup}", ["Workload", *cost], cost_rows),
@@ -237,8 +227,7 @@ class BackupBench:
             total_s = time.monotonic() - began
         rate = found.writes / total_s
         ratio = rate / median(sample.rps for sample in found.plain)
-        cells = [f"{found.writes:,}", f"{fetch_s:.2f}", f"{total_s - fetch_s:.2f}", f"{rate:,.0f}", f"{ratio:.1f}"]
-        return [*cells, format_verdict(ratio >= REPLAY_RATIO_MIN)]
+        return [f"{found.writes:,}", f"{fetch_s:.2f}", f"{total_s - fetch_s:.2f}", f"{rate:,.0f}", f"{ratio:.1f}"]
 
     # -- a whole restore
 
@@ -274,7 +263,7 @@ class BackupBench:
 
     def memory_table(self, mib: float) -> str:
         """Measures the archiver with `mib` of values, and with `SIZE_FACTOR` times less."""
-        rows, peaks = [], []
+        rows = []
         load = replace(self.bench.load, command="SET hot:%k %u", rate=FOLLOWED_RATE)
         for size_mib in (mib / SIZE_FACTOR, mib):
             with self._scratch() as directory, self._started() as target:
@@ -284,13 +273,12 @@ class BackupBench:
                     base_s = time.monotonic() - began
                     self._run(target, load)
                     archiver.catch_up()
-                    peaks.append(memory_bytes(archiver.process.pid, "VmHWM"))
+                    peak_mib = memory_bytes(archiver.process.pid, "VmHWM") / MIB
                 stored_mib = archiver.period().bases[0].contents.stored_bytes / MIB
-            rows.append([f"{size_mib:,.0f}", f"{stored_mib:,.0f}", f"{base_s:.1f}", f"{peaks[-1] / MIB:.0f}", ""])
-        rows[-1][-1] = format_verdict(peaks[1] - peaks[0] <= GROWTH_MIB_MAX * MIB)
+            rows.append([f"{size_mib:,.0f}", f"{stored_mib:,.0f}", f"{base_s:.1f}", f"{peak_mib:.0f}"])
         columns = ["Values, MiB", "Base copy, MiB", "Restorable after, s", "Peak RSS, MiB"]
         title = f"The archiver's memory through a base copy and {FOLLOWED_RATE:,.0f} `SET`s per second after it"
-        return markdown(title, [*columns, f"At most {GROWTH_MIB_MAX} MiB more"], rows)
+        return markdown(title, columns, rows)
 
 
 def choosing_table(latency_s: float = LATENCY_S) -> str:
@@ -321,11 +309,9 @@ def _url(target: Target) -> str:
 
 def _cost_cells(found: _Rounds) -> list[str]:
     sides = found.plain, found.archived
-    rps = ratios(found.archived, found.plain, "rps")
     return [
         *(f"{median(sample.rps for sample in side):,.0f}" for side in sides),
-        format_spread(rps),
-        format_verdict(median(rps) >= 1 - SLOWDOWN_MAX),
+        format_spread(ratios(found.archived, found.plain, "rps")),
         *(f"{median(sample.server_cpu_us for sample in side):.1f}" for side in sides),
         format_spread(ratios(found.archived, found.plain, "server_cpu_us")),
     ]

@@ -17,7 +17,6 @@ from pathlib import Path
 from tests.bench.driver import Driver, DriverError, Load, Sample
 from tests.support.cluster import NodeProcess, TestCluster, running_cluster, wait_until
 
-GOAL = 2.0  # the highest ratio of the p99 during the change to the p99 before it
 VALUE_BYTES = 1000
 RECORD_BYTES = VALUE_BYTES + 40
 FILL_KEYS = 100_000  # per run of the load generator
@@ -51,8 +50,7 @@ class Result:
         for name, before in self.before.items():
             during = self.during[name]
             lines += [f"{name}, before: {_figures(before)}", f"{name}, during: {_figures(during)}"]
-            goal = f" (goal: at most {GOAL:g})" if name == "leader" else ""
-            lines.append(f"{name}: p99 is {during.p99_ms / before.p99_ms:.2f} times that before{goal}")
+            lines.append(f"{name}: p99 is {during.p99_ms / before.p99_ms:.2f} times that before")
         return lines + self.problems()
 
 

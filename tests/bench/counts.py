@@ -4,11 +4,11 @@ import re
 import sys
 from collections import Counter
 
-from tests.bench.applications import ONE_NODE, THREE_NODES
+from tests.bench.applications import MEAN_WORKLOADS, ONE_NODE, THREE_NODES
 from tests.bench.plan import CREATE_USER, PROFILES, SCRIPTS, prefix_keys
 from tests.sim.cluster import Sim
 
-WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if each.in_mean and not each.is_job} | {
+WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if each.key in MEAN_WORKLOADS} | {
     "lock": (THREE_NODES[2].command, ""),
     "multi": ("MULTI ; INCR counter:%k ; SET %k %v ; EXEC", ""),
 }

@@ -1,4 +1,4 @@
-"""The benchmark plan: the workloads, the systems they run against, and the goals for SET and GET."""
+"""The benchmark plan: the workloads, and the systems that they run against."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -177,17 +177,17 @@ def in_order(rows: Sequence[Row], round_number: int) -> Sequence[Row]:
 
 @dataclass(frozen=True)
 class Ratio:
-    """`row` divided by `peer`, and the goal for each cell that is compared."""
+    """`row` divided by `peer` in each of `cells`."""
 
     title: str
     row: str
     peer: str
-    goals: dict[Cell, float]
+    cells: Sequence[Cell]
 
 
-SET_P1, SET_P16 = (Cell("SET", COMMANDS["set"], pipeline) for pipeline in (1, 16))
-GET_P1, GET_P16 = (Cell("GET", COMMANDS["get"], pipeline) for pipeline in (1, 16))
-CELLS = (SET_P1, SET_P16, GET_P1, GET_P16)
+SETS = [Cell("SET", COMMANDS["set"], pipeline) for pipeline in (1, 16)]
+GETS = [Cell("GET", COMMANDS["get"], pipeline) for pipeline in (1, 16)]
+CELLS = (*SETS, *GETS)
 
 # In measurement order: the two rows of every ratio are adjacent.
 ROWS = (
@@ -212,8 +212,8 @@ ROWS = (
 )
 
 RATIOS = (
-    Ratio("3 nodes 1 shard / redis + WAIT 1", "respkv-3n1s", "redis-wait", {SET_P1: 1.0, SET_P16: 1.0}),
-    Ratio("3 nodes 3 shards / redis + WAIT 1", "respkv-3n3s", "redis-wait", {SET_P1: 0.55, SET_P16: 0.7}),
-    Ratio("1 node / redis always", "respkv-1n", "redis", {SET_P1: 0.55, SET_P16: 0.6}),
-    Ratio("3 nodes 1 shard / redis GET", "respkv-3n1s", "redis", {GET_P1: 0.75, GET_P16: 0.35}),
+    Ratio("3 nodes 1 shard / redis + WAIT 1", "respkv-3n1s", "redis-wait", SETS),
+    Ratio("3 nodes 3 shards / redis + WAIT 1", "respkv-3n3s", "redis-wait", SETS),
+    Ratio("1 node / redis always", "respkv-1n", "redis", SETS),
+    Ratio("3 nodes 1 shard / redis GET", "respkv-3n1s", "redis", GETS),
 )

@@ -23,13 +23,10 @@ from tests.bench.peers import Target
 from tests.bench.plan import COMMANDS
 from tests.bench.processes import PeerError, cpu_seconds
 from tests.bench.runs import Bench
-from tests.bench.sharding import format_verdict, hash_tags, markdown
+from tests.bench.sharding import hash_tags, markdown
 from tests.bench.wire import ask, fill_keys
 from tests.support.cluster import CLUSTER_PORT_OFFSET
 
-P99_RATIO_MAX = 2.0
-KEYS_PER_S_MIN = 20_000
-CPU_RATIO_MAX = 1 / 3  # of four shards to one
 SHARD_COUNTS = (1, 2, 4, 8)
 CONNECTIONS = 64
 CPU_ROUNDS = 3
@@ -97,9 +94,8 @@ class ScalingBench:
                     self.bench.progress(f"{request}, load: {title}")
                     rows.append([title, f"`{request}`", *self._measure_change(target, load, request, shard)])
         columns = ["Load", "Change", "Seconds", "Keys moved/s", "ops/s", "p99 ms before", "p99 ms during", "Max ms"]
-        goals = f"{KEYS_PER_S_MIN:,} keys/s without load; p99 at most {P99_RATIO_MAX:g} times"
         title = f"A fourth shard on three nodes with {base.keyspace:,} keys, at a third of peak load"
-        return markdown(title, [*columns, goals], rows)
+        return markdown(title, columns, rows)
 
     def _third_of_peak(self, target: Target, command: str) -> Load:
         load = replace(self.bench.load, command=command)
@@ -119,10 +115,10 @@ class ScalingBench:
         )
         cells = [f"{seconds:.1f}", f"{keys_per_s:,.0f}"]
         if load is None:
-            return [*cells, "", "", "", "", format_verdict(keys_per_s >= KEYS_PER_S_MIN)]
+            return [*cells, "", "", "", ""]
         during = self._checked(f"{load.command} during {request}", samples[0])
         latencies = [f"{value:.2f}" for value in (before.p99_ms, during.p99_ms, during.max_ms)]
-        return [*cells, f"{load.rate:,.0f}", *latencies, format_verdict(during.p99_ms <= P99_RATIO_MAX * before.p99_ms)]
+        return [*cells, f"{load.rate:,.0f}", *latencies]
 
     # -- CPU time by number of shards
 
@@ -143,13 +139,12 @@ class ScalingBench:
                 str(pipeline),
                 f"{CONNECTIONS} {clients}",
                 *(f"{found[shards]:.2f} ({found[shards] / found[1]:.2f})" for shards in SHARD_COUNTS),
-                format_verdict(found[4] <= CPU_RATIO_MAX * found[1]),
             ]
             for (name, pipeline, clients), found in cpu_us.items()
         ]
         columns = ["Command", "Pipeline", "Clients", *(f"Shards: {shards}" for shards in SHARD_COUNTS)]
         title = "CPU us of the busiest process per command of cluster clients (ratio to one shard)"
-        return markdown(title, [*columns, "Four need at most a third"], rows)
+        return markdown(title, columns, rows)
 
     def _keyspace(self, shards: int) -> int:
         return max(1, self.commands // shards)

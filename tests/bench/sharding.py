@@ -27,9 +27,6 @@ from tests.bench.wire import HOST, ServerError, ask, fill_keys
 
 PARTS = ("single", "crossing", "jobs", "interference")
 SHARDS = 3
-SLOWDOWN_MAX = 0.05
-MSET_LATENCY_RATIO_MAX = 3.0
-JOB_RATIO_MIN = 0.5
 CROSS_SHARD_SHARE = 0.05
 JOB_CLIENTS = 20
 JOB_DURATION_FACTOR = 6  # a job takes many round trips, so its runs are longer and fewer
@@ -42,7 +39,7 @@ _SINGLE_SHARD = {
     "`MULTI` with a hash tag": "MULTI ; INCR {%c}a ; INCR {%c}b ; EXEC",
     "Script with one key": COMMANDS["limit"],
 }
-_SET, _MSETS = "`SET`, any shard", ("`MSET`, shards 0 and 1", "`MSET`, shards 1 and 2")
+_SET = "`SET`, any shard"
 _TWO_INCRS = "redis.call('incr', KEYS[1]) return redis.call('incr', ARGV[1])"
 
 Case = Callable[[], Sample]
@@ -115,15 +112,14 @@ class ShardingBench:
                 for title, command in _SINGLE_SHARD.items()
                 for version, target in (("current", current), ("earlier", earlier))
             }
-            samples = self._alternate(cases, 2 * self.rounds)  # the target is close to the noise
+            samples = self._alternate(cases, 2 * self.rounds)  # the differences are close to the noise
         rows = []
         for title in _SINGLE_SHARD:
             ours, theirs = samples[title, "current"], samples[title, "earlier"]
             cpu, rps = ratios(ours, theirs, "server_cpu_us"), ratios(ours, theirs, "rps")
-            is_met = median(cpu) <= 1 + SLOWDOWN_MAX and median(rps) >= 1 - SLOWDOWN_MAX
             cpu_us = f"{_median(ours, 'server_cpu_us'):.1f}"
-            rows.append([title, cpu_us, format_spread(cpu), _rate(ours), format_spread(rps), format_verdict(is_met)])
-        columns = ["Command", "CPU us", "Ratio (quartiles)", "ops/s", "Ratio (quartiles)", f"Within {SLOWDOWN_MAX:.0%}"]
+            rows.append([title, cpu_us, format_spread(cpu), _rate(ours), format_spread(rps)])
+        columns = ["Command", "CPU us", "Ratio (quartiles)", "ops/s", "Ratio (quartiles)"]
         return markdown(f"Single-shard commands on {nodes} with three shards, relative to {against}", columns, rows)
 
     def _crossing(self, target: Target) -> str:
@@ -141,10 +137,9 @@ class ShardingBench:
         for title in dict.fromkeys(title for title, _ in cases):
             to_set = {name: median(ratios(samples[title, name], samples[_SET, name], "p50_ms")) for name in nodes}
             latencies = [f"{_median(samples[title, name], 'p50_ms'):.2f} ({to_set[name]:.1f})" for name in nodes]
-            verdict = format_verdict(max(to_set.values()) <= MSET_LATENCY_RATIO_MAX) if title in _MSETS else ""
-            rows.append([title, *latencies, _rate(samples[title, "loaded"]) if title in commands else "", verdict])
+            rows.append([title, *latencies, _rate(samples[title, "loaded"]) if title in commands else ""])
         columns = ["Command", *(f"One client at {name}, p50 ms (ratio to `SET`)" for name in nodes)]
-        columns += [f"{self.bench.load.connections} clients at n1, ops/s", f"At most {MSET_LATENCY_RATIO_MAX:g} times"]
+        columns += [f"{self.bench.load.connections} clients at n1, ops/s"]
         return markdown(f"Three nodes; leaders: {target.facts['leaders']}", columns, rows)
 
     def _interference(self, target: Target) -> str:
@@ -187,10 +182,8 @@ class ShardingBench:
             samples = self._run_queues(library, setups)
             baseline = samples.pop("one shard")
             for name, own in samples.items():
-                found = ratios(own, baseline, "rps")
-                verdict = "" if library == "bullmq" else format_verdict(median(found) >= JOB_RATIO_MIN)
-                rows.append([name, _rate(baseline), _rate(own), format_spread(found), verdict])
-        columns = ["Library", "One shard", "Three shards", "Ratio (quartiles)", f"At least {JOB_RATIO_MIN}"]
+                rows.append([name, _rate(baseline), _rate(own), format_spread(ratios(own, baseline, "rps"))])
+        columns = ["Library", "One shard", "Three shards", "Ratio (quartiles)"]
         return markdown(f"Jobs per second on three nodes, with {JOB_CLIENTS} clients", columns, rows)
 
     def _run_queues(self, library: str, setups: Mapping[str, tuple[Target, dict[str, str]]]) -> Samples:
@@ -248,8 +241,8 @@ def _crossing_commands(port: int, tags: Sequence[str]) -> dict[str, str]:
     return {
         _SET: COMMANDS["set"],
         "`MSET`, shard 1": _mset(one, one),
-        _MSETS[0]: _mset(zero, one),
-        _MSETS[1]: _mset(one, two),
+        "`MSET`, shards 0 and 1": _mset(zero, one),
+        "`MSET`, shards 1 and 2": _mset(one, two),
         "`MGET`, shard 1": f"MGET {one}read {one}read",
         "`MGET`, shards 1 and 2": f"MGET {one}read {two}read",
         "Script on shard 1, undeclared key on shard 1": f"EVALSHA {local} 1 {one}a%k {one}b%k",
@@ -302,10 +295,6 @@ def _rate(samples: Iterable[Sample]) -> str:
 def format_spread(values: list[float]) -> str:
     low, middle, high = quantiles(values, method="inclusive") if len(values) > 1 else 3 * values
     return f"{middle:.2f} ({low:.2f} to {high:.2f})"
-
-
-def format_verdict(is_met: bool) -> str:
-    return "met" if is_met else "MISSED"
 
 
 def markdown(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -11,11 +11,11 @@ from rich.text import Text
 from tests.bench.plan import RATIOS, Cell, Ratio, Row
 from tests.bench.runs import Results
 
-CPU_RATIO_MAX = 1.1  # the goal for CPU time per command, relative to another version
+CPU_RATIO_MAX = 1.1  # a greater ratio to another version's CPU time per command is listed as a regression
 
 
 def build_table(results: Results, machine: dict[str, str]) -> Table:
-    """Builds the table of throughput and batch latency per row, followed by the ratios and their goals."""
+    """Builds the table of throughput and batch latency per row, followed by the ratios."""
     table = Table(title="respkv against redis-server", caption=_caption(results, machine), caption_justify="left")
     table.add_column("commands/s (p50 / p99 ms of a batch)", min_width=30)
     for cell in results.cells:
@@ -50,7 +50,7 @@ def build_command_table(results: Results, machine: dict[str, str], title: str) -
 
 
 def summarize_cpu(results: Results, row: str, peer: str) -> list[str]:
-    """Returns lines on the CPU time per command of `row` relative to `peer`: a summary, then each cell above the goal.
+    """Returns lines on the CPU time per command of `row` relative to `peer`: a summary, then each regression.
 
     A cell's ratio is the median of its paired runs, so drift in machine speed cancels out and outliers have no weight.
     """
@@ -129,15 +129,7 @@ def _spread(values: Sequence[float], form: str, unit: str) -> Text:
 
 
 def _ratio(results: Results, ratio: Ratio, cell: Cell) -> Text:
-    if cell not in ratio.goals:
-        return Text("")
-    found, goal = results.ratios(ratio.row, ratio.peer, cell), ratio.goals[cell]
-    if not found:
-        return Text(f"-\ngoal {goal:g}x")
-    reached = median(found) >= goal
-    spread = f" ({min(found):.2f} to {max(found):.2f})" if len(found) > 1 else ""
-    verdict = f"goal {goal:g}x {'reached' if reached else 'missed'}"
-    return Text.assemble((f"{median(found):.2f}x", "bold"), f"{spread}\n", (verdict, "green" if reached else "red"))
+    return _spread(results.ratios(ratio.row, ratio.peer, cell), ".2f", "x") if cell in ratio.cells else Text("")
 
 
 def _row_report(results: Results, row: Row) -> dict[str, Any]:
@@ -161,7 +153,7 @@ def _row_report(results: Results, row: Row) -> dict[str, Any]:
 
 def _ratio_report(results: Results, ratio: Ratio) -> dict[str, Any]:
     cells = {}
-    for cell, goal in ratio.goals.items():
+    for cell in ratio.cells:
         found = results.ratios(ratio.row, ratio.peer, cell)
-        cells[cell.name] = {"goal": goal, "median": median(found) if found else None, "rounds": found}
+        cells[cell.name] = {"median": median(found) if found else None, "rounds": found}
     return {"title": ratio.title, "row": ratio.row, "peer": ratio.peer, "cells": cells}

@@ -220,7 +220,7 @@ def test_cpu_time_is_measured_for_another_version_and_a_client_profile(driver: D
 # ---- the backup benchmark ----
 
 
-def test_the_backup_benchmark_measures_each_of_its_targets(driver: Driver, tmp_path: Path) -> None:
+def test_the_backup_benchmark_measures_each_of_its_parts(driver: Driver, tmp_path: Path) -> None:
     load = Load("", 1, keyspace=100, seconds=0, requests=200)
     bench = BackupBench(Bench(driver, load, tmp_path / "servers", lambda _: None), nodes=1)
     cost, _, replay = bench.log_tables(rounds=1, workloads=WORKLOADS[-1:])

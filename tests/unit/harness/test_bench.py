@@ -132,12 +132,11 @@ def application_report(ratios: dict[str, float | None]) -> dict:
     return json.loads(json.dumps(build_report(measured, MACHINE, elapsed_s=1)))
 
 
-def test_the_geometric_mean_leaves_out_rq_and_celery() -> None:
-    report = application_report({"get": 2, "bullmq": 0.125, "rq": 9, "celery": 9, "cluster-put": 3, "cluster-lock": 2})
-    assert [(round(target["value"], 3), target["met"]) for target in report["targets"]] == [
-        (0.5, False), (0.125, False), (2, True), (2, True), (2, True),
-    ]  # fmt: skip
-    rows = [row[:4] for row in table_rows(to_markdown(report))]
+def test_the_geometric_mean_leaves_out_jobs_and_the_single_client() -> None:
+    report = application_report({"get": 2, "hset": 0.125, "incr-single": 9, "bullmq": 9, "rq": 9, "cluster-put": 3})
+    rows = [row[:5] for row in table_rows(to_markdown(report))]
+    assert ["Geometric mean of nine workloads", "", "", "1.00", "0.50"] in rows
+    rows = [row[:4] for row in rows]
     assert ["`ZADD` on 100,000 members", "500", "1,000", "0.50 (0.50 to 0.50)"] in rows
     assert ["", "etcd", "1,000", "3.00 (3.00 to 3.00)"] in rows
 
@@ -150,7 +149,6 @@ def test_the_production_client_and_the_floor_are_compared_with_redis() -> None:
     rows = [row[:5] for row in table_rows(to_markdown(application_report({"incr-single": 0.25})))]
     same, quarter = "1.00 (1.00 to 1.00)", "0.25 (0.25 to 0.25)"
     assert ["`INCR`, one client", "1,000", "1,000", same, quarter] in rows
-    assert ["Geometric mean of nine workloads", "", "", "1.00", "0.50"] in rows
     assert ["`INCR`, one client", "1,000", same, quarter, "0.0 / 0.0 / 0.0"] in rows
 
 
@@ -201,10 +199,10 @@ def test_the_floor_syncs_once_per_loop_iteration_before_it_replies(
     assert events == [b"k 1\nk 2\n", b":1\r\n", b":2\r\n", b"$1\r\n2\r\n"]
 
 
-def test_no_target_is_reported_from_incomplete_measurements() -> None:
-    report = application_report({"bullmq": None})
-    assert not report["workloads"]["bullmq"]["complete"]
-    assert "One node:" not in to_markdown(report)
+def test_no_mean_is_reported_from_incomplete_measurements() -> None:
+    report = application_report({"get": None})
+    assert not report["workloads"]["get"]["complete"]
+    assert ["Geometric mean of nine workloads", "", "", "1.00", "-", "", ""] in table_rows(to_markdown(report))
 
 
 def test_an_unknown_workload_is_rejected_with_the_choices() -> None:
