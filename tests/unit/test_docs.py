@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import subprocess
@@ -107,6 +108,27 @@ def test_relative_links_resolve(page: Path) -> None:
 def test_named_source_paths_exist(page: Path) -> None:
     paths = re.findall(r"`((?:respkv|tests|conf|docs)/[\w./-]*)`", page.read_text())
     assert not [path for path in paths if not (ROOT / path).exists()]
+
+
+def methods(source: str) -> dict[str, ast.FunctionDef]:
+    """Returns the methods of a module's classes, by their names in the form `Class.method`."""
+    classes = (node for node in ast.parse(source).body if isinstance(node, ast.ClassDef))
+    return {
+        f"{cls.name}.{node.name}": node for cls in classes for node in cls.body if isinstance(node, ast.FunctionDef)
+    }
+
+
+def test_the_architecture_tour_names_and_quotes_real_methods() -> None:
+    page = DOCS / "internals/architecture.md"
+    _, *steps = re.split(r"\[`(\w+\.\w+)`\]\(([^)]+\.py)\)", page.read_text())
+    assert steps
+    for name, path, text in zip(steps[::3], steps[1::3], steps[2::3], strict=True):
+        source = (page.parent / path).read_text()
+        method = methods(source).get(name)
+        assert method is not None, f"{path} has no {name}"
+        body = " ".join(ast.get_source_segment(source, method).split())
+        for excerpt in re.findall(r"```python\n(.*?)```", text, re.DOTALL):  # it quotes the method linked before it
+            assert " ".join(excerpt.split()) in body, f"{name} has changed"
 
 
 @pytest.mark.parametrize("source", ["respkv", "conf", "tests", "Makefile"])
