@@ -427,6 +427,7 @@ def test_a_store_that_has_answered_gets_the_whole_retry_time(store):
     assert destination.sizes() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "reason"),
     [

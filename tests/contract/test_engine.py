@@ -234,6 +234,7 @@ def test_iteration_yields_a_stable_key_once_despite_writes(engine: Engine) -> No
     assert sorted(key for key in seen if key in keys) == keys
 
 
+@pytest.mark.slow
 def test_a_large_bucket_is_scanned_in_parts_despite_writes(engine: Engine) -> None:
     keys, seen = fill_large_bucket(engine), list[bytes]()
     for step, (bucket, part) in enumerate(engine.scan(FIRST), 1):
@@ -265,6 +266,7 @@ def test_samples_are_uniform_when_one_bucket_holds_most_keys(engine: Engine) -> 
             assert sum(found[key] for key in part) == pytest.approx(10_000 * len(part) / total, rel=0.2)
 
 
+@pytest.mark.slow
 def test_a_large_bucket_survives_deletes_merges_reopening_and_a_clear(engine: Engine, open_at: Open) -> None:
     keys = fill_large_bucket(engine, expire_ms=5)
     with entry(engine) as batch:
@@ -522,6 +524,7 @@ def test_a_frozen_view_outlasts_writes_merges_and_the_engine(engine: Engine) -> 
     assert list(map(frozen_contents, views)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["overwrite", "add", "delete", "merge", "clear"])
 def test_a_large_bucket_is_frozen_without_a_copy_and_outlasts_changes(engine: Engine, change: str) -> None:
     keys = fill_large_bucket(engine)
@@ -549,6 +552,7 @@ def test_a_large_bucket_is_frozen_without_a_copy_and_outlasts_changes(engine: En
     assert frozen_contents(view) == dict.fromkeys(keys, (STRING, 0, b""))
 
 
+@pytest.mark.slow
 def test_a_frozen_view_reads_a_large_patched_string_in_bounded_chunks(engine: Engine) -> None:
     rng = random.Random(1)
     put(engine, b"0large", value=rng.randbytes(8 << 20))

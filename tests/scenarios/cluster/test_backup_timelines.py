@@ -116,6 +116,7 @@ def test_a_log_that_is_trimmed_up_to_the_last_archived_entry_is_no_gap(sim, arch
     archiver.catch_up()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [0, 5])
 def test_a_log_that_was_restored_from_an_old_directory_is_a_gap(sim, archiver, writes):
     """With new writes, the last archived index exists again with the same term."""

@@ -189,6 +189,7 @@ def test_a_healthy_leader_enforces_the_memory_limit_of_the_majority(sim: Sim) ->
     assert writable(sim) == "abc"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [b"DBSIZE", b"FLUSHALL"])
 def test_a_transaction_without_keys_fails_as_a_whole_without_a_majority(sim: Sim, command: bytes) -> None:
     sim.kill("ab")

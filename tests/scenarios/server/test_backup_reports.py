@@ -31,6 +31,7 @@ def restart(sim: Sim) -> None:
     sim.rejoin("a")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster_view", [False, True])
 def test_info_shows_the_archive_that_is_furthest_behind_until_the_reports_are_forgotten(
     sim: Sim, cluster_view: bool

@@ -256,6 +256,7 @@ def forward_unanswered_script(sim, leader):
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("transferee", "bc", ids=["the origin", "another node"])
 def test_a_script_survives_a_transfer_that_completes_before_the_old_leader_refuses_it(nodes, transferee):

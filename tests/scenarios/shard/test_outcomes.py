@@ -293,6 +293,7 @@ def test_a_read_moves_on_from_a_silent_leader(sim):
     assert sim.call("d", "STRLEN log") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_later_write", [False, True])
 def test_a_batch_lost_with_the_link_to_a_lasting_leader_is_retried_once(sim, has_later_write):
     """A follower asks too, because its log would show that only in a later term."""
@@ -365,6 +366,7 @@ def test_a_tracked_caller_learns_the_outcome_of_an_entry_that_is_not_committed_i
     assert_converged(sim, b"1" if is_applied else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_older", [False, True])
 def test_a_follower_asks_its_leader_for_an_overdue_batch_that_was_lost_with_the_link(sim, is_older):
     take_for_older_release(sim, "b", "a" * is_older)

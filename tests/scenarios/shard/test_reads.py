@@ -126,6 +126,7 @@ def test_a_read_that_joins_an_entry_counts_as_in_flight(sim):
     assert_converged(sim, b"x")
 
 
+@pytest.mark.slow
 @both_read_modes
 def test_a_forwarded_read_stays_ahead_of_the_following_write(read_mode):
     with Sim(read_mode=read_mode) as sim:
@@ -133,6 +134,7 @@ def test_a_forwarded_read_stays_ahead_of_the_following_write(read_mode):
             assert sim.send("b", "STRLEN log", "APPEND log x").outcomes() == [n, n + 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_one_iteration", [True, False])
 @pytest.mark.parametrize(("write", "reply"), [("SET log x", b"OK"), ("APPEND log x", 1)])
 def test_a_read_whose_response_is_lost_does_not_see_the_following_write(sim, in_one_iteration, write, reply):
@@ -278,6 +280,7 @@ def test_a_read_of_a_collection_in_flight_is_answered_in_order_without_another_e
     assert_converged(sim, b"x")
 
 
+@pytest.mark.slow
 @on_leader_and_follower
 @pytest.mark.parametrize(("write", "reply"), [("SET list x", b"OK"), ("RPUSH list 3", 3)])
 def test_a_read_of_a_collection_in_flight_does_not_see_later_writes_of_its_client(sim, name, write, reply):

@@ -31,6 +31,7 @@ def test_writes_of_one_loop_iteration_form_one_entry(sim):
     assert entries_after(sim, "a", before) == [[str(key) for key in range(100)]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("does_lookups", ["nobody", "a read", "a command", "a subscriber"])
 def test_plain_sets_are_acknowledged_before_they_are_applied_if_nothing_depends_on_them(sim, does_lookups):
     if does_lookups == "a subscriber":
@@ -82,6 +83,7 @@ def test_at_most_three_entries_of_plain_sets_are_in_flight_and_the_rest_is_batch
     assert entries_after(sim, "a", before)[3:] == [list("456789")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", "ab", ids=["leader", "follower"])
 def test_a_second_batch_is_in_flight_only_if_it_is_as_large_as_the_first(sim, name):
     inflight, acks, clients, counts = sim.handle(name).inflight, sim.hold(ACK), [], []
@@ -94,6 +96,7 @@ def test_a_second_batch_is_in_flight_only_if_it_is_as_large_as_the_first(sim, na
     assert_converged(sim, b"v" * 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(("value_bytes", "entries"), [(1, [["1", "2"]]), (HELD_BYTES_MAX, [["1"], ["2"]])])
 def test_a_shard_holds_only_small_batches(nodes, value_bytes, entries):
@@ -114,6 +117,7 @@ def test_a_shard_holds_only_small_batches(nodes, value_bytes, entries):
         assert_converged(sim, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plain", [True, False])
 def test_commands_execute_only_after_all_earlier_entries_are_applied(sim, plain):
     before, clients = last_index(sim, "a"), []

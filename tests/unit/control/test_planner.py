@@ -119,6 +119,7 @@ def test_new_replica_counts_use_as_many_zones_as_possible_and_move_nothing_else(
         assert plan.state == "done" or shares == any("share a zone" in each for each in plan.warnings), seed
 
 
+@pytest.mark.slow
 def test_removal_moves_only_the_nodes_replicas_and_prefers_unused_zones() -> None:
     for seed in range(200):
         rng = random.Random(seed)

@@ -106,6 +106,7 @@ def test_a_cluster_grows_to_the_slot_table_of_one_founded_with_as_many_shards() 
     assert ["become slower" in " ".join(plan.warnings) for plan in plans] == [True, False, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_any_sequence_of_additions_and_removals_moves_few_slots_and_stays_balanced(seed: int) -> None:
     rng, topology = random.Random(seed), Topology.build([node(1)], 1 + seed, 1)

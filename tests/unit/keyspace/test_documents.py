@@ -97,6 +97,7 @@ def test_only_commands_that_need_the_content_parse_it(shard: OneShard) -> None:
     assert [call.args for call in parsing.call_args_list] == [(2,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["JSON.GET k $.a", "RENAME k new", "RESTORE k 0 payload REPLACE"])
 def test_parsing_a_large_document_is_announced(shard: OneShard, line: str) -> None:
     shard([b"JSON.SET", b"k", b"$", b'{"text":"%b"}' % (b"x" * (4 << 20))])

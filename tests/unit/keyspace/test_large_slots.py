@@ -82,6 +82,7 @@ def test_a_large_slot_is_scanned_in_parts(shard: OneShard, count: int) -> None:
     assert max(map(len, calls)) == max(count, SCAN_PART_KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flushes", [False, True])
 def test_the_parts_of_a_slot_include_the_changes_of_the_open_transaction(shard: OneShard, flushes: bool) -> None:
     added = [b"{site}:new:%d" % number for number in range(50)]

@@ -166,6 +166,7 @@ def test_the_growth_and_decay_of_a_counter_are_configurable() -> None:
     assert frequency.count(b"k") == LFU_MAX
 
 
+@pytest.mark.slow
 def test_use_is_forgotten_after_two_generations() -> None:
     keys = [b"%d" % number for number in range(3 * GENERATION_MAX)]
     recency = Recency()

@@ -273,6 +273,7 @@ def test_a_restarted_replica_applies_nothing_that_no_quorum_has_confirmed(make: 
     assert applied(leader) == []
 
 
+@pytest.mark.slow
 def test_more_commands_than_a_pipe_holds_are_taken(make: Make) -> None:
     world = make(1)
     leader = world.leader()

@@ -192,6 +192,7 @@ def test_versions_from_another_leader_are_invalid(leader: Leader, tmp_path: Path
     assert leader.exec(versions) is NULL_ARRAY
 
 
+@pytest.mark.slow
 def test_versions_are_limited_in_age_and_number(leader: Leader) -> None:
     first, *others = [leader.watch(b"%d" % number) for number in range(4)]
     leader.watch(*[b"key %d" % number for number in range(watches.VERSIONS_MAX - len(others))])

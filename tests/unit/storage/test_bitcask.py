@@ -104,6 +104,7 @@ def test_a_closed_store_raises_failed_and_reports_no_corruption(tmp_path: Path) 
     assert reported == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("corrupted", [b"first", b"last", b"RKVDATA1", b"RKVB"])
 def test_verify_also_checks_dead_records_and_headers(tmp_path: Path, corrupted: bytes) -> None:
     reported: list[Damaged] = []

@@ -305,6 +305,7 @@ def test_a_chain_over_several_files_survives_the_merge_of_any_of_them(
         assert contents(cask) == expected
 
 
+@pytest.mark.slow
 @each_merge_strategy
 def test_a_merge_keeps_large_and_small_deltas_in_order(tmp_path: Path, tunables: Tunables) -> None:
     with Bitcask(tmp_path, **OPEN | {"segment_bytes": 1 << 26}, tunables=tunables) as cask:

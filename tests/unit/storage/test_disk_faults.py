@@ -418,6 +418,7 @@ def test_a_journal_on_a_full_disk_distrusts_cached_pages_after_a_failed_sync(tmp
     journal.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("torn", [False, True])
 def test_a_power_failure_while_opening_on_a_full_disk_loses_no_synced_data(tmp_path: Path, torn: bool) -> None:
     calls, started = 0, False

@@ -58,6 +58,7 @@ def test_a_live_file_gets_a_hint(tmp_path: Path) -> None:
     assert names(made).count("000001.0.hint.tmp") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [20, 8000])
 def test_the_newest_sealed_file_is_skipped_under_heavy_write_load(tmp_path: Path, keys: int) -> None:
     with Bitcask(tmp_path, segment_bytes=2 << 20, disk=FaultDisk()) as cask:
@@ -117,6 +118,7 @@ def test_a_merged_file_is_freed_gradually_unless_it_is_in_use(tmp_path: Path, us
         assert bool(freed) == (user == "nobody")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [4, 100])
 def test_a_merge_slice_reads_little_however_sparse_the_live_records_are(tmp_path: Path, every: int) -> None:
     disk = FaultDisk()
@@ -214,6 +216,7 @@ def test_a_merge_that_runs_out_of_space_is_undone_and_retried_later(
         assert contents(cask) == before
 
 
+@pytest.mark.slow
 def test_a_hint_that_runs_out_of_space_is_retried_later(tmp_path: Path) -> None:
     disk, full = full_disk(".hint.tmp")
     with Bitcask(tmp_path, segment_bytes=1 << 20, disk=disk) as cask:
@@ -238,6 +241,7 @@ def test_an_explicit_merge_retries_at_once_after_a_full_disk(tmp_path: Path) -> 
         assert len(cask.files) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".1.data.tmp", ".1.hint.tmp"])
 def test_other_disk_errors_are_raised(tmp_path: Path, suffix: str) -> None:
     disk, _ = full_disk(suffix, code=errno.EIO)
@@ -247,6 +251,7 @@ def test_other_disk_errors_are_raised(tmp_path: Path, suffix: str) -> None:
             cask.merge()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".data", ".data.tmp", ".hint.tmp"])
 def test_a_failed_sync_is_raised_even_with_enospc(tmp_path: Path, suffix: str) -> None:
 
@@ -279,6 +284,7 @@ def test_a_seal_without_the_following_truncation_is_not_corruption(tmp_path: Pat
     assert "damage" in [one.kind for one in check(tmp_path)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [False, True])
 @each_merge_strategy
 def test_a_corrupt_live_record_aborts_a_merge_and_changes_nothing(
