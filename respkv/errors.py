@@ -11,7 +11,8 @@ can be retried; `TIMEOUT` means that it may have been applied.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from enum import Enum
+from enum import Enum, StrEnum
+from fnmatch import fnmatchcase
 
 from respkv.reply import RespError
 
@@ -28,6 +29,45 @@ def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
     return cut.decode("utf-8", "surrogateescape").replace("\r", " ").replace("\n", " ")
 
 
+class KnownError(StrEnum):
+    """An `ERR` reply that code recognizes by its text, usually in a tool. `{}` stands for any text.
+
+    Released nodes send these texts and released tools match them, so they never change.
+    """
+
+    UNKNOWN_COMMAND = "unknown command {}"  # Redis 6 quotes the name differently
+    UNKNOWN_SUBCOMMAND = "unknown subcommand '{}'. Try {} HELP."
+    NO_PASSWORD = "AUTH <password> called without any password configured for the default user"  # noqa: S105
+    CLUSTER_DISABLED = "This instance has cluster support disabled"
+    DB_OUT_OF_RANGE = "DB index is out of range"
+    SELECT_IN_CLUSTER = "SELECT is not allowed in cluster mode"
+    NO_SUCH_KEY = "no such key"
+    LIBRARY_EXISTS = "Library {} already exists"
+    FUNCTION_EXISTS = "Function {} already exists"
+    ONLY_ONE_SHARD = "the cluster has only one shard; use BACKUP BEGIN 0"
+    CUT_NEEDS_VERSION_2 = "BACKUP CUT needs cluster version 2; run `respkv change upgrade`"
+    NEEDS_DOCUMENTS = "JSON and search need cluster version 3; {}"
+    INDEX_EXISTS = "Index already exists"
+    ALIAS_EXISTS = "Alias already exists"
+    NAME_TAKEN_BY_INDEX = "Alias conflicts with an existing index name"
+    NAME_TAKEN_BY_ALIAS = "Index name conflicts with an existing alias"
+    NOT_AN_INDEX_NAME = "Unknown index name (or name is an alias itself)"
+    DUPLICATE_FIELD = "Duplicate field in schema - {}"
+    NO_SUCH_ALIAS = "Alias does not exist"
+    # These come last, because they could match a name that another error quotes.
+    NO_SUCH_INDEX = "{}: no such index"
+    UNSUPPORTED_COMMAND = "{} is not supported by respkv"
+
+    def error(self, *texts: str) -> RespError:
+        return generic(self.format(*texts))
+
+    @classmethod
+    def of(cls, reply: object) -> KnownError | None:
+        """Returns the known error with which `reply` begins. It may be any reply, an exception or an error's text."""
+        text = str(reply)
+        return next((known for known in cls if fnmatchcase(text, f"ERR {known.replace('{}', '*')}*")), None)
+
+
 # --- the command and its arguments ---
 
 
@@ -40,12 +80,12 @@ def unknown_command(args: Sequence[bytes]) -> RespError:
         cut = arg.split(b"\0", 1)[0][: _QUOTED_BYTES_MAX - shown_bytes]
         shown += f"'{quoted(cut)}' "
         shown_bytes += len(cut) + 3
-    return RespError(f"ERR unknown command '{quoted(args[0])}', with args beginning with: {shown}")
+    return KnownError.UNKNOWN_COMMAND.error(f"'{quoted(args[0])}', with args beginning with: {shown}")
 
 
 def unsupported_command(name: bytes) -> RespError:
     """The error for a command of the JSON or FT family that respkv lacks."""
-    return generic(f"{quoted(name).upper()} is not supported by respkv")
+    return KnownError.UNSUPPORTED_COMMAND.error(quoted(name).upper())
 
 
 def needs_documents(*, is_new: bool) -> RespError:
@@ -53,11 +93,11 @@ def needs_documents(*, is_new: bool) -> RespError:
     remedy = "upgrade every node, then run `respkv change upgrade` (or send CLUSTER CHANGE UPGRADE)"
     if is_new:
         remedy = "a new cluster adopts it once all nodes are connected; if one is lost, run `respkv change upgrade`"
-    return generic(f"JSON and search need cluster version 3; {remedy}")
+    return KnownError.NEEDS_DOCUMENTS.error(remedy)
 
 
 def unknown_subcommand(command: bytes, subcommand: bytes) -> RespError:
-    return RespError(f"ERR unknown subcommand '{quoted(subcommand)}'. Try {quoted(command).upper()} HELP.")
+    return KnownError.UNKNOWN_SUBCOMMAND.error(quoted(subcommand), quoted(command).upper())
 
 
 def bad_subcommand_syntax(command: bytes, subcommand: bytes) -> RespError:
@@ -157,7 +197,7 @@ def invalid_cursor() -> RespError:
 
 
 def no_such_key() -> RespError:
-    return RespError("ERR no such key")
+    return KnownError.NO_SUCH_KEY.error()
 
 
 def same_object() -> RespError:
@@ -180,7 +220,7 @@ def reserved_key(prefix: bytes) -> RespError:
 
 
 def db_out_of_range() -> RespError:
-    return RespError("ERR DB index is out of range")
+    return KnownError.DB_OUT_OF_RANGE.error()
 
 
 def no_auth() -> RespError:
@@ -199,10 +239,7 @@ def wrong_pass() -> RespError:
 
 
 def auth_without_password() -> RespError:
-    return RespError(
-        "ERR AUTH <password> called without any password configured for the default user. "
-        "Are you sure your configuration is correct?"
-    )
+    return generic(f"{KnownError.NO_PASSWORD}. Are you sure your configuration is correct?")
 
 
 def no_permission(name: str) -> RespError:
@@ -527,10 +564,7 @@ def is_admission_error(reply: object) -> bool:
     return failure_of(reply) in (Failure.BUSY, Failure.MISCONF, Failure.OOM)
 
 
-def is_unknown_command(error: RespError) -> bool:
-    """Whether `error` is an `unknown_command`, an `unknown_subcommand` or an `unsupported_command`."""
-    return is_unsupported_command(error) or error.text.startswith(("ERR unknown command '", "ERR unknown subcommand '"))
-
-
-def is_unsupported_command(error: RespError) -> bool:
-    return error.text.endswith(" is not supported by respkv")
+def is_unknown_command(reply: object) -> bool:
+    """Whether `reply` says that the server, which may be Redis, lacks the command or subcommand."""
+    known = KnownError.of(reply)
+    return known in (KnownError.UNKNOWN_COMMAND, KnownError.UNKNOWN_SUBCOMMAND, KnownError.UNSUPPORTED_COMMAND)

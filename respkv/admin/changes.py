@@ -15,6 +15,7 @@ from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError
 from respkv.control.planning.planner import Plan
 from respkv.control.status import ChangeStatus, ClusterStatus
+from respkv.errors import KnownError
 from respkv.printable import counted
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import Tunables
@@ -116,7 +117,7 @@ class ChangeClient:
         except msgspec.DecodeError as error:
             raise ClientError(f"{self.address} sent an unexpected reply: {error}", "ERR") from None
         except ClientError as error:
-            if str(error).startswith(("ERR unknown subcommand 'CHANGE'", "ERR This instance has cluster support")):
+            if KnownError.of(error) in (KnownError.UNKNOWN_SUBCOMMAND, KnownError.CLUSTER_DISABLED):
                 text = f"{self.address} cannot change its membership: it is an older release of respkv, or not respkv"
                 raise ClientError(text, error.code) from None
             raise

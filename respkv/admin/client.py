@@ -45,8 +45,8 @@ class ClientError(Exception):
         self.code = code
 
 
-def error_code(reply: hiredis.ReplyError) -> str:
-    """Returns the first word of an error reply, such as `MOVED`."""
+def error_code(reply: object) -> str:
+    """Returns the first word of an error reply or its text, such as `MOVED`."""
     return str(reply).split(" ", 1)[0]
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from respkv.admin.client import Address
+from respkv.admin.client import Address, error_code
 from respkv.admin.overview import NodeStatus, query_node
 from respkv.cluster.topology import Node
 
@@ -38,7 +38,7 @@ class Answer:
     @property
     def lacks_users(self) -> bool:
         """Whether it refuses all commands because neither it nor any of its peers has an intact replica of shard 0."""
-        return self.status.error.startswith("LOADING")
+        return error_code(self.status.error) == "LOADING"
 
     def may_vote_in(self, shard: int) -> bool:
         if self.status.error:

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from respkv.config import options
 from respkv.config.typed import unquote
+from respkv.errors import KnownError
 from respkv.system import platform
 
 # Outside the RESPKV_ prefix, which holds the options of a node.
@@ -43,7 +44,7 @@ def with_login_hint(error: str) -> str:
     text = error.removeprefix("ERR ")
     if text.startswith("NOAUTH"):
         return f"{text.rstrip('.')}: set {AUTH_VARIABLE} to the password"
-    if "without any password configured" in text:
+    if KnownError.of(error) is KnownError.NO_PASSWORD:
         return f"this port takes no password: unset {AUTH_VARIABLE}, or if it is a Sentinel port, use the client port"
     return text
 

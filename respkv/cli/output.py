@@ -14,6 +14,7 @@ from respkv.cli.credentials import with_login_hint
 from respkv.config import ConfigError
 from respkv.config.typed import resolve_path
 from respkv.config.values import directory
+from respkv.errors import KnownError
 from respkv.printable import printable
 
 if TYPE_CHECKING:
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 WIDE: Final = 400  # columns, more than any table needs
+_NAME_CONFLICTS: Final = (
+    KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS, KnownError.NAME_TAKEN_BY_INDEX, KnownError.NAME_TAKEN_BY_ALIAS
+)  # fmt: skip
 
 
 def say(*lines: str) -> None:
@@ -50,10 +54,11 @@ def warn(text: str) -> None:
 
 
 def failed(error: Exception) -> int:
-    text = str(error)
-    if text.startswith("BUSYKEY") or "already exists (FUNCTION" in text:
+    """Prints the error of an import, export or restore with its remedy, and returns the exit status, 1."""
+    text, known = str(error), KnownError.of(error)
+    if text.startswith("BUSYKEY") or known in (KnownError.LIBRARY_EXISTS, KnownError.FUNCTION_EXISTS):
         text += "; --replace overwrites existing keys and functions, and --keep-existing keeps them"
-    elif "already exists (FT." in text or "conflicts with an existing" in text:
+    elif known in _NAME_CONFLICTS:
         text += "; --replace overwrites existing search indexes and aliases, and --keep-existing keeps them"
     elif text.startswith("NOAUTH"):
         text = with_login_hint(text)

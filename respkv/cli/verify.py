@@ -14,6 +14,7 @@ from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, progress
 from respkv.cli.status import address_of
 from respkv.cluster.comparison import ComparisonStatus
+from respkv.errors import KnownError
 from respkv.printable import printable
 
 MISMATCH: Final = 1
@@ -31,7 +32,7 @@ def run(url: str, *, as_json: bool) -> int:
     try:
         shards = _compare(address)
     except ClientError as error:
-        is_unknown = str(error).startswith(("ERR unknown subcommand", "ERR This instance has cluster support"))
+        is_unknown = KnownError.of(error) in (KnownError.UNKNOWN_SUBCOMMAND, KnownError.CLUSTER_DISABLED)
         text = f"{address} cannot compare replicas: it is an older release of respkv, or not respkv"
         print_error(text if is_unknown else with_login_hint(str(error)))
         return 1

@@ -18,6 +18,7 @@ from respkv.cluster.join import JoinRequest, sign_request, sign_response
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
+from respkv.errors import is_unknown_command
 from respkv.net.listener import listen
 from respkv.shard.replica.errors import StartError
 from respkv.system.clock import Clock
@@ -121,6 +122,6 @@ def _own_node(config: Config, local_host: str) -> Node:
 
 
 def _explain(error: ClientError) -> str:
-    if error.code == "NOAUTH" or "unknown" in str(error).partition("'")[0]:
+    if error.code == "NOAUTH" or is_unknown_command(error):
         return "it is not a respkv node, or its version cannot add nodes: upgrade the cluster first"
     return str(error).removeprefix("ERR ")

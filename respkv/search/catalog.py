@@ -13,7 +13,6 @@ import msgspec
 from respkv import errors
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import TYPE, alias_key, index_key
-from respkv.reply import RespError
 from respkv.search.schema import Definition
 
 INDEXES_MAX: Final = 256
@@ -58,14 +57,14 @@ def find(db: Db, name: bytes) -> Definition:
     if record is None and (target := db.system_value(alias_key(name))) is not None:
         record = db.system_value(index_key(target))
     if record is None:
-        raise RespError(f"ERR {errors.quoted(name)}: no such index")
+        raise errors.KnownError.NO_SUCH_INDEX.error(errors.quoted(name))
     return decode(record)
 
 
 def require_name(definition: Definition, name: bytes) -> None:
     """Raises RespError if `name`, by which the definition was found, is an alias."""
     if definition.name != name:
-        raise errors.generic("Unknown index name (or name is an alias itself)")
+        raise errors.KnownError.NOT_AN_INDEX_NAME.error()
 
 
 def add(db: Db, definition: Definition) -> None:
@@ -73,9 +72,9 @@ def add(db: Db, definition: Definition) -> None:
     if db.number:
         raise errors.generic("Cannot create index on db != 0")
     if db.system_value(index_key(definition.name)) is not None:
-        raise errors.generic("Index already exists")
+        raise errors.KnownError.INDEX_EXISTS.error()
     if db.system_value(alias_key(definition.name)) is not None:
-        raise errors.generic("Index name conflicts with an existing alias")
+        raise errors.KnownError.NAME_TAKEN_BY_ALIAS.error()
     if len(db.system_keys(index_key(b""))) >= INDEXES_MAX:
         raise errors.generic(f"there may be at most {INDEXES_MAX} indexes; drop unused ones")
     put(db, definition)
@@ -109,7 +108,7 @@ def clear(db: Db) -> None:
 def put_alias(db: Db, alias: bytes, definition: Definition) -> None:
     """Adds or redirects an alias. Raises RespError if an index has that name or the limit is reached."""
     if db.system_value(index_key(alias)) is not None:
-        raise errors.generic("Alias conflicts with an existing index name")
+        raise errors.KnownError.NAME_TAKEN_BY_INDEX.error()
     if len(aliases(db).keys() - {alias}) >= ALIASES_MAX:
         raise errors.generic(f"there may be at most {ALIASES_MAX} aliases; delete unused ones")
     db.written.put(alias_key(alias), definition.name, TYPE)

@@ -145,7 +145,7 @@ def _with_fields(definition: Definition, words: Words) -> Definition:
             raise errors.generic(f"Schema is limited to {FIELDS_MAX} fields")
         field = _field(words, definition.on_json)
         if field.name in fields:
-            raise errors.generic(f"Duplicate field in schema - {printable(field.name)}")
+            raise errors.KnownError.DUPLICATE_FIELD.error(printable(field.name))
         fields[field.name] = field
     if definition.on_json:
         if sum(len(field.identifier) for field in fields.values()) > PATHS_BYTES_MAX:  # compiling cannot be suspended

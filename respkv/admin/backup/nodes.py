@@ -13,6 +13,7 @@ from respkv.admin.backup.sequencer import Gap
 from respkv.admin.client import Address, Client, ClientError, parse_info
 from respkv.admin.overview import NodeStatus, gather, own_address
 from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
+from respkv.errors import KnownError
 from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
 
 _TIMEOUT_S: Final = 5.0
@@ -110,7 +111,7 @@ def _open_cut(leaders: Leaders, connections: ExitStack) -> list[RemoteSnapshot] 
     try:
         return open_cut(leaders, connections)
     except CutRefused as error:
-        if "only one shard" in str(error) or "needs cluster version 2" in str(error):
+        if KnownError.of(error) in (KnownError.ONLY_ONE_SHARD, KnownError.CUT_NEEDS_VERSION_2):
             return None
         raise
 

@@ -21,6 +21,7 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import checked
 from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
 from respkv.admin.transfer.target.tally import Tally
+from respkv.errors import KnownError
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.tunables import Tunables
 
@@ -109,7 +110,7 @@ class RestoreRecords:
             try:
                 values = self._call(number, "HVALS", KEY)
             except ClientError as error:
-                if error.code != "NOPERM" and "out of range" not in str(error):
+                if error.code != "NOPERM" and KnownError.of(error) is not KnownError.DB_OUT_OF_RANGE:
                     raise
                 continue
             try:

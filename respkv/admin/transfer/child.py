@@ -31,22 +31,14 @@ from respkv.system import launch, platform
 _NICE: Final = 10
 _MARGIN_BYTES: Final = 16 << 20  # more than the export writes between two checks of the free space
 _MESSAGE_CHARS_MAX: Final = 1000  # redis-cli reads an error into a buffer of 4 KiB
-_NO_CUT: Final = "exported at different points in time"
 
 
 def export(request: ChildRequest, output: BinaryIO) -> str:
     """Writes the RDB file, and returns the export's last warning or "". Raises ClientError, ConfigError and OSError."""
-    warning = ""
-
-    def warn(text: str) -> None:
-        nonlocal warning
-        if _NO_CUT in text:  # redis-cli cannot show a warning
-            raise ClientError(text)
-        warning = text
-
     _check_space(request)
-    write_export(_address(request), output, lambda _done, _total: _check_space(request), warn)
-    return warning
+    warnings = [""]  # redis-cli cannot show them, so the one about a missing cut must be an error
+    write_export(_address(request), output, lambda *_: _check_space(request), warnings.append, requires_cut=True)
+    return warnings[-1]
 
 
 def _check_space(request: ChildRequest) -> None:

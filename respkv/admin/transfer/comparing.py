@@ -16,7 +16,7 @@ from typing import Any, Final
 import hiredis
 import msgspec
 
-from respkv.admin.client import ClientError, parse_info
+from respkv.admin.client import ClientError, error_code, parse_info
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.large import call_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
@@ -90,7 +90,7 @@ def differences(
 def _exist(server: Pipeline, names: list[bytes]) -> Iterator[tuple[bytes, bool]]:
     """Yields each key with whether the server has it. A MOVED or ASK reply counts as missing."""
     for name, reply in zip(names, server.ask([("EXISTS", name) for name in names]), strict=True):
-        is_redirect = isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("MOVED ", "ASK "))
+        is_redirect = isinstance(reply, hiredis.ReplyError) and error_code(reply) in ("MOVED", "ASK")
         yield name, not is_redirect and bool(checked(reply))
 
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-import hiredis
-
 from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.errors import is_unknown_command
 
 _ITEMS: Final = 1000
 _STRING_BYTES: Final = 1 << 20
@@ -92,8 +91,7 @@ def _has(target: Pipeline, name: bytes, kind: bytes, items: list[bytes], source:
 
 def _expiries(reply: Any, count: int) -> Any:
     """Returns the field expiries in an HPEXPIRETIME reply. On a server without that command, no field expires."""
-    is_unknown = isinstance(reply, hiredis.ReplyError) and "unknown command" in str(reply)
-    return [-1] * count if is_unknown else checked(reply)
+    return [-1] * count if is_unknown_command(reply) else checked(reply)
 
 
 def _is_same_stream(source: Pipeline, target: Pipeline, name: bytes) -> bool:

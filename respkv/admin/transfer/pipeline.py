@@ -9,12 +9,12 @@ from typing import Any, Final
 import hiredis
 
 from respkv.admin.client import Address, Client, ClientError, error_code
+from respkv.errors import KnownError
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 TIMEOUT_S: Final = 60.0
 TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
 """The error codes that a cluster returns during a failover."""
-_NO_SUCH_DATABASE: Final = ("out of range", "not allowed in cluster mode")  # the errors of SELECT
 _TRIES: Final = 10
 
 
@@ -43,7 +43,8 @@ class Pipeline(Client):
     def select(self, database: int) -> bool:
         """Selects `database`. Returns False if the server does not have it."""
         reply = self.ask([("SELECT", database)])[0]
-        return not any(text in str(reply) for text in _NO_SUCH_DATABASE) and bool(checked(reply))
+        is_missing = KnownError.of(reply) in (KnownError.DB_OUT_OF_RANGE, KnownError.SELECT_IN_CLUSTER)
+        return not is_missing and bool(checked(reply))
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
         """Sends the commands without waiting; read their results with `replies`."""
@@ -86,4 +87,4 @@ def _is_transient(reply: Any) -> bool:
 def lacks_password(address: Address) -> bool:
     """Whether the server answers NOAUTH to a client with the credentials of `address`. Raises ClientError."""
     with Pipeline(address) as server:
-        return str(server.ask([("PING",)])[0]).startswith("NOAUTH")
+        return error_code(server.ask([("PING",)])[0]) == "NOAUTH"

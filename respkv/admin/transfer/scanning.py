@@ -14,12 +14,13 @@ from typing import Any
 
 import hiredis
 
-from respkv.admin.client import Address, ClientError
+from respkv.admin.client import Address, ClientError, error_code
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.comparing import batches, databases, keys_of
 from respkv.admin.transfer.files import FileError, Output, Writer
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.indexes import declarations_at
+from respkv.errors import is_unknown_command
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.values import VALKEY_VERSION
 from respkv.system.clock import SYSTEM_CLOCK
@@ -73,8 +74,8 @@ def _scan(
     total = sum(sum(each.values()) for each in counts)
     for master, numbers in zip(masters, counts, strict=True):
         with Pipeline(master) as server:
-            has_expiretime = "unknown command" not in (reply := str(server.ask([("PEXPIRETIME", "")])[0]))
-            has_expiretime &= not reply.startswith("NOPERM")
+            reply = server.ask([("PEXPIRETIME", "")])[0]
+            has_expiretime = not is_unknown_command(reply) and error_code(reply) != "NOPERM"
             for database in sorted(numbers):
                 if database:  # some services refuse SELECT
                     server.call("SELECT", str(database))

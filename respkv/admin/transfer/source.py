@@ -15,6 +15,7 @@ import hiredis
 from respkv.admin.client import Address, ClientError, parse_info
 from respkv.admin.transfer.live.replication import START_AGAIN
 from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.errors import is_unknown_command
 
 RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"
@@ -117,7 +118,7 @@ def read_keys(
     `keys` holds `(key, asking)` pairs; with `asking`, the read is preceded by ASKING.
     """
     with Pipeline(address) as server:
-        has_expiretime = "unknown command" not in str(server.ask([("PEXPIRETIME", keys[0][0])])[0])  # Redis 7.0
+        has_expiretime = not is_unknown_command(server.ask([("PEXPIRETIME", keys[0][0])])[0])  # Redis 7.0
         requests = [_request(key, databases, asking=asking, has_expiretime=has_expiretime) for key, asking in keys]
         server.send_all([command for request in requests for command in request])
         return [_state(address, server.replies(len(request)), databases) for request in requests]

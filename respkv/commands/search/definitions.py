@@ -116,7 +116,7 @@ def _delete_documents(db: Db, definition: Definition, ctx: Context) -> None:
 def ft_aliasadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     definition = _alias_target(db, args, ctx)
     if args[1] in catalog.aliases(db):
-        raise errors.generic("Alias already exists")
+        raise errors.KnownError.ALIAS_EXISTS.error()
     catalog.put_alias(db, args[1], definition)
     return OK
 
@@ -133,7 +133,7 @@ def ft_aliasupdate(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_change("FT.ALIASDEL", arity=2, flags="write module noscript", summary="Delete an alias", syntax="alias")
 def ft_aliasdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if args[1] not in catalog.aliases(db):
-        raise errors.generic("Alias does not exist")
+        raise errors.KnownError.NO_SUCH_ALIAS.error()
     _to_change(db, args[1], args, ctx)
     catalog.remove_alias(db, args[1])
     return OK

@@ -164,9 +164,9 @@ def _take_snapshot(call: Call, clients: ClientRegistry, snapshots: BackupSnapsho
 )
 def backup_cut(call: MultiStepCall, route: CrossShardRoute) -> Steps[Reply]:
     if route.router.only_handle is not None:
-        raise errors.generic("the cluster has only one shard; use BACKUP BEGIN 0")
+        raise errors.KnownError.ONLY_ONE_SHARD.error()
     if not route.router.has_transactions():
-        raise errors.generic("BACKUP CUT needs cluster version 2; run `respkv change upgrade`")
+        raise errors.KnownError.CUT_NEEDS_VERSION_2.error()
     return only_reply((yield from route.transact(call, [step_args(TakeSnapshot())])))
 
 

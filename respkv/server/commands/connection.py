@@ -200,4 +200,4 @@ def asking(call: Call) -> Reply:
 
 def _only_in_cluster_view(call: Call) -> None:
     if not call.session.cluster_view:
-        raise errors.generic("This instance has cluster support disabled")
+        raise errors.KnownError.CLUSTER_DISABLED.error()

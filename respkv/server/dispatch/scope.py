@@ -21,7 +21,7 @@ from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 
 _SINGLE_DATABASE_ERRORS: Final = {
-    "select": "SELECT is not allowed in cluster mode",
+    "select": errors.KnownError.SELECT_IN_CLUSTER,
     "move": "MOVE is not allowed in cluster mode",
     "copy": "Copying to another database is not allowed in cluster mode",
 }

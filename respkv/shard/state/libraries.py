@@ -117,7 +117,7 @@ class Libraries:
         """Implements FUNCTION LOAD, and returns the library's name. Raises RespError."""
         name = _name_of(code)
         if name in self.by_name and not replace:
-            raise errors.generic(f"Library '{name.decode()}' already exists")
+            raise errors.KnownError.LIBRARY_EXISTS.error(f"'{name.decode()}'")
         self._add([code], {other: library for other, library in self.by_name.items() if other != name})
         return name
 
@@ -146,7 +146,7 @@ class Libraries:
         kept = {} if policy == b"flush" else dict(self.by_name)
         for name in names:
             if name in kept and policy == b"append":
-                raise errors.generic(f"Library {name.decode()} already exists")
+                raise errors.KnownError.LIBRARY_EXISTS.error(name.decode())
             kept.pop(name, None)
         self._add(codes, kept)
 
@@ -161,7 +161,7 @@ class Libraries:
             library = self._compile(code)
             for name in library.functions:
                 if name in names:
-                    raise errors.generic(f"Function {name.decode()} already exists")
+                    raise errors.KnownError.FUNCTION_EXISTS.error(name.decode())
                 names.add(name)
             found[library.name] = library
         if sum(len(library.code) for library in found.values()) > BYTES_MAX:

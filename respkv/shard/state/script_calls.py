@@ -304,7 +304,7 @@ class Script(msgspec.Struct, eq=False):
         """Executes a command that is not a data command, such as SELECT, TIME or PUBLISH. Raises RespError."""
         if spec.routing.selects_database:
             if self.host.clustered and words[1] != b"0" and self.server.has_one_database():
-                raise errors.generic("SELECT is not allowed in cluster mode")
+                raise errors.KnownError.SELECT_IN_CLUSTER.error()
             self.db = self.host.db.database(database(words[1], DATABASES_MAX))
             return OK
         if spec.name == "time":
@@ -354,7 +354,7 @@ def _has_block_option(words: list[bytes]) -> bool:
 
 def _unresolved(words: list[bytes], error: RespError) -> RespError:
     """Converts the error that a client gets for an unknown command or a wrong arity to the one that a script gets."""
-    if errors.is_unsupported_command(error):
+    if errors.KnownError.of(error) is errors.KnownError.UNSUPPORTED_COMMAND:
         return error
     if errors.is_unknown_command(error):
         return errors.generic("Unknown Redis command called from script")

@@ -62,6 +62,13 @@ def test_an_unknown_command_is_told_from_a_wrong_arity() -> None:
     assert errors.is_unknown_command(errors.unknown_command([b"x"]))
     assert errors.is_unknown_command(errors.unknown_subcommand(b"client", b"x"))
     assert not errors.is_unknown_command(errors.arity("unknown"))
+    assert errors.is_unknown_command("ERR unknown command `PEXPIRETIME`, with args beginning with: `k`, ")  # Redis 6
+
+
+def test_a_known_error_is_not_confused_with_a_text_that_it_quotes() -> None:
+    quoting = errors.unknown_command([b"x", b"y is not supported by respkv"])
+    assert errors.KnownError.of(quoting) is errors.KnownError.UNKNOWN_COMMAND
+    assert errors.KnownError.of("BUSYKEY Target key name already exists. (RESTORE no such key)") is None
 
 
 def test_invalid_utf8_is_echoed_unchanged() -> None:

@@ -23,10 +23,11 @@ from respkv.admin.transfer.aof import parser
 from respkv.admin.transfer.aof.scratch import FROZEN_MS, ScratchShard
 from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
 from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
-from respkv.admin.transfer.target.indexes import changes_indexes, is_without_effect
+from respkv.admin.transfer.target.indexes import WITHOUT_EFFECT, changes_indexes
 from respkv.admin.transfer.target.pieces import STRING_CODE, restoring
 from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.commands.core.table import COMMANDS, resolve
+from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb.strings import UNLIMITED
 from respkv.keyspace.system import DATABASES_MAX, LAYOUT
@@ -195,7 +196,7 @@ class _Replay:
         reason = "which respkv does not have"
         if can_run(command) and _is_data_command(command):
             failure = self._shard.execute([command])
-            if failure is None or is_without_effect(failure[1].text):
+            if failure is None or KnownError.of(failure[1]) in WITHOUT_EFFECT:
                 return
             reason = f"which failed with `{failure[1].text}`"
         self._unsupported.add("command", f"named {printable(command[0][:40])}, {reason}", command[1])

@@ -24,6 +24,7 @@ from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.admin.transfer.export.verification import open_copy, verify_files
 from respkv.admin.transfer.files import Writer
+from respkv.errors import KnownError
 from respkv.fileio.disk import naming
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
@@ -42,9 +43,9 @@ _PROGRESS_SCALE: Final = 3
 """In the progress bar, fetching the data files counts as one third, and writing their keys as the rest."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000
 _FREE_SPACE_SHARE: Final = 0.5  # of the temporary directory; the output may need the rest
-_NO_CUT_REASONS: Final = {
-    "ERR unknown subcommand": "the server runs an earlier release",
-    "needs cluster version 2": "the cluster version is 1 (`respkv change upgrade` raises it)",
+_NO_CUT_REASONS: Final[dict[str, str]] = {
+    KnownError.UNKNOWN_SUBCOMMAND: "the server runs an earlier release",
+    KnownError.CUT_NEEDS_VERSION_2: "the cluster version is 1 (`respkv change upgrade` raises it)",
     "NOPERM": "the user lacks the ACL rule +backup",
 }
 """The errors of BACKUP CUT after which the shards are exported one by one, each with its explanation."""
@@ -72,12 +73,18 @@ _OpenSnapshots = Callable[[ExitStack], list[RemoteSnapshot]]
 
 
 def write_export(
-    first: Address, output: BinaryIO, on_progress: OnProgress, warn: Callable[[str], None], *, with_users: bool = False
+    first: Address,
+    output: BinaryIO,
+    on_progress: OnProgress,
+    warn: Callable[[str], None],
+    *,
+    with_users: bool = False,
+    requires_cut: bool = False,
 ) -> int:
     """Exports every shard of the cluster to which the node at `first` belongs, and returns the number of keys.
 
-    `with_users` includes the ACL users. If a node fails, the export starts again with new snapshots. Raises ClientError
-    and OSError.
+    `with_users` includes the ACL users, and `requires_cut` refuses to export the shards one by one. If a node fails,
+    the export starts again with new snapshots. Raises ClientError and OSError.
     """
     aux = {users.AUX_FIELD: users.fetch_users(first)} if with_users else {}
     writer, leaders = Writer(SyncedWriter(output), aux=aux), Leaders(first)
@@ -87,9 +94,11 @@ def write_export(
     try:
         export.write(partial(open_cut, leaders) if is_sharded else partial(open_one, 0))
     except CutRefused as error:
-        reason = next((reason for text, reason in _NO_CUT_REASONS.items() if text in str(error)), None)
+        reason = _NO_CUT_REASONS.get(KnownError.of(error) or error.code)
         if reason is None:
             raise
+        if requires_cut:
+            raise ClientError(f"the shards would be exported at different points in time, because {reason}") from None
         for shard in shards:
             export.write(partial(open_one, shard))
         warn(

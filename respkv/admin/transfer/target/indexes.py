@@ -11,11 +11,20 @@ from respkv.admin.client import Address
 from respkv.admin.transfer.declarations import ALIAS_ADD, FOREIGN_INDEXES, Command
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
+from respkv.errors import KnownError
 from respkv.printable import printable
 
 T = TypeVar("T")
 
-_WITHOUT_SEARCH: Final = ("unknown command", "need cluster version")  # the errors of a server that can have no index
+WITHOUT_EFFECT: Final = (
+    KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS, KnownError.DUPLICATE_FIELD, KnownError.NO_SUCH_INDEX,
+    KnownError.NO_SUCH_ALIAS,
+)  # fmt: skip
+"""The errors of a replicated search command that need no report.
+
+Its change was either made before, since every master of a cluster replicates it, or concerns a foreign index.
+"""
+_WITHOUT_SEARCH: Final = (KnownError.UNKNOWN_COMMAND, KnownError.NEEDS_DOCUMENTS)  # such a server can have no index
 
 
 def declarations_at(node: Address, warn: Callable[[str], None] = lambda _text: None) -> list[Command]:
@@ -26,7 +35,7 @@ def declarations_at(node: Address, warn: Callable[[str], None] = lambda _text: N
     with ReadingPipeline(node) as server:
         names = server.ask([("FT._LIST",)])[0]
         if not isinstance(names, list):
-            if not any(text in str(names) for text in _WITHOUT_SEARCH):
+            if KnownError.of(names) not in _WITHOUT_SEARCH:
                 warn(f"search indexes are not copied, if the source has any: {printable(names)}")
             return []
         for name in names:
@@ -48,19 +57,11 @@ def changes_indexes(command: Sequence[bytes]) -> bool:
     return command[0].startswith(b"FT.") and not command[0].startswith(b"FT.SUG")
 
 
-def is_without_effect(error: str) -> bool:
-    """Whether the error of a replicated search command needs no report.
-
-    Its change was either made before, since every master of a cluster replicates it, or concerns a foreign index.
-    """
-    return any(text in error for text in ("already exists", "Duplicate field", "no such index", "does not exist"))
-
-
 def replay_index_change(target: Target[T | None], command: Sequence[bytes], warn: Callable[[str], None]) -> None:
     """Executes a replicated search command. Its failure loses no data, so the import continues with a warning."""
 
     def on_reply(reply: object) -> bool:
-        if isinstance(reply, hiredis.ReplyError) and not is_without_effect(str(reply)):
+        if isinstance(reply, hiredis.ReplyError) and KnownError.of(reply) not in WITHOUT_EFFECT:
             warn(f"skipping `{printable(b' '.join(command[:2])[:100])}`, which the target rejects: {printable(reply)}")
         return True
 

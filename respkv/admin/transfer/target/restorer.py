@@ -14,23 +14,24 @@ from typing import Any, Final, Literal
 
 import hiredis
 
+from respkv.admin.client import error_code
 from respkv.admin.transfer.declarations import CREATE
 from respkv.admin.transfer.files import Declaration, Item, Key, Library, Position
 from respkv.admin.transfer.target.connection import Target, TargetError
 from respkv.admin.transfer.target.pieces import is_large, restoring, string_in
 from respkv.admin.transfer.target.tally import Tally
-from respkv.errors import busy_key
+from respkv.errors import KnownError, busy_key
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
 
 OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key, library, index or alias that the target already has."""
 
-_REMOVALS: Final = {
-    "Index already exists": "FT.DROPINDEX",
-    "Alias conflicts with an existing index name": "FT.DROPINDEX",
-    "Alias already exists": "FT.ALIASDEL",
-    "Index name conflicts with an existing alias": "FT.ALIASDEL",
+_REMOVALS: Final[dict[KnownError | None, str]] = {
+    KnownError.INDEX_EXISTS: "FT.DROPINDEX",
+    KnownError.NAME_TAKEN_BY_INDEX: "FT.DROPINDEX",
+    KnownError.ALIAS_EXISTS: "FT.ALIASDEL",
+    KnownError.NAME_TAKEN_BY_ALIAS: "FT.ALIASDEL",
 }
 """For each error that says that the name of an index or alias is taken, the command that frees the name."""
 _STAGING_MARK: Final = b":respkv-import:"
@@ -96,11 +97,12 @@ class Restorer:
         def on_reply(reply: Any) -> bool:
             if not isinstance(reply, hiredis.ReplyError):
                 return True
-            conflicts.append(error := str(reply).removeprefix("ERR "))
+            conflicts.append(error := KnownError.of(reply))
             if self._on_existing == "fail":
-                return error.endswith("already exists") and item.position.at <= self._repeated_until
+                exists = error in (KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS)
+                return exists and item.position.at <= self._repeated_until
             # An alias has no index if an existing alias was kept in place of that index.
-            return error in _REMOVALS or (not replaces and "is an alias itself" in error)
+            return error in _REMOVALS or (not replaces and error is KnownError.NOT_AN_INDEX_NAME)
 
         self._target.add(0, command, item.position, on_reply=on_reply)
         self._target.flush()
@@ -148,7 +150,8 @@ class Restorer:
 
         def on_reply(reply: Any) -> bool:
             replies.append(reply)
-            return not isinstance(reply, hiredis.ReplyError) or command[0] == "EXISTS" or "no such key" in str(reply)
+            is_error = isinstance(reply, hiredis.ReplyError)
+            return not is_error or command[0] == "EXISTS" or KnownError.of(reply) is KnownError.NO_SUCH_KEY
 
         self._target.add(key.position.database, command, key.position, on_reply=on_reply)
         self._target.flush()
@@ -161,7 +164,7 @@ class Restorer:
 
     def _key_replied(self, position: Position, reply: Any) -> bool:
         is_error = isinstance(reply, hiredis.ReplyError)
-        if is_error and not str(reply).startswith("BUSYKEY"):
+        if is_error and error_code(reply) != "BUSYKEY":
             self._tally.unconfirmed -= 1
             return False
         return self._count(position, exists=is_error or reply is None)
@@ -169,7 +172,7 @@ class Restorer:
     def _library_replied(self, library: Library, reply: Any) -> bool:
         if not isinstance(reply, hiredis.ReplyError):
             return True
-        if not str(reply).endswith("already exists"):
+        if KnownError.of(reply) not in (KnownError.LIBRARY_EXISTS, KnownError.FUNCTION_EXISTS):
             return False
         self._tally.kept_libraries += self._on_existing == "keep"
         return self._on_existing == "keep" or library.position.at <= self._repeated_until

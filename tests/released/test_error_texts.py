@@ -1,0 +1,37 @@
+"""The error texts by which tools and nodes of different releases recognize each other's errors."""
+
+from __future__ import annotations
+
+from respkv.errors import KnownError
+
+# As 0.3.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
+RELEASED = {
+    "UNKNOWN_COMMAND": "unknown command x",
+    "UNKNOWN_SUBCOMMAND": "unknown subcommand 'x'. Try x HELP.",
+    "UNSUPPORTED_COMMAND": "x is not supported by respkv",
+    "NO_PASSWORD": "AUTH <password> called without any password configured for the default user",
+    "CLUSTER_DISABLED": "This instance has cluster support disabled",
+    "DB_OUT_OF_RANGE": "DB index is out of range",
+    "SELECT_IN_CLUSTER": "SELECT is not allowed in cluster mode",
+    "NO_SUCH_KEY": "no such key",
+    "LIBRARY_EXISTS": "Library x already exists",
+    "FUNCTION_EXISTS": "Function x already exists",
+    "ONLY_ONE_SHARD": "the cluster has only one shard; use BACKUP BEGIN 0",
+    "CUT_NEEDS_VERSION_2": "BACKUP CUT needs cluster version 2; run `respkv change upgrade`",
+    "NEEDS_DOCUMENTS": "JSON and search need cluster version 3; x",
+    "INDEX_EXISTS": "Index already exists",
+    "ALIAS_EXISTS": "Alias already exists",
+    "NAME_TAKEN_BY_INDEX": "Alias conflicts with an existing index name",
+    "NAME_TAKEN_BY_ALIAS": "Index name conflicts with an existing alias",
+    "NOT_AN_INDEX_NAME": "Unknown index name (or name is an alias itself)",
+    "DUPLICATE_FIELD": "Duplicate field in schema - x",
+    "NO_SUCH_ALIAS": "Alias does not exist",
+    "NO_SUCH_INDEX": "x: no such index",
+}
+
+
+def test_the_released_texts_are_still_sent_and_recognized() -> None:
+    assert RELEASED.keys() == KnownError.__members__.keys()
+    for name, text in RELEASED.items():
+        assert KnownError[name].error("x", "x").text == f"ERR {text}"
+        assert KnownError.of(f"ERR {text}") is KnownError[name]
