@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from respkv.admin.client import Address
-from respkv.admin.probe import readiness_problem
+from respkv.admin.probe import Problem, readiness_problem
 from respkv.admin.tls import move_to_environment
 from respkv.config import Config, ConfigError, load
 from respkv.config.environment import CONFIG_VARIABLE
@@ -43,7 +43,7 @@ def _flag_pairs(given: Sequence[str]) -> dict[str, str]:
     return {name.removeprefix("--"): value for name, value in zip(words[::2], words[1::2], strict=True)}
 
 
-def problem(config: Config, host: str) -> str | None:
+def problem(config: Config, host: str) -> Problem | None:
     """Returns why the node cannot serve clients that connect to `host`, or None if it can. Raises ConfigError."""
     return readiness_problem(Address(host, config.port).of_node(config), TIMEOUT_S)
 
@@ -70,9 +70,10 @@ def main(flags: Sequence[str] = ()) -> str | None:
     command = None if flags else _container_command()
     try:
         config = configuration(command or ["server", *flags])
-        return problem(config, own_host() if command else Address.local(config.bind_addresses[0], config.port).host)
+        found = problem(config, own_host() if command else Address.local(config.bind_addresses[0], config.port).host)
     except ConfigError as error:
         return str(error)
+    return None if found is None else str(found)
 
 
 if __name__ == "__main__":

@@ -121,9 +121,7 @@ class Users(Mapping[bytes, User]):
         for number, line in enumerate(text.split(b"\n" if b"\n" in text else b"\r"), 1):
             line = line.strip(b" \t\r\n")
             if line and not line.startswith(b"#"):
-                _read_line(users, problems, line.split(b" "), f"{source}:{number}", number, every_channel)
-        if lenient:
-            problems = [problem for problem in problems if UNKNOWN not in problem]
+                _read_line(users, problems, line.split(b" "), f"{source}:{number}", number, every_channel, lenient)
         if problems:
             raise UsersError(" ".join(problems), _NOTHING_CHANGED)
         for user in users.values():
@@ -139,8 +137,9 @@ def _record_line(user: User) -> bytes:
 
 
 def _read_line(
-    users: dict[bytes, User], problems: list[str], words: list[bytes], location: str, number: int, every_channel: bool
-) -> None:
+    users: dict[bytes, User], problems: list[str], words: list[bytes], location: str, number: int, every_channel: bool,
+    lenient: bool,
+) -> None:  # fmt: skip
     """Parses the `words` of line `number` of an ACL file, and adds its user to `users` and its errors to `problems`."""
     ambiguous = next((word for word in words if _hides_rules(word)), None)
     if ambiguous is not None:
@@ -169,8 +168,9 @@ def _read_line(
             user.apply(rule.strip(b"\t\r\n"), every_channel)
         except RuleError as error:
             if error.reason == UNKNOWN:  # such a rule contains no secret, so it can be shown
-                shown = errors.quoted(rule, len(rule))
-                problems.append(f"{location}: Error in applying operation '{shown}': {error.reason}.")
+                if not lenient:
+                    shown = errors.quoted(rule, len(rule))
+                    problems.append(f"{location}: Error in applying operation '{shown}': {error.reason}.")
             elif not reported:
                 problems.append(f"{location}: {error.reason}.")
                 reported = True

@@ -238,9 +238,7 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
                     status.slow = entries if isinstance(entries, list) else []
     except ClientError as error:
         if error.code == "LOADING" and (problem := readiness_problem(address, _PROBE_TIMEOUT_S)):
-            text = (
-                f"{str(error).partition(';')[0]}, and is {problem}" if problem.startswith("not ready") else str(error)
-            )
+            text = f"{str(error).partition(';')[0]}, and is {problem}" if problem.has_answered else str(error)
             return NodeStatus(str(address), str(address), text, refuses=True, is_loading=True, endpoint=address)
         return NodeStatus(str(address), str(address), str(error), bool(error.code), endpoint=address)
     return status

@@ -19,6 +19,7 @@ from respkv.cli.status import describe_downtime
 from respkv.config import ConfigError
 from respkv.config.load import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET
 from respkv.control.planning.planner import Plan
+from respkv.control.planning.shard_planner import ADD_TITLE
 from respkv.control.status import ChangeStatus, ClusterStatus
 from respkv.printable import printable
 
@@ -57,9 +58,9 @@ def add_shard_request(number: int | None) -> Words:
     """
 
     def words(status: ClusterStatus) -> list[str]:
-        is_adding = status.change is not None and status.change.title.startswith("shard add")
-        default = len(status.shards) + len(status.removed_shards) - is_adding
-        return ["ADD-SHARD", str(default if number is None else number)]
+        count = len(status.shards) + len(status.removed_shards)
+        is_adding = status.change is not None and status.change.title == ADD_TITLE.format(count - 1)
+        return ["ADD-SHARD", str(count - is_adding if number is None else number)]
 
     return words
 

@@ -127,7 +127,7 @@ class Process:
         """Asks for the node's readiness over HTTP, which needs no login."""
         problem = health.problem(self.config, self.address.host)
         self.passed_probe = problem is None
-        self.status.info["not_ready_reason"] = (problem or "").removeprefix("not ready: ")
+        self.status.info["not_ready_reason"] = problem.reason if problem else ""
 
     @property
     def runs(self) -> bool:

@@ -27,10 +27,18 @@ from respkv.admin.transfer.export.output import creating
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.inputs import open_as_rdb
 from respkv.admin.transfer.live.following import Following
-from respkv.admin.transfer.live.replication import START_AGAIN, Replication, ReplicationRefused
+from respkv.admin.transfer.live.replication import Replication, ReplicationRefused
 from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
 from respkv.admin.transfer.scanning import failing_if_slots_move, write_snapshot
-from respkv.admin.transfer.source import RIGHTS, check_masters, cluster_masters, is_cluster, is_transient, slot_owners
+from respkv.admin.transfer.source import (
+    RIGHTS,
+    CannotContinue,
+    check_masters,
+    cluster_masters,
+    is_cluster,
+    is_transient,
+    slot_owners,
+)
 from respkv.admin.transfer.target.connection import TargetError, nodes_of
 from respkv.admin.transfer.target.copying import Admit, copy_file
 from respkv.admin.transfer.target.evictions import failing_on_eviction
@@ -164,7 +172,7 @@ def reporting_incomplete(tally: Tally, remedy: str, noun: str = "import") -> Ite
         raise
     except Exception as error:
         if tally.is_partial:
-            ending = "" if START_AGAIN in str(error) else f"; {remedy}"  # such an error has its own remedy
+            ending = "" if isinstance(error, CannotContinue) else f"; {remedy}"
             print_error(f"the {noun} is incomplete: {tally.describe_written()}{ending}")
         raise
 
@@ -285,10 +293,10 @@ def _reporting_progress(following: Following, tally: Tally) -> Iterator[None]:
     try:
         yield
     except ClientError as error:
-        if not following.stale_count:
-            raise
-        stale = f"{counted(following.stale_count, 'key')} could not be copied again and may be wrong or missing"
-        raise type(error)(f"{stale}: {error}", error.code) from None
+        if following.stale_count:
+            stale = f"{counted(following.stale_count, 'key')} could not be copied again and may be wrong or missing"
+            error.args = (f"{stale}: {error}",)
+        raise
     finally:
         tally.followed = following.write_count
 
@@ -344,7 +352,7 @@ def _catch_up(following: Following, replications: list[Replication]) -> None:
         if not following.copy_error:
             copied_at = time.monotonic()
         elif time.monotonic() - copied_at > _COPY_TIMEOUT_S:
-            raise ClientError(f"{following.copy_error}; {START_AGAIN}")
+            raise CannotContinue(following.copy_error)
 
 
 def _describe_progress(following: Following) -> str:

@@ -13,7 +13,6 @@ from typing import Any, Final, NamedTuple
 import hiredis
 
 from respkv.admin.client import Address, ClientError, parse_info
-from respkv.admin.transfer.live.replication import START_AGAIN
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.errors import is_unknown_command
 
@@ -21,8 +20,16 @@ RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"
 )
 """The ACL rules that an import needs at the source to replicate its writes. docs/moving.md lists the same rules."""
+START_AGAIN: Final = "start again with an empty target, without keys or functions"
 _TRANSIENT: Final = frozenset(("", "LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"))  # "": no connection
 _UNUSABLE: Final = frozenset(("fail", "noaddr", "handshake"))
+
+
+class CannotContinue(ClientError):
+    """The target has missed writes of the source. The message ends with the remedy, and its `alternative` if any."""
+
+    def __init__(self, problem: str, code: str = "", alternative: str = "") -> None:
+        super().__init__(f"{problem}; {START_AGAIN}{alternative}", code)
 
 
 class Redirect(NamedTuple):
@@ -103,10 +110,9 @@ def check_masters(masters: dict[str, Address]) -> None:
                 raise unknown_master(node.address)
 
 
-def unknown_master(address: Address) -> ClientError:
-    return ClientError(
-        f"{address} became a master of the source after the import began, so its writes are missing; {START_AGAIN}",
-        "TOPOLOGY",
+def unknown_master(address: Address) -> CannotContinue:
+    return CannotContinue(
+        f"{address} became a master of the source after the import began, so its writes are missing", "TOPOLOGY"
     )
 
 

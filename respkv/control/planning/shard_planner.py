@@ -40,6 +40,7 @@ from respkv.control.planning.steps import no_room_reason
 from respkv.keyspace.hash_slot import SLOTS
 from respkv.printable import counted
 
+ADD_TITLE = "shard add --id {}"
 _SLOWER = (
     "with more than one shard, multi-key commands, transactions and scripts become slower, and much slower if their"
     " keys are on different shards; hash tags keep related keys on one shard"
@@ -51,7 +52,7 @@ def add(cluster_map: ClusterMap, view: ReportView, *, shard: int, slots_max: int
 
     The number must be the next unused one. The request names it so that a retry cannot add a second shard.
     """
-    title, topology = f"shard add --id {shard}", cluster_map.topology
+    title, topology = ADD_TITLE.format(shard), cluster_map.topology
     if running := admit(cluster_map, title):
         return running
     if 0 <= shard < len(topology.shards) and not topology.shards[shard].is_removed:

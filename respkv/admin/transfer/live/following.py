@@ -26,9 +26,9 @@ from respkv.admin.transfer.files import Declaration, Item, Library
 from respkv.admin.transfer.live.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.live.deadlines import NEVER, Deadlines
 from respkv.admin.transfer.live.protocol import interpreting
-from respkv.admin.transfer.live.replication import START_AGAIN, Replication, Write
+from respkv.admin.transfer.live.replication import Replication, Write
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases
-from respkv.admin.transfer.source import KeyState, Redirect, is_transient, read_keys, unknown_master
+from respkv.admin.transfer.source import CannotContinue, KeyState, Redirect, is_transient, read_keys, unknown_master
 from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
 from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
 from respkv.admin.transfer.target.pieces import restoring
@@ -211,7 +211,7 @@ class Following:
             return write._replace(database=only)
         if only in used:
             if name == b"SWAPDB":
-                raise ClientError(f"the source swapped database {only} with one that is not imported; {START_AGAIN}")
+                raise CannotContinue(f"the source swapped database {only} with one that is not imported")
             self._mark_stale(keys_of(write.command))  # MOVE or COPY
         return None
 
@@ -287,7 +287,7 @@ class Following:
             replay_index_change(self._target, write.command, self._warn)
             return
         if name in _FLUSHING and self._holders:
-            raise ClientError(f"one of several masters ran {name.decode()}; {START_AGAIN}")
+            raise CannotContinue(f"one of several masters ran {name.decode()}")
         self._deadlines.record_keyless(write.database, write.command)
         if name != b"FUNCTION":
             self._mark_stale([key for key, offset in master.copied.items() if offset >= write.end])
@@ -304,7 +304,7 @@ class Following:
             except OutcomeUnknown:
                 if name not in (*_FLUSHING, b"FUNCTION", b"SCRIPT"):
                     shown = name.decode(errors="replace")
-                    raise ClientError(f"it is unknown whether the target executed {shown}; {START_AGAIN}") from None
+                    raise CannotContinue(f"it is unknown whether the target executed {shown}") from None
                 self._target.reconnect()
 
     def _swap(self, write: Write) -> None:

@@ -29,6 +29,7 @@ from respkv.admin.transfer.live.protocol import (
     parse_snapshot_header,
 )
 from respkv.admin.transfer.rewriting import for_client
+from respkv.admin.transfer.source import CannotContinue
 from respkv.fileio.disk import naming
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -37,19 +38,16 @@ _ACK_EVERY_S: Final = 1.0
 _VERSION: Final = "9.1.0"  # the Valkey version whose RDB files can be read
 _TRUNCATE_BYTES: Final = 64 << 20  # consumed bytes after which the stream's file is truncated
 _TRANSACTION_BYTES_MAX: Final = 1 << 20  # a larger transaction is split, to stay within the limits of the target
-
-START_AGAIN: Final = "start again with an empty target, without keys or functions"
-_BACKLOG_OVERRUN: Final = (
-    f"the link broke and the source's backlog no longer has the missed writes (repl-backlog-size); {START_AGAIN}"
-)
-_RESTARTED: Final = (
-    f"the source was restarted or has failed over, and cannot resume replication; {START_AGAIN}, or use the target if "
-    "the source has lost data: it has the writes that were received"
-)
+_BACKLOG_OVERRUN: Final = "the link broke and the source's backlog no longer has the missed writes (repl-backlog-size)"
 
 
 class ReplicationRefused(ClientError):
     """The server does not accept replicas from this user, or has no REPLCONF or PSYNC command."""
+
+
+def _restarted() -> CannotContinue:
+    alternative = ", or use the target if the source has lost data: it has the writes that were received"
+    return CannotContinue("the source was restarted or has failed over, and cannot resume replication", "", alternative)
 
 
 class Write(NamedTuple):
@@ -137,7 +135,7 @@ class Replication:
     def __init__(self, address: Address, tunables: Tunables = DEFAULT_TUNABLES) -> None:
         self.address = address
         self._retry_s = tunables.import_retry_s
-        self.failure = ""  # why the stream has ended permanently
+        self.failure: ClientError | None = None  # why the stream has ended permanently
         self._link = _Link(address)
         try:
             self.id, offset = self._link.begin(b"?", -1)
@@ -153,7 +151,7 @@ class Replication:
             with naming(tempfile.gettempdir()):
                 self._receive_snapshot()
         except ClientError as error:
-            raise ClientError(f"{address} has not sent all of its data: {error}; {START_AGAIN}") from None
+            raise CannotContinue(f"{address} has not sent all of its data: {error}") from None
         self._database = stream_database(self.snapshot)
         self._reader = CommandStream()
         self._in_multi = False
@@ -211,7 +209,7 @@ class Replication:
                     self._stream.write(data)
                     self._stream.flush()
                 except OSError as error:
-                    self._fail(f"{tempfile.gettempdir()}: {error.strerror}")
+                    self._fail(ClientError(f"{tempfile.gettempdir()}: {error.strerror}"))
                     return
                 self._received += len(data)
 
@@ -220,8 +218,8 @@ class Replication:
         with self._lock:
             return self._offset + self._received
 
-    def _fail(self, reason: str) -> None:
-        self.failure, self._has_ended = reason, True
+    def _fail(self, error: ClientError) -> None:
+        self.failure, self._has_ended = error, True
 
     def _reconnect(self) -> None:
         """Resumes the stream as soon as the source is reachable.
@@ -237,14 +235,14 @@ class Replication:
                 self._link = _Link(self.address)
                 resync = self._link.begin(self.id, self._received_offset() + 1)
             except BadReplication as error:
-                self._fail(str(error))
+                self._fail(ClientError(str(error)))
                 return
             except ClientError:
                 continue
             if resync.offset is None:
                 self.id = resync.id or self.id  # the id changes when the source restarts
             else:
-                self._fail(_BACKLOG_OVERRUN if resync.id == self.id else _RESTARTED)
+                self._fail(CannotContinue(_BACKLOG_OVERRUN) if resync.id == self.id else _restarted())
             return
 
     def source_offset(self) -> int:
@@ -256,7 +254,7 @@ class Replication:
         with Client(self.address, TIMEOUT_S) as client:
             info = parse_info(client.text("INFO", "replication"))
         if self.id.decode() not in (info["master_replid"], info["master_replid2"]):
-            raise ClientError(_RESTARTED)
+            raise _restarted()
         return int(info["master_repl_offset"])
 
     def transactions(self) -> Iterator[list[Write]]:
@@ -279,7 +277,7 @@ class Replication:
                 break
             self._reader.feed(data)
         if failure and self.consumed_offset == start:
-            raise ClientError(failure)
+            raise failure
 
     def _queue(self, command: list[bytes]) -> None:
         name = command[0].upper()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from respkv.admin.transfer.live.replication import START_AGAIN
+from respkv.admin.transfer.source import START_AGAIN
 from respkv.printable import counted
 
 
