@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -18,6 +17,7 @@ from respkv.cli.backup import destination_of
 from respkv.cli.output import print_error, say
 from respkv.cli.status import human_bytes
 from respkv.printable import counted
+from respkv.system.clock import SYSTEM_CLOCK
 
 _FLUSHES_SHOWN: Final = 20
 
@@ -30,7 +30,7 @@ def run(destination: str, *, as_json: bool) -> int:
     except (ArchiveError, DestinationError) as error:
         print_error(error)
         return 1
-    now_us = time.time_ns() // 1000
+    now_us = SYSTEM_CLOCK.unix_us()
     if as_json:
         print(json.dumps(_as_data(catalog, periods, without_base, now_us), indent=2))
     else:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 import tempfile
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -37,6 +36,7 @@ from respkv.cli.transfer import Import, reporting_incomplete, target_address
 from respkv.config import ConfigError
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import counted, printable
+from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import Tunables
 
 _FAILURES: Final = (ArchiveError, ClientError, DestinationError, FileError)
@@ -58,7 +58,7 @@ def time_of(at: str | None, *, before_flush: bool) -> int | None:
     if at is not None and before_flush:
         raise ConfigError("--at", "cannot be combined with --before-flush")
     try:
-        return None if at is None else parse_time_us(at, _now_us())
+        return None if at is None else parse_time_us(at, SYSTEM_CLOCK.unix_us())
     except ValueError as error:
         raise ConfigError("--at", str(error)) from None
 
@@ -74,10 +74,6 @@ def selection_of(
     if with_functions is None:
         with_functions = database is None and match is None
     return RestoreScope(database, None if match is None else os.fsencode(match), with_functions, with_users)
-
-
-def _now_us() -> int:
-    return time.time_ns() // 1000
 
 
 def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
@@ -112,7 +108,7 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
             file = tempfile.TemporaryFile()  # noqa: SIM115 - closed below
         with file.raw:  # closing `file` would try again to write what a full disk has refused
             with restoring.in_temporary_directory():
-                contents = _write(Restore(archive, catalog, point, scope, warn, _now_us() // 1000), file)
+                contents = _write(Restore(archive, catalog, point, scope, warn, SYSTEM_CLOCK.unix_ms()), file)
                 file.flush()
             completed = records.check(own, url, allows_existing=allows_existing)
             check_target(address, scope, contents, allows_existing=allows_existing)
@@ -170,7 +166,7 @@ def _choose_or_resume(request: Request, records: RestoreRecords) -> tuple[Archiv
 
 def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
     """Reads the catalog, and chooses and prints the point."""
-    archive, started_us = Archive(destination_of(request.destination)), _now_us()
+    archive, started_us = Archive(destination_of(request.destination)), SYSTEM_CLOCK.unix_us()
     with progress(f"reading {archive.destination}"):
         catalog = Catalog(archive)
     try:
@@ -186,7 +182,8 @@ def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
     except NotRestorable:
         report_bad_objects(catalog)
         raise
-    say(f"restoring the state as of {format_with_age(point.time_us, _now_us())}, timeline {point.period.timeline}")
+    when = format_with_age(point.time_us, SYSTEM_CLOCK.unix_us())
+    say(f"restoring the state as of {when}, timeline {point.period.timeline}")
     return archive, catalog, point
 
 
@@ -228,7 +225,8 @@ def run_verify(destination: str) -> int:
         for timeline in trial_timelines(catalog):
             with progress("restoring as a trial") as on_progress:
                 point, contents = trial_restore(archive, catalog, on_progress, warn, timeline)
-            which = format_with_age(point.time_us, _now_us()) + ("" if timeline is None else f", timeline {timeline}")
+            which = format_with_age(point.time_us, SYSTEM_CLOCK.unix_us())
+            which += "" if timeline is None else f", timeline {timeline}"
             say(f"trial restore of {which}: {counted(contents.key_count, 'key')}")
     except _FAILURES as error:
         return _failed(error)

@@ -6,9 +6,11 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 - A *log object* holds the entries that the archiver has read from all shards since the previous one.
 - Each entry has an *archive time*, in Unix microseconds. A restore to time T applies the entries before T.
 - A *base copy* is a cut, stored as *base pieces* and a *base index* that lists them.
+- An object is *intact* if its checksums match. A base copy is *usable* if its base index is intact and all its pieces
+  exist, and *verified* if the data files in those pieces were found to be free of corruption.
 - A *timeline* is a series of log objects that misses no entry, with the base copies that were taken meanwhile.
-- A *restorable period* is a span of time for which a base copy and all later log objects are intact. A *restorable
-  point* is a time in such a period.
+- A *restorable period* is a span of time for which the objects of a base copy and all later log objects are intact. A
+  *restorable point* is a time in such a period.
 - The *archiver's report* tells the nodes what is stored. It is unrelated to the report of a node.
 
 | Part | Modules |

@@ -24,10 +24,11 @@ from respkv.admin.backup.destination import Destination, DestinationError
 from respkv.admin.backup.following import Follower
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.reporting import Reporter
-from respkv.admin.backup.run import POLL_S, RETRY_S, Run, Schedule, Stopped, now_us
+from respkv.admin.backup.run import POLL_S, RETRY_S, Run, Schedule, Stopped
 from respkv.admin.backup.times import format_time
 from respkv.admin.backup.upkeep import Upkeep
 from respkv.admin.client import Address, ClientError
+from respkv.system.clock import SYSTEM_CLOCK
 
 log = structlog.get_logger()
 
@@ -136,7 +137,7 @@ class Archiver:
         upkeep.verify_current_base(head.timeline)
         self._use_current_base(upkeep, head)
         try:
-            upkeep.delete_unneeded(min(head.header.until_us, now_us()))  # both clocks must agree that an object is old
+            upkeep.delete_unneeded(min(head.header.until_us, SYSTEM_CLOCK.unix_us()))  # old by both clocks
             upkeep.merge()
         except DestinationError as error:  # the archive only grows, whereas without base copies a gap would end it
             run.note("cleanup", error)

@@ -2,7 +2,7 @@
 
 Bitcask's files are verified here, as they pass. RocksDB's need its library and random access, so the node verifies
 them, and returns checksums that must equal those of what was stored. A node that is told of corruption repairs it or
-gives up leadership, and refuses snapshots meanwhile. The next attempt therefore gets intact files, or none.
+gives up leadership, and refuses snapshots meanwhile. The next attempt therefore gets repaired files, or none.
 """
 
 from __future__ import annotations

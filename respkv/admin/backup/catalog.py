@@ -42,7 +42,7 @@ class Outdated(ArchiveError):
 
 
 class Base(NamedTuple):
-    """An intact base copy."""
+    """A usable base copy."""
 
     folder: BaseFolder
     contents: BaseIndex

@@ -22,11 +22,11 @@ from respkv.admin.backup.bases import Head
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.nodes import LogReader, Members, OtherHistory
 from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, Cursor, LogHeader, Retention
-from respkv.admin.backup.run import now_us
 from respkv.admin.backup.sequencer import Gap, begins_at
 from respkv.admin.backup.timelines import Timeline, read_timelines, wait_for_growth
 from respkv.admin.client import ClientError
 from respkv.fileio.checksum import crc32
+from respkv.system.clock import SYSTEM_CLOCK
 
 log = structlog.get_logger()
 
@@ -162,6 +162,8 @@ class Claim:
         oldest = [each for each in self._listing.bases if each.is_finished and each.timeline in numbers][:2]
         for folder in oldest[-1:]:
             with suppress(BadObject):
-                age_us = min(timeline.header.until_us, now_us()) - folder.read_index(self._archive).from_us
+                age_us = (
+                    min(timeline.header.until_us, SYSTEM_CLOCK.unix_us()) - folder.read_index(self._archive).from_us
+                )
                 return Retention(max(0, age_us - _UPKEEP_DELAY_US))
         return None

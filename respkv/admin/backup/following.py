@@ -14,12 +14,13 @@ from respkv.admin.backup.bases import Head
 from respkv.admin.backup.claiming import Claim
 from respkv.admin.backup.nodes import Connections, LogReader, OtherHistory
 from respkv.admin.backup.objects import log_name
-from respkv.admin.backup.run import POLL_S, RETRY_S, Run, now_us
+from respkv.admin.backup.run import POLL_S, RETRY_S, Run
 from respkv.admin.backup.sequencer import Gap, Sequencer, first_header
 from respkv.admin.backup.times import format_duration
 from respkv.admin.backup.upkeep import next_retention
 from respkv.admin.client import ClientError
 from respkv.shard.protocol.backup import SnapshotInfo
+from respkv.system.clock import SYSTEM_CLOCK
 
 log = structlog.get_logger()
 
@@ -90,7 +91,7 @@ class Follower:
 
     def _with_retention(self, head: Head) -> Head:
         previous = None if self._run.schedule.shortens_now else head.header.retention
-        retention = next_retention(previous, int(1e6 * self._run.schedule.retention_s), now_us())
+        retention = next_retention(previous, int(1e6 * self._run.schedule.retention_s), SYSTEM_CLOCK.unix_us())
         self._run.note_shortening(retention)
         return head._replace(header=replace(head.header, retention=retention))
 
@@ -189,7 +190,7 @@ class Follower:
             header,
             flushes=taken.flushes,
             nodes=tuple(run.members.addresses[:_ADDRESSES_MAX]),
-            stored_us=now_us(),
+            stored_us=SYSTEM_CLOCK.unix_us(),
             heartbeat_us=heartbeat_us,
             is_caught_up=self._has_read_all,
         )

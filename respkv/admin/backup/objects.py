@@ -159,7 +159,7 @@ class ShardCopy(msgspec.Struct, frozen=True):
     """One shard in a base copy: the name and size of each file, and the stored size of each piece.
 
     The bodies of the pieces, inflated and concatenated, are the concatenation of the files. `position` is the last Raft
-    entry that they contain; earlier versions did not record it. `is_verified` says that all their records were intact.
+    entry that they contain; earlier versions did not record it. `is_verified` is false if they were not verified.
     """
 
     files: list[tuple[FileName, int]]

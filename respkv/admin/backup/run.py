@@ -22,6 +22,7 @@ from respkv.admin.backup.times import format_duration, format_time
 from respkv.admin.client import Address, ClientError
 from respkv.errors import KnownError
 from respkv.shard.protocol.backup import EXPORT_RIGHTS
+from respkv.system.clock import SYSTEM_CLOCK
 
 log = structlog.get_logger()
 
@@ -130,7 +131,7 @@ class Run:
             f"{format_duration(retention.period_us)}, so older points expire at {format_time(retention.effective_us)}; "
             "restart with the former --retention to keep them, or with --shorten-now"
         )
-        self.note("retention", warning if now_us() < retention.effective_us else None)
+        self.note("retention", warning if SYSTEM_CLOCK.unix_us() < retention.effective_us else None)
 
     def has_base(self, head: Head, until_us: int) -> bool:
         base = self.base
@@ -157,10 +158,6 @@ class Run:
                 f"{self.archive.destination} holds the backup of another cluster (history id {history}, not "
                 f"{self.histories[-1]}); check --url, or choose another destination"
             )
-
-
-def now_us() -> int:
-    return time.time_ns() // 1000
 
 
 def _describe(error: Exception | None) -> str:

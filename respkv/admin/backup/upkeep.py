@@ -62,7 +62,7 @@ class Upkeep:
         self._covering = ""  # likewise of the one that replaces older ones, whose deletion may be refused
 
     def survey(self, timeline: int, number: int) -> None:
-        """Begins a pass: lists the archive up to the given log object, and finds its intact base copies.
+        """Begins a pass: lists the archive up to the given log object, and finds its usable base copies.
 
         Later objects are ignored, because a listing can skip one that is being created and yet include the next.
         """
@@ -119,10 +119,10 @@ class Upkeep:
     def verify_current_base(self, timeline: int) -> None:
         """Verifies the current base copy, unless that is done. If it is corrupt, the previous one becomes current."""
         while (base := self.current_base(timeline)) is not None and base.folder.index_name != self._verified:
-            if self._is_intact(base):
+            if self._has_intact_pieces(base):
                 self._verified = base.folder.index_name
 
-    def _is_intact(self, base: Base) -> bool:
+    def _has_intact_pieces(self, base: Base) -> bool:
         """Verifies the checksums of all pieces. A corrupt copy is not used again."""
         try:
             for name in base.folder.sizes:
@@ -153,7 +153,7 @@ class Upkeep:
         )
 
     def _oldest_needed(self, now_us: int) -> tuple[int, int]:
-        """Returns the timeline and first log object of the newest intact base copy that covers the retention."""
+        """Returns the timeline and first log object of the newest verified base copy that covers the retention."""
         if now_us < self._retention.effective_us:
             return 0, 0
         series = self._series()
@@ -163,7 +163,7 @@ class Upkeep:
             is_verified = all(copy.is_verified for copy in base.contents.shards.values())
             is_covering = is_followed and is_verified and base.contents.from_us <= now_us - self._retention.period_us
             is_known = base.folder is oldest or base.folder.index_name == self._covering  # the oldest replaces no other
-            if is_covering and (is_known or self._is_intact(base)):
+            if is_covering and (is_known or self._has_intact_pieces(base)):
                 self._covering = "" if base.folder is oldest else base.folder.index_name
                 return base.folder.timeline, base.folder.first_log
         return 0, 0

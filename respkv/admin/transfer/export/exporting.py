@@ -22,7 +22,7 @@ from respkv.admin.transfer import OnProgress, users
 from respkv.admin.transfer.declarations import declarations_of
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
-from respkv.admin.transfer.export.verification import open_copy, verify_files
+from respkv.admin.transfer.export.verification import has_room, open_copy, verify_files
 from respkv.admin.transfer.files import Writer
 from respkv.errors import KnownError
 from respkv.fileio.disk import naming
@@ -42,7 +42,6 @@ _RETRIED: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT"))
 _PROGRESS_SCALE: Final = 3
 """In the progress bar, fetching the data files counts as one third, and writing their keys as the rest."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000
-_FREE_SPACE_SHARE: Final = 0.5  # of the temporary directory; the output may need the rest
 _NO_CUT_REASONS: Final[dict[str, str]] = {
     KnownError.UNKNOWN_SUBCOMMAND: "the server runs an earlier release",
     KnownError.CUT_NEEDS_VERSION_2: "the cluster version is 1 (`respkv change upgrade` raises it)",
@@ -146,8 +145,7 @@ class _Export:
             snapshot.check_readable()
         size_bytes = sum(snapshot.size_bytes for snapshot in snapshots)
         self._done, self._total = 0, _PROGRESS_SCALE * size_bytes
-        has_room = size_bytes <= _FREE_SPACE_SHARE * shutil.disk_usage(directory).free
-        for snapshot in snapshots if has_room else snapshots[:1]:
+        for snapshot in snapshots if has_room(directory, size_bytes) else snapshots[:1]:
             self._fetch(snapshot, directory / str(snapshot.shard), may_retry=may_retry)
 
     def _fetch(self, snapshot: RemoteSnapshot, path: Path, *, may_retry: bool) -> None:

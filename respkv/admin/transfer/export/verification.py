@@ -33,7 +33,12 @@ Files = Sequence[tuple[str, int]]
 """The name and size of each file of a snapshot."""
 
 _LOOK_BACK_BYTES: Final = 1 << 20
-_FREE_SPACE_SHARE: Final = 0.5
+_FREE_SPACE_SHARE: Final = 0.5  # of the temporary directory; an export's output may need the rest
+
+
+def has_room(directory: str | Path, size_bytes: int) -> bool:
+    """Whether copies of snapshots with this size may be put into the temporary `directory`."""
+    return size_bytes <= _FREE_SPACE_SHARE * shutil.disk_usage(directory).free
 
 
 def unpack(files: Files, parts: Iterator[bytes], path: Path) -> None:
@@ -71,7 +76,7 @@ def verify_stream(files: Files, parts: Iterator[bytes], position: LogPosition | 
         return
     require_available(engine_of_snapshot(name for name, _ in files))
     with tempfile.TemporaryDirectory(prefix="respkv-verify-") as directory:
-        if sum(size for _, size in files) > _FREE_SPACE_SHARE * shutil.disk_usage(directory).free:
+        if not has_room(directory, sum(size for _, size in files)):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), tempfile.gettempdir())
         unpack(files, parts, Path(directory))
         verify_files(files, Path(directory), position)
