@@ -118,19 +118,22 @@ class Result:
     script_flushes: list[ScriptFlush] = field(default_factory=list)  # to be logged
 
 
+class SharedState(NamedTuple):
+    """What a state machine shares with those that serve reads beside it. Each of them has its own reader of `db`."""
+
+    db: Db
+    indexes: Indexes
+    slow_queries: SlowQueries
+    watches: Watches
+    wait_queues: WaitQueues
+    recent_writes: RecentWrites
+
+
 class Executor:
     """Executes commands and internal operations on one shard's keyspace."""
 
     def __init__(
-        self,
-        db: Db,
-        wait_queues: WaitQueues,
-        watches: Watches,
-        indexes: Indexes,
-        slow_queries: SlowQueries,
-        settings: MachineSettings,
-        lookups: LookupCounts,
-        clock: Clock,
+        self, db: Db, shared: SharedState, settings: MachineSettings, lookups: LookupCounts, clock: Clock
     ) -> None:
         self.context = Context(
             seed=random.getrandbits(63),
@@ -138,16 +141,16 @@ class Executor:
             require_documents=settings.require_documents,
         )
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
-        self.index_access = self.context.indexes = IndexAccess(indexes, self.scripts.host, settings.script_server)
-        self.slow_queries = slow_queries
+        self.index_access = self.context.indexes = IndexAccess(
+            shared.indexes, self.scripts.host, settings.script_server
+        )
         self.migration = MigrationOps(db, self.scripts, settings)
-        self.watches = watches
-        self.recent_writes = RecentWrites(db.engine.applied)
         self._local = LocalShard(db, self.scripts.host, self.run_command)
         self._db = db
         self._now = clock.now
         self._written_bytes_max = db.tunables.entry_written_bytes_max
-        self._wait_queues = wait_queues
+        self._shared = shared
+        self._wait_queues = wait_queues = shared.wait_queues
         self._settings = settings
         self._lookups = lookups
         self._counts: LookupCounts | Result = lookups  # an execution's lookups count once its entry is applied
@@ -158,7 +161,7 @@ class Executor:
             AS_OP: self._run_as,
             QUERY_OP: self._run_query,
             EXEC_OP: self._exec,
-            WATCH_OP: lambda args, _: self.watches.issue(db, args[1:]),
+            WATCH_OP: lambda args, _: shared.watches.issue(db, args[1:]),
             BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded, settings.script_server.has),
             WITHDRAW_OP: lambda args, _: wait_queues.withdraw(args),
             PEEK_OP: lambda args, selected: 1 if would_return(selected, args[1:]) else None,
@@ -167,7 +170,7 @@ class Executor:
             PARTICIPATE_OP: lambda _args, _: self._cross_shard.participate(self._local),
             OUTCOME_OP: lambda args, _: db.system_value(decision_key(int(args[1]))),
             STAMPED_OP: lambda args, _: [db.engine.applied, db.now_ms, self._exec(args, db)],
-            VALIDATE_OP: lambda args, _: int(self.recent_writes.are_unchanged(db, args[3:], *map(int, args[1:3]))),
+            VALIDATE_OP: lambda args, _: int(shared.recent_writes.are_unchanged(db, args[3:], *map(int, args[1:3]))),
             SYSTEM_OP: lambda args, _: self._set_system_record(*args[1:]),
             REFUSED_OP: lambda args, _: RespError(args[1].decode("utf-8", "surrogateescape")),
             EXPIRE_OP: lambda args, _: expire_keys(db, db.hidden.exclude(args[1:])),
@@ -444,7 +447,7 @@ class Executor:
             return self.run_command(command)
 
         if ticket:
-            return self.slow_queries.poll(ticket, command, run_in_place)
+            return self._shared.slow_queries.poll(ticket, command, run_in_place)
         try:
             with self.index_access.briefly(self._db):
                 return self.run_command(command, db)
@@ -485,7 +488,7 @@ class Executor:
     def _is_unchanged_since_watch(self, watched: Watched) -> bool:
         """Whether a watched key has been neither written nor expired since WATCH."""
         db, key = self._db, watched.key
-        is_unwritten = not db.has_written(key) and self.watches.is_current(watched)
+        is_unwritten = not db.has_written(key) and self._shared.watches.is_current(watched)
         return is_unwritten and db.exists(key) == bool(watched.fingerprint)
 
     def _set_system_record(self, name: bytes, known: bytes, version: bytes, content: bytes) -> Reply:

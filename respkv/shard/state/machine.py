@@ -30,9 +30,10 @@ from respkv.shard.protocol.operations import is_access, keys_of
 from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
 from respkv.shard.state.clock import ShardTime
-from respkv.shard.state.executor import Executor, Result
+from respkv.shard.state.executor import Executor, Result, SharedState
 from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.locks import Locks
+from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.settings import LookupCounts, MachineSettings
 from respkv.shard.state.slow_queries import SlowQueries
 from respkv.shard.state.wait_queues import WaitQueues
@@ -53,6 +54,7 @@ class Machine:
     """Applies entries to a shard's keyspace and serves reads from it.
 
     `unix_ms` returns the time of day; by default it reads the wall clock of `clock`. The tunables are the engine's.
+    Only `successor` and `reader` pass `time` and `shared`.
 
     Attributes:
         slot_epoch: the slot epoch that this replica has applied; 0 before its first handover.
@@ -68,45 +70,46 @@ class Machine:
         clock: Clock = SYSTEM_CLOCK,
         settings: MachineSettings | None = None,
         lookups: LookupCounts | None = None,
-        db: Db | None = None,
-        indexes: Indexes | None = None,
+        time: ShardTime | None = None,
+        shared: SharedState | None = None,
     ) -> None:
         self.clock = clock
         self.settings = settings or MachineSettings.offline()
         self.lookups = lookups or LookupCounts()
         self.engine = engine
-        self.db = db or Db(engine, clock.now)
-        self.indexes = indexes or Indexes(self.db, clock.now, self.settings.on_index_work)
-        self.slow_queries = SlowQueries(self._run_in_background, clock.now, self.settings.on_index_work)
+        self._unix_ms = unix_ms or clock.unix_ms
+        self.time = time or ShardTime(engine, self._unix_ms, clock)
+        self.db = Db(engine, clock.now) if shared is None else shared.db.reader()
+        if shared is None:
+            shared = SharedState(
+                self.db, Indexes(self.db, clock.now, self.settings.on_index_work),
+                SlowQueries(self._run_in_background, clock.now, self.settings.on_index_work), Watches(clock),
+                WaitQueues(engine.applied), RecentWrites(engine.applied),
+            )  # fmt: skip
+            self._advance_clock()
+        self._shared, self.indexes, self.slow_queries = shared, shared.indexes, shared.slow_queries
+        self.watches, self.wait_queues = shared.watches, shared.wait_queues
         self.suspender = self.db.suspender
         self.get_plain = engine.get_plain
         self.is_short = engine.is_short
         self.cache = engine.cache
         self.locks = Locks(engine, clock, self.settings.on_lock_change)
-        self.watches = Watches(clock)
-        self.wait_queues = WaitQueues(engine.applied)
         self._forget_names()
         self.db.awaited = self.wait_queues.of_key
-        self._unix_ms = unix_ms or clock.unix_ms
-        self.time = ShardTime(engine, self._unix_ms, clock)
         self._reader: Machine | None = None
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
-        self._executor = executor = Executor(
-            self.db, self.wait_queues, self.watches, self.indexes, self.slow_queries, self.settings, self.lookups, clock
-        )
+        self._executor = executor = Executor(self.db, shared, self.settings, self.lookups, clock)
         self._context, self.scripts = executor.context, executor.scripts
         self.run, self.count_lookups = executor.run, executor.count_lookups
         self.run_alone, self.discard_execution = executor.run_alone, executor.discard_execution
         self.migration = executor.migration
         self.slot_epoch = self.db.slot_record.epoch
         self.serves_stale_reads = True
-        self._advance_clock()
 
     def successor(self, engine: Engine) -> Machine:
         """Returns a new state machine on `engine`, the storage engine that replaces ours after a snapshot or repair."""
-        machine = type(self)(engine, self._unix_ms, self.clock, self.settings, self.lookups)
-        machine.time = self.time.for_engine(engine)
-        machine._advance_clock()
+        time = self.time.for_engine(engine)
+        machine = type(self)(engine, self._unix_ms, self.clock, self.settings, self.lookups, time)
         machine.indexes.take_over(self.indexes)
         return machine
 
@@ -124,12 +127,7 @@ class Machine:
         return reader
 
     def _new_reader(self) -> Machine:
-        db = self.db.reader()
-        reader = type(self)(self.engine, self._unix_ms, self.clock, self.settings, self.lookups, db, self.indexes)
-        reader.time, reader.wait_queues, reader.orphans = self.time, self.wait_queues, self.orphans
-        reader.watches = reader._executor.watches = self.watches
-        reader._executor.recent_writes, reader._executor.slow_queries = self._executor.recent_writes, self.slow_queries
-        return reader
+        return type(self)(self.engine, self._unix_ms, self.clock, self.settings, self.lookups, self.time, self._shared)
 
     def _run_in_background(self, query: list[bytes], suspender: Suspender) -> Reply:
         """Executes a slow query as of the last applied entry."""
@@ -235,7 +233,7 @@ class Machine:
             self.watches.applied(columns.keys, None if result is None else result.changes)
         cross_shard = self.settings.cross_shard
         if cross_shard is not None and cross_shard.is_enabled:
-            self._executor.recent_writes.note(self.engine.applied, columns)
+            self._shared.recent_writes.note(self.engine.applied, columns)
         if self.migration.copy is not None:
             self.migration.copy.note(columns)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
@@ -296,7 +294,7 @@ class Machine:
         """Discards what the leader knows about keys whose owner has changed, as it does not see the other's writes."""
         self.watches.invalidate(moved.covers)
         self.wait_queues.drop_keys(moved.covers)
-        self._executor.recent_writes.forget(self.engine.applied)
+        self._shared.recent_writes.forget(self.engine.applied)
 
     # -- reading
 
