@@ -51,7 +51,7 @@ class _Probe(NamedTuple):
     """A request for the position that is in flight to node `peer`."""
 
     peer: str
-    sent_at: float
+    sent_at: float  # tells it from the previous probe, so that a series of answered ones is not taken for a stall
 
 
 class OutcomeClient:

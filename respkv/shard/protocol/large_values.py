@@ -138,13 +138,6 @@ class ChunkedApplier:
         self._running = False
 
 
-def run_inline(job: Job, done: Done) -> Wait:
-    """Runs the job synchronously. This is the `Offload` for callers without a worker thread."""
-    job()
-    done(None)
-    return lambda: None
-
-
 def attach_parts(values: list[Any], parts: list[bytes]) -> None:
     """Fills in the large values among the replies `values`, whose bytes the leader sent separately as `parts`.
 

@@ -208,8 +208,13 @@ def test_dropping_an_entry_between_two_slices_does_not_wait() -> None:
     def slices() -> Any:
         yield lambda: order.append("written")
 
+    def run_inline(job: Any, done: Any) -> Any:
+        job()
+        done(None)
+        return lambda: None
+
     order: list[str] = []
-    apply = large_values.ChunkedApplier(large_values.run_inline, lambda: None, lambda error: None)
+    apply = large_values.ChunkedApplier(run_inline, lambda: None, lambda error: None)
     apply.drop()
     assert apply.advance(slices)
     apply.drop()
