@@ -9,7 +9,6 @@ import socket
 import ssl
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from types import TracebackType
 from typing import Any, Final, Self
 from urllib.parse import unquote, urlsplit
 
@@ -219,9 +218,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
@@ -236,6 +233,11 @@ def connect(address: Address, timeout_s: float) -> socket.socket:
             raise ConnectionError(explain_handshake(error, address.tls_options)) from None
     found.settimeout(timeout_s)
     return found
+
+
+def as_dict(words: list[Any]) -> dict[bytes, Any]:
+    """Converts a RESP2 map, which is a flat list of names and values, to a dict."""
+    return dict(zip(words[::2], words[1::2], strict=True))
 
 
 def parse_info(text: str) -> dict[str, str]:

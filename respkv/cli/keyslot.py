@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from respkv.admin.client import Client, ClientError, parse_info
+from respkv.admin.client import Client, ClientError, as_dict, parse_info
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error
 from respkv.cli.status import address_of
@@ -27,7 +27,7 @@ def run(key: str, url: str | None) -> int:
         print_error(with_login_hint(str(error)))
         return 1
     for number, shard in zip(numbers, shards, strict=True):
-        found = _pairs(shard)
+        found = as_dict(shard)
         ranges = found[b"slots"]
         if any(ranges[i] <= slot <= ranges[i + 1] for i in range(0, len(ranges), 2)):
             print(f"slot {slot}, shard {number}, leader {_leader(found[b'nodes'])}")
@@ -49,12 +49,7 @@ def _shard_numbers(client: Client, count: int) -> list[str]:
 
 
 def _leader(nodes: list[Any]) -> str:
-    for node in map(_pairs, nodes):
+    for node in map(as_dict, nodes):
         if node.get(b"role") == b"master":
             return f"{printable(node.get(b'ip', b'?'))}:{node.get(b'port') or node.get(b'tls-port', 0)}"
     return "unknown"
-
-
-def _pairs(flat: list[Any]) -> dict[bytes, Any]:
-    """Converts a RESP2 map, which is a flat list of names and values, to a dict."""
-    return dict(zip(flat[::2], flat[1::2], strict=True))

@@ -56,12 +56,8 @@ def check_target(target: Address, scope: RestoreScope, contents: Contents, *, al
 
 
 def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
-    cursor = b"0"
-    while True:
-        cursor, names = server.checked([("SCAN", cursor, "MATCH", pattern, "COUNT", _SCAN_COUNT)])[0]
-        names = [name for name in names if name != RECORDS_KEY]
-        if names or cursor == b"0":
-            return next(iter(names), None)
+    batches = server.scan(["SCAN"], "MATCH", pattern, "COUNT", _SCAN_COUNT)
+    return next((name for names in batches for name in names if name != RECORDS_KEY), None)
 
 
 def _name_of(library: bytes) -> bytes:

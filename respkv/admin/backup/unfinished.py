@@ -19,7 +19,7 @@ import msgspec
 from respkv.admin.backup.times import format_time
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.pipeline import checked
-from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
+from respkv.admin.transfer.target.connection import Target
 from respkv.admin.transfer.target.tally import Tally
 from respkv.errors import KnownError
 from respkv.keyspace.system import DATABASES_MAX
@@ -176,17 +176,5 @@ class RestoreRecords:
 
     def _call(self, database: int, *command: str | bytes) -> Any:
         """Returns the reply to an idempotent command, which is repeated if a node fails."""
-        replies = []
-
-        def on_reply(reply: Any) -> bool:
-            replies.append(reply)
-            return True
-
         with Target[None](self._nodes, self._tunables) as target:
-            while True:
-                try:
-                    target.add(database, command, None, on_reply=on_reply)
-                    target.flush()
-                    return checked(replies[-1])
-                except OutcomeUnknown:
-                    target.reconnect()
+            return checked(target.repeating(lambda: target.call(database, command, None)))

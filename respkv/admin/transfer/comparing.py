@@ -44,12 +44,7 @@ def databases(source: Pipeline, only: int | None = None) -> dict[int, int]:
 
 def keys_of(server: Pipeline) -> Iterator[list[bytes]]:
     """Yields the keys of the selected database in batches."""
-    cursor = b"0"
-    while True:
-        cursor, names = server.checked([("SCAN", cursor, "COUNT", _SCAN_COUNT)])[0]
-        yield list(dict.fromkeys(names))
-        if cursor == b"0":
-            return
+    return (list(dict.fromkeys(names)) for names in server.scan(["SCAN"], "COUNT", _SCAN_COUNT))
 
 
 def differences(

@@ -5,9 +5,10 @@ A DUMP of such a value would block writers, and fails if it takes too long.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
+from respkv.admin.client import as_dict
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.errors import is_unknown_command
 
@@ -46,7 +47,8 @@ def is_same_value(source: Pipeline, target: Pipeline, name: bytes, their_kind: b
         return False
     match kind:
         case b"set" | b"hash":
-            return all(_has(target, name, kind, items, source) for items in _scanned(source, name, kind))
+            batches = source.scan(["SSCAN" if kind == b"set" else "HSCAN", name], "COUNT", _ITEMS)
+            return all(_has(target, name, kind, items, source) for items in batches if items)
         case b"stream":
             return _is_same_stream(source, target, name)
     size = _STRING_BYTES if kind == b"string" else _ITEMS
@@ -67,18 +69,6 @@ def _scores(words: list[bytes]) -> list[tuple[bytes, float]]:
     return list(zip(words[::2], map(float, words[1::2]), strict=True))
 
 
-def _scanned(server: Pipeline, name: bytes, kind: bytes) -> Iterator[list[bytes]]:
-    """Yields batches of a set's members, or of a hash's alternating fields and values."""
-    cursor = b"0"
-    while True:
-        command = "SSCAN" if kind == b"set" else "HSCAN"
-        cursor, items = server.checked([(command, name, cursor, "COUNT", _ITEMS)])[0]
-        if items:
-            yield items
-        if cursor == b"0":
-            return
-
-
 def _has(target: Pipeline, name: bytes, kind: bytes, items: list[bytes], source: Pipeline) -> bool:
     if kind == b"set":
         return all(target.checked([("SISMEMBER", name, item) for item in items]))
@@ -96,7 +86,7 @@ def _expiries(reply: Any, count: int) -> Any:
 
 def _is_same_stream(source: Pipeline, target: Pipeline, name: bytes) -> bool:
     theirs, ours = call_both(source, target, [("XINFO", "STREAM", name), ("XINFO", "GROUPS", name)])
-    if _last_id(checked(theirs[0])) != _last_id(checked(ours[0])):
+    if as_dict(checked(theirs[0]))[b"last-generated-id"] != as_dict(checked(ours[0]))[b"last-generated-id"]:
         return False
     groups = [_group(group) for group in checked(theirs[1])]
     if sorted(groups) != sorted(map(_group, checked(ours[1]))):
@@ -116,10 +106,6 @@ def _is_same_stream(source: Pipeline, target: Pipeline, name: bytes) -> bool:
         start = entries[-1][0]  # inclusive, because exclusive ranges need Redis 6.2
 
 
-def _last_id(words: list[Any]) -> Any:
-    return dict(zip(words[::2], words[1::2], strict=True))[b"last-generated-id"]
-
-
 def _group(words: list[Any]) -> tuple[Any, ...]:
-    found = dict(zip(words[::2], words[1::2], strict=True))
+    found = as_dict(words)
     return tuple(found[word] for word in _GROUP)

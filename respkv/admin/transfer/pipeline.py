@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import hiredis
@@ -45,6 +45,13 @@ class Pipeline(Client):
         reply = self.ask([("SELECT", database)])[0]
         is_missing = KnownError.of(reply) in (KnownError.DB_OUT_OF_RANGE, KnownError.SELECT_IN_CLUSTER)
         return not is_missing and bool(checked(reply))
+
+    def scan(self, command: Sequence[Any], *options: Any) -> Iterator[list[bytes]]:
+        """Yields the batches that a `command` such as SCAN returns. `options` follow its cursor."""
+        cursor = None
+        while cursor != b"0":
+            cursor, items = self.checked([(*command, cursor or b"0", *options)])[0]
+            yield items
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
         """Sends the commands without waiting; read their results with `replies`."""

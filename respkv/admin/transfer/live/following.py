@@ -320,12 +320,8 @@ class Following:
                 return
         except OutcomeUnknown:
             target.reconnect()
-        while True:
-            try:
-                self._mark_stale(key for database in other_databases(write.command) for key in target.keys_in(database))
-                return
-            except OutcomeUnknown:
-                target.reconnect()
+        databases = other_databases(write.command)
+        target.repeating(lambda: self._mark_stale(key for database in databases for key in target.keys_in(database)))
 
     # --- copying stale keys ---
 

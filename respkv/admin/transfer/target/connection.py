@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 import hiredis
 
 from respkv.admin.client import Address, ClientError, error_code
-from respkv.admin.overview import gather
+from respkv.admin.overview import gather, own_address
 from respkv.admin.transfer.pipeline import TRANSIENT_CODES, Pipeline, checked
 from respkv.errors import busy_key
 from respkv.tunables import Tunables
@@ -31,6 +31,7 @@ _PROBE: Final = (("MULTI",), ("EXISTS", *range(32)), ("EXEC",))  # these keys ar
 _UNKNOWN_DATABASE: Final = -1
 
 T = TypeVar("T")
+R = TypeVar("R")
 OnReply = Callable[[Any], bool]
 """Receives a command's reply, which may be an error, and returns whether it is acceptable."""
 
@@ -79,10 +80,9 @@ def nodes_of(address: Address) -> list[Address]:
     found = [address]
     for node in gather(address)[1:]:
         with suppress(ClientError):
-            endpoint = Address.parse(node.address)
-            with Pipeline(replace(address, host=endpoint.host, port=endpoint.port)) as other:  # its cluster view
+            with Pipeline(cluster_view := own_address(node, address)) as other:
                 _, port = other.call("CONFIG", "GET", "tls-port" if address.tls else "port")
-            found.append(replace(address, host=endpoint.host, port=int(port)))
+            found.append(replace(cluster_view, port=int(port)))
     return found
 
 
@@ -91,11 +91,7 @@ def has_database(nodes: Sequence[Address], tunables: Tunables, database: int) ->
     if database == 0:
         return True
     with Target[None](nodes, tunables) as target:
-        while True:
-            try:
-                return target.try_select(database)
-            except OutcomeUnknown:
-                target.reconnect()
+        return target.repeating(lambda: target.try_select(database))
 
 
 class Target(Generic[T]):
@@ -141,6 +137,26 @@ class Target(Generic[T]):
             self._select(database, tag)
         self._add(command, tag, may_fail=may_fail, on_reply=on_reply)
         self._send_if_full()
+
+    def call(self, database: int, command: Sequence[Any], tag: T, accepts: OnReply = lambda _reply: True) -> Any:
+        """Sends the command and returns its reply, which may be an error that the caller `accepts`."""
+        replies = []
+
+        def on_reply(reply: Any) -> bool:
+            replies.append(reply)
+            return accepts(reply)
+
+        self.add(database, command, tag, on_reply=on_reply)
+        self.flush()
+        return replies[0]
+
+    def repeating(self, action: Callable[[], R]) -> R:
+        """Calls the idempotent `action`, and again after each reconnection until its outcome is known."""
+        while True:
+            try:
+                return action()
+            except OutcomeUnknown:
+                self.reconnect()
 
     def add_transaction(self, commands: Sequence[tuple[int, Sequence[Any], T]]) -> None:
         """Sends `(database, command, tag)` tuples between MULTI and EXEC, each as `add` does with `may_fail`.
@@ -233,15 +249,11 @@ class Target(Generic[T]):
 
     def keys_in(self, database: int) -> Iterator[bytes]:
         """Yields the names of all keys in `database`. Call it only after `flush`."""
-        cursor = b"0"
         with _as_target_error():
             self._link.call("SELECT", str(database))
             self._database = database
-            while True:
-                cursor, keys = self._link.call("SCAN", cursor, "COUNT", str(_SCAN_KEYS))
+            for keys in self._link.scan(["SCAN"], "COUNT", _SCAN_KEYS):
                 yield from keys
-                if cursor == b"0":
-                    return
 
     def try_select(self, database: int) -> bool:
         """Selects `database`, or returns False if the target does not have it. Call it only after `flush`."""

@@ -10,7 +10,7 @@ import hiredis
 from respkv.admin.client import Address
 from respkv.admin.transfer.declarations import ALIAS_ADD, FOREIGN_INDEXES, Command
 from respkv.admin.transfer.pipeline import ReadingPipeline
-from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
+from respkv.admin.transfer.target.connection import Target
 from respkv.errors import KnownError
 from respkv.printable import printable
 
@@ -59,16 +59,6 @@ def changes_indexes(command: Sequence[bytes]) -> bool:
 
 def replay_index_change(target: Target[T | None], command: Sequence[bytes], warn: Callable[[str], None]) -> None:
     """Executes a replicated search command. Its failure loses no data, so the import continues with a warning."""
-
-    def on_reply(reply: object) -> bool:
-        if isinstance(reply, hiredis.ReplyError) and KnownError.of(reply) not in WITHOUT_EFFECT:
-            warn(f"skipping `{printable(b' '.join(command[:2])[:100])}`, which the target rejects: {printable(reply)}")
-        return True
-
-    while True:
-        try:
-            target.add(0, command, None, on_reply=on_reply)
-            target.flush()
-            return
-        except OutcomeUnknown:
-            target.reconnect()
+    reply = target.repeating(lambda: target.call(0, command, None))
+    if isinstance(reply, hiredis.ReplyError) and KnownError.of(reply) not in WITHOUT_EFFECT:
+        warn(f"skipping `{printable(b' '.join(command[:2])[:100])}`, which the target rejects: {printable(reply)}")

@@ -27,7 +27,7 @@ from respkv.keyspace.values import KEY_BYTES_MAX
 OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key, library, index or alias that the target already has."""
 
-_REMOVALS: Final[dict[KnownError | None, str]] = {
+_REMOVALS: Final = {
     KnownError.INDEX_EXISTS: "FT.DROPINDEX",
     KnownError.NAME_TAKEN_BY_INDEX: "FT.DROPINDEX",
     KnownError.ALIAS_EXISTS: "FT.ALIASDEL",
@@ -92,24 +92,22 @@ class Restorer:
         command, replaces = item.command, self._on_existing == "replace"
         if replaces and command[0] != CREATE:
             command = b"FT.ALIASUPDATE", *command[1:]
-        conflicts = []
 
-        def on_reply(reply: Any) -> bool:
+        def accepts(reply: Any) -> bool:
             if not isinstance(reply, hiredis.ReplyError):
                 return True
-            conflicts.append(error := KnownError.of(reply))
+            error = KnownError.of(reply)
             if self._on_existing == "fail":
                 exists = error in (KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS)
                 return exists and item.position.at <= self._repeated_until
             # An alias has no index if an existing alias was kept in place of that index.
             return error in _REMOVALS or (not replaces and error is KnownError.NOT_AN_INDEX_NAME)
 
-        self._target.add(0, command, item.position, on_reply=on_reply)
-        self._target.flush()
-        if conflicts and replaces:
-            self._target.add(0, (_REMOVALS[conflicts[-1]], command[1]), item.position)
+        conflict = KnownError.of(self._target.call(0, command, item.position, accepts))
+        if conflict and replaces:
+            self._target.add(0, (_REMOVALS[conflict], command[1]), item.position)
             self._target.add(0, command, item.position)
-        elif conflicts and self._on_existing == "keep":
+        elif conflict and self._on_existing == "keep":
             self._tally.kept_declarations += 1
 
     def _restore_string(self, key: Key, value: bytes) -> None:
@@ -146,16 +144,12 @@ class Restorer:
         An error reply raises ClientError, unless it is for a missing key, or for EXISTS, which only saves work and
         which a user who may only write cannot run.
         """
-        replies = []
 
-        def on_reply(reply: Any) -> bool:
-            replies.append(reply)
+        def accepts(reply: Any) -> bool:
             is_error = isinstance(reply, hiredis.ReplyError)
             return not is_error or command[0] == "EXISTS" or KnownError.of(reply) is KnownError.NO_SUCH_KEY
 
-        self._target.add(key.position.database, command, key.position, on_reply=on_reply)
-        self._target.flush()
-        return replies[0]
+        return self._target.call(key.position.database, command, key.position, accepts)
 
     def _submit(self, key: Key, command: Any) -> None:
         """Submits the one command that writes `key`."""

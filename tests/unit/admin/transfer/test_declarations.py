@@ -66,7 +66,7 @@ def test_a_file_can_hold_no_other_command(value: bytes) -> None:
 
 @pytest.mark.parametrize(("error", "count"), [("ERR Index already exists", 0), ("ERR GEO is not supported", 1)])
 def test_a_followed_search_command_that_fails_does_not_stop_the_import(error: str, count: int) -> None:
-    accepted, warnings = [], []
-    target = Mock(add=lambda *_, on_reply: accepted.append(on_reply(hiredis.ReplyError(error))))
+    warnings = []
+    target = Mock(repeating=lambda action: action(), call=lambda _database, _command, _tag: hiredis.ReplyError(error))
     replay_index_change(target, for_client(b"FT._CREATEIFNX a SCHEMA x GEO".split()), warnings.append)
-    assert (accepted, len(warnings)) == ([True], count)
+    assert len(warnings) == count
