@@ -16,7 +16,11 @@ from respkv.cli.transfer import _reporting_progress, reporting_incomplete
 @pytest.mark.parametrize("error", [CannotContinue("writes are missing"), BadReplication("no snapshot", b"+OK")])
 def test_it_keeps_its_text_and_has_one_remedy(error: ClientError, capsys: pytest.CaptureFixture[str]) -> None:
     text, tally, following = str(error), Tally(), Mock(stale_count=1, write_count=0)
-    with pytest.raises(ClientError) as raised, reporting_incomplete(tally, "retry"), _reporting_progress(following, tally):
+    with (
+        pytest.raises(ClientError) as raised,
+        reporting_incomplete(tally, "retry"),
+        _reporting_progress(following, tally),
+    ):
         raise error
     assert str(raised.value) == f"1 key could not be copied again and may be wrong or missing: {text}"
     assert ("; retry" in capsys.readouterr().err) != ("start again" in text)

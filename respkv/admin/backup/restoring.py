@@ -140,7 +140,7 @@ class Restore:
             self._warn(f"{bad}; the same point is restored without it")
             self._point = Point(remaining, time_us)
         elif self._last_resorts:
-            self._warn(f"{bad}; no base copy is intact, so the restore fails if it needs a corrupt record")
+            self._warn(f"{bad}; no base copy passes verification, so the restore fails if it needs a corrupt record")
             self._point, self._is_thorough = self._last_resorts.pop(0), False
         else:
             raise NotRestorable(f"{format_time(time_us)} cannot be restored, because {bad}", self._catalog.periods())

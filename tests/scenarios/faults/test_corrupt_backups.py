@@ -238,7 +238,7 @@ def test_the_only_base_copy_serves_the_keys_that_are_intact(engine):
         with pytest.raises(ArchiveError, match="corrupt"):
             restore(archiver)
         keys, (warning,) = restore(archiver, b"key:1")
-        assert (keys, "no base copy is intact" in warning) == (["key:1"], True)
+        assert (keys, "no base copy passes verification" in warning) == (["key:1"], True)
 
 
 @on_both_engines
