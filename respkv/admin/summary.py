@@ -154,8 +154,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """The whole cluster.
 
     Attributes:
-        healthy: every node in `nodes` is up, not degraded and connected to the cluster, every shard has a leader, and
-            no replicas are known to differ.
+        healthy: every node in `nodes` is up, not degraded and connected to the cluster, every shard has a leader, no
+            key is lost, and no replica is known to differ or to be corrupt.
         cluster: None if no respkv node responded.
         backup: None if no node that responded has a report from an archiver.
         down_since: the members that neither responded nor are connected to one that did, each with the earliest Unix

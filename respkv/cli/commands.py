@@ -102,8 +102,9 @@ For example:
     respkv status --url localhost:7001 --json
 
 The exit status is 0 if every node is ready, connected and not degraded, every
-shard has a leader and no replicas are known to differ, otherwise 1. A node that
-is cut off from a majority is not ready. Other warnings do not change it.
+shard has a leader, no key is lost, and no replica is known to differ or to be
+corrupt. Otherwise it is 1. A node that is cut off from a majority is not ready.
+Other warnings do not change the exit status.
 docs/reference/status.md describes the JSON document.
 """
 
@@ -186,6 +187,9 @@ Run it once, on the directory of any running node, as that node's user or root:
 
 The users in that node's requirepass, user and aclfile options take effect on
 all nodes. Other users and all data are kept. docs/security.md has the details.
+
+Repeating the command is safe. The exit status is 0 once the connected nodes
+enforce the users, 1 if that was not confirmed, and 2 if no node runs in DIR.
 """
 
 KEYSLOT = """Prints the hash slot of a key. With --url, also prints the shard that owns
