@@ -137,9 +137,14 @@ def _record_line(user: User) -> bytes:
 
 
 def _read_line(
-    users: dict[bytes, User], problems: list[str], words: list[bytes], location: str, number: int, every_channel: bool,
+    users: dict[bytes, User],
+    problems: list[str],
+    words: list[bytes],
+    location: str,
+    number: int,
+    every_channel: bool,
     lenient: bool,
-) -> None:  # fmt: skip
+) -> None:
     """Parses the `words` of line `number` of an ACL file, and adds its user to `users` and its errors to `problems`."""
     ambiguous = next((word for word in words if _hides_rules(word)), None)
     if ambiguous is not None:

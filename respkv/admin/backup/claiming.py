@@ -162,8 +162,7 @@ class Claim:
         oldest = [each for each in self._listing.bases if each.is_finished and each.timeline in numbers][:2]
         for folder in oldest[-1:]:
             with suppress(BadObject):
-                age_us = (
-                    min(timeline.header.until_us, SYSTEM_CLOCK.unix_us()) - folder.read_index(self._archive).from_us
-                )
+                now_us = min(timeline.header.until_us, SYSTEM_CLOCK.unix_us())
+                age_us = now_us - folder.read_index(self._archive).from_us
                 return Retention(max(0, age_us - _UPKEEP_DELAY_US))
         return None
