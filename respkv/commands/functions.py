@@ -66,7 +66,7 @@ def fcall_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _call(db, args, ctx, reads=True)
 
 
-@command(
+command(
     "FUNCTION",
     arity=-2,
     group="scripting",
@@ -74,10 +74,7 @@ def fcall_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="7.0.0",
     summary="Manage function libraries",
     complexity="Varies by subcommand",
-)
-def function(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    reply: Reply = run_subcommand(db, args, ctx)
-    return reply
+)(run_subcommand)
 
 
 @_function_write(

@@ -88,7 +88,7 @@ def evalsha_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _run(db, args, ctx, ctx.scripts.find, reads=True)
 
 
-@command(
+command(
     "SCRIPT",
     arity=-2,
     group="scripting",
@@ -96,10 +96,7 @@ def evalsha_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="2.6.0",
     summary="Manage cached and running scripts",
     complexity="Varies by subcommand",
-)
-def script(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    reply: Reply = run_subcommand(db, args, ctx)
-    return reply
+)(run_subcommand)
 
 
 @_script(

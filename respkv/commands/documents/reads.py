@@ -231,7 +231,7 @@ def json_resp(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return replies[0] if path.is_legacy else replies
 
 
-@command(
+command(
     "JSON.DEBUG",
     arity=-2,
     flags="module",
@@ -240,10 +240,7 @@ def json_resp(db: Db, args: list[bytes], ctx: Context) -> Reply:
     since="1.0.0",
     complexity="Varies by subcommand",
     summary="Inspect how JSON values are stored",
-)
-def json_debug(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    reply: Reply = run_subcommand(db, args, ctx)
-    return reply
+)(run_subcommand)
 
 
 @json_read(

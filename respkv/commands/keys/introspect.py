@@ -54,7 +54,7 @@ def string_encoding(db: Db, key: bytes, value: bytes) -> str:
     return "int"
 
 
-@command(
+command(
     "OBJECT",
     arity=-2,
     group="generic",
@@ -62,10 +62,7 @@ def string_encoding(db: Db, key: bytes, value: bytes) -> str:
     since="2.2.3",
     complexity="Varies by subcommand",
     summary="Inspect how a value is stored",
-)
-def object_(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    reply: Reply = run_subcommand(db, args, ctx)
-    return reply
+)(run_subcommand)
 
 
 _object_read = partial(
@@ -115,17 +112,14 @@ def object_refcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _SHARED_COUNT if 0 <= int(db.string(args[2]) or 0) < _SHARED_INTEGERS else 1
 
 
-@command(
+command(
     "MEMORY",
     arity=-2,
     group="server",
     since="4.0.0",
     complexity="Varies by subcommand",
     summary="Inspect memory usage",
-)
-def memory(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    reply: Reply = run_subcommand(db, args, ctx)
-    return reply
+)(run_subcommand)
 
 
 @command(

@@ -304,7 +304,7 @@ def _pending_summary(stream: StreamValue, group: Group) -> Reply:
 # --- XGROUP ---
 
 
-@command(
+command(
     "XGROUP",
     arity=-2,
     group="stream",
@@ -312,10 +312,7 @@ def _pending_summary(stream: StreamValue, group: Group) -> Reply:
     since="5.0.0",
     summary="Manage consumer groups",
     complexity="Varies by subcommand",
-)
-def xgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    reply: Reply = run_subcommand(db, args, ctx)
-    return reply
+)(run_subcommand)
 
 
 def _stream_of(db: Db, key: bytes) -> StreamValue:

@@ -23,7 +23,7 @@ _DEFAULT_COUNT = 10
 _xinfo_read = partial(command, flags="readonly", keys=(2, 2, 1), access="RO access", group="stream", since="5.0.0")
 
 
-@command(
+command(
     "XINFO",
     arity=-2,
     group="stream",
@@ -31,10 +31,7 @@ _xinfo_read = partial(command, flags="readonly", keys=(2, 2, 1), access="RO acce
     since="5.0.0",
     summary="Inspect streams and consumer groups",
     complexity="Varies by subcommand",
-)
-def xinfo(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    reply: Reply = run_subcommand(db, args, ctx)
-    return reply
+)(run_subcommand)
 
 
 def _stream_of(db: Db, key: bytes) -> StreamValue:
