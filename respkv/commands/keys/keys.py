@@ -48,15 +48,6 @@ def evict_keys(db: Db, keys: list[bytes]) -> int:
 # --- existence ---
 
 
-def _delete(db: Db, keys: list[bytes]) -> int:
-    removed = 0
-    for key in keys:
-        if db.delete(key):
-            db.notify(GENERIC, b"del", key)
-            removed += 1
-    return removed
-
-
 _keys_delete = partial(
     command,
     keys=(1, -1, 1),
@@ -69,15 +60,16 @@ _keys_delete = partial(
 
 
 @_keys_delete("DEL", arity=-2, flags="write", since="1.0.0", summary="Delete keys", complexity="O(N) for N keys")
-def del_(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _delete(db, args[1:])
-
-
 @_keys_delete(
     "UNLINK", arity=-2, flags="write fast", since="4.0.0", summary="Delete keys, as DEL does", complexity="O(1) per key"
 )
-def unlink(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _delete(db, args[1:])
+def del_(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    removed = 0
+    for key in args[1:]:
+        if db.delete(key):
+            db.notify(GENERIC, b"del", key)
+            removed += 1
+    return removed
 
 
 _keys_count = partial(

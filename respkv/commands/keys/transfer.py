@@ -294,6 +294,21 @@ _RESTORE_HISTORY = (
     syntax=_RESTORE_SYNTAX,
     history=_RESTORE_HISTORY,
 )
+@command(
+    "RESTORE-ASKING",
+    arity=-4,
+    flags="write denyoom asking",
+    keys=(1, 1, 1),
+    access="OW update",
+    group="server",
+    since="3.0.0",
+    categories="keyspace dangerous",
+    summary="Run RESTORE on behalf of a slot migration tool",
+    complexity=_RESTORE_COMPLEXITY,
+    syntax=_RESTORE_SYNTAX,
+    history=_RESTORE_HISTORY,
+    doc_flags="syscmd",
+)
 def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key, payload = args[1], args[3]
     options = _restore_options(args)
@@ -318,22 +333,3 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if options.frequency >= 0:
         db.set_frequency(key, options.frequency)
     return OK
-
-
-@command(
-    "RESTORE-ASKING",
-    arity=-4,
-    flags="write denyoom asking",
-    keys=(1, 1, 1),
-    access="OW update",
-    group="server",
-    since="3.0.0",
-    categories="keyspace dangerous",
-    summary="Run RESTORE on behalf of a slot migration tool",
-    complexity=_RESTORE_COMPLEXITY,
-    syntax=_RESTORE_SYNTAX,
-    history=_RESTORE_HISTORY,
-    doc_flags="syscmd",
-)
-def restore_asking(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return restore(db, args, ctx)

@@ -28,6 +28,7 @@ _range_read = partial(
 
 
 @_range_read("GETRANGE", arity=4, since="2.4.0", summary="Read part of a string")
+@_range_read("SUBSTR", arity=4, since="1.0.0", summary="Read part of a string", deprecated="2.0.0 `GETRANGE`")
 def getrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, end = integer(args[2]), integer(args[3])
     if start < 0 or end < 0:
@@ -37,11 +38,6 @@ def getrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
         start = max(start + length if start < 0 else start, 0)
         end = max(end + length if end < 0 else end, 0)
     return db.string_part(args[1], start, end + 1)
-
-
-@_range_read("SUBSTR", arity=4, since="1.0.0", summary="Read part of a string", deprecated="2.0.0 `GETRANGE`")
-def substr(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return getrange(db, args, ctx)
 
 
 @command(
