@@ -55,6 +55,14 @@ def at_least(minimum: int, text: bytes, error_text: str) -> int:
     return value
 
 
+def parse_timeout_ms(text: bytes) -> int:
+    """Parses a timeout in milliseconds, as WAIT and XREAD take it. Raises RespError (not an integer; negative)."""
+    timeout_ms = integer_or_error(text, "timeout is not an integer or out of range")
+    if timeout_ms < 0:
+        raise errors.generic("timeout is negative")
+    return timeout_ms
+
+
 def strtod(text: bytes) -> float | None:
     """Parses all of `text` as strtod(3) does. Returns None if it is not a number.
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from respkv import errors
-from respkv.commands.core.args import integer, integer_or_error
+from respkv.commands.core.args import integer, integer_or_error, parse_timeout_ms
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.streams.stream_deletes import REFERENCES, REFERENCES_SYNTAX
@@ -340,7 +340,7 @@ def reading_of(args: Sequence[bytes]) -> Reading:
         word, left = args[at].upper(), len(args) - at - 1
         if word == b"BLOCK" and left:
             at += 1
-            block_ms = _timeout_ms(args[at])
+            block_ms = parse_timeout_ms(args[at])
         elif word == b"COUNT" and left:
             at += 1
             count = max(0, integer(args[at]))
@@ -372,13 +372,6 @@ def reading_of(args: Sequence[bytes]) -> Reading:
             raise errors.syntax()
         at += 1
     raise errors.syntax()
-
-
-def _timeout_ms(text: bytes) -> int:
-    found = integer_or_error(text, "timeout is not an integer or out of range")
-    if found < 0:
-        raise errors.generic("timeout is negative")
-    return found
 
 
 def read_reply(found: Iterable[tuple[bytes, list[Reply]]]) -> Reply:

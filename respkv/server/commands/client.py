@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from respkv import errors
-from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
+from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error, parse_timeout_ms
 from respkv.commands.core.table import command
 from respkv.reply import OK, Reply, Verbatim
 from respkv.server.auth.access import Access
@@ -211,10 +211,7 @@ def client_pause(call: Call, messaging: Messaging, pause: Pause) -> Reply | Late
     mode = args[3].upper() if len(args) == 4 else b"ALL"
     if mode not in (b"WRITE", b"ALL"):
         raise errors.generic("CLIENT PAUSE mode must be WRITE or ALL")
-    milliseconds = integer_or_error(args[2], "timeout is not an integer or out of range")
-    if milliseconds < 0:
-        raise errors.generic("timeout is negative")
-    milliseconds = min(milliseconds, INT_MAX >> 2)
+    milliseconds = min(parse_timeout_ms(args[2]), INT_MAX >> 2)
     pause.begin(milliseconds / 1000, everything=mode == b"ALL")
     return _pause_peers(call, messaging, pause, milliseconds or 1, everything=mode == b"ALL")
 

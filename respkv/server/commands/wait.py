@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from respkv import errors
-from respkv.commands.core.args import at_least, integer, integer_between, integer_or_error
+from respkv.commands.core.args import at_least, integer, integer_between, parse_timeout_ms
 from respkv.commands.core.table import command
 from respkv.config.live import Live
 from respkv.reply import Reply
@@ -85,9 +85,7 @@ def _start(
 
     `reply` builds the command's reply from the number of followers that have the writes.
     """
-    timeout_ms = integer_or_error(timeout, "timeout is not an integer or out of range")
-    if timeout_ms < 0:
-        raise errors.generic("timeout is negative")
+    timeout_ms = parse_timeout_ms(timeout)
     now = clients.clock.now()
     deadline = now + timeout_ms / 1000 if timeout_ms else _FOREVER
     handles = _written_shards(call, router, view)
