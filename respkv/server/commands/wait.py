@@ -10,7 +10,6 @@ as `appendfsync` requires.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,7 +17,6 @@ from respkv import errors
 from respkv.commands.core.args import at_least, integer, integer_between, parse_timeout_ms
 from respkv.commands.core.table import command
 from respkv.config.live import Live
-from respkv.reply import Reply
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
@@ -49,10 +47,6 @@ _durability = partial(
     summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )
-def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks) -> Later:
-    return _start(call, router, view, clients, acks, integer(call.args[1]), call.args[2], lambda count: count)
-
-
 @_durability(
     "WAITAOF",
     arity=4,
@@ -60,32 +54,10 @@ def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegist
     summary="Wait until leaders and replicas have this connection's writes on disk",
     syntax="numlocal:integer numreplicas:integer timeout:integer",
 )
-def waitaof(call: Call, live: Live, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks) -> Later:
-    """Waits as WAIT does. It requires `appendfsync always`, so that a replica acknowledges only what is on disk."""
-    integer_between(call.args[1], 0, 1)
-    required = at_least(0, call.args[2], "value is out of range, must be positive")
-    if live.config.appendfsync != "always":
-        raise errors.generic(
-            "WAITAOF cannot be used unless appendfsync is 'always': otherwise replicas do not report what is on disk"
-        )
-    return _start(call, router, view, clients, acks, required, call.args[3], lambda count: [1, count])
-
-
-def _start(
-    call: Call,
-    router: SlotRouter,
-    view: ViewRouter,
-    clients: ClientRegistry,
-    acks: Acks,
-    required: int,
-    timeout: bytes,
-    reply: Callable[[int], Reply],
-) -> Later:
-    """Starts to wait for `required` followers. Raises RespError for an invalid timeout.
-
-    `reply` builds the command's reply from the number of followers that have the writes.
-    """
-    timeout_ms = parse_timeout_ms(timeout)
+def wait(call: Call, live: Live, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks) -> Later:
+    is_aof = call.spec.name == "waitaof"
+    required = _parse_waitaof(call, live) if is_aof else integer(call.args[1])
+    timeout_ms = parse_timeout_ms(call.args[-1])
     now = clients.clock.now()
     deadline = now + timeout_ms / 1000 if timeout_ms else _FOREVER
     handles = _written_shards(call, router, view)
@@ -94,10 +66,24 @@ def _start(
 
     async def wait_and_reply() -> None:
         count = await waiting.followers(required)
-        answer(errors.unblocked() if count is None else reply(count))
+        if count is None:
+            answer(errors.unblocked())
+        else:
+            answer([1, count] if is_aof else count)
 
     acks.start(wait_and_reply())
     return LATER
+
+
+def _parse_waitaof(call: Call, live: Live) -> int:
+    """Returns WAITAOF's `numreplicas`. It requires `appendfsync always`, so that what is acknowledged is on disk."""
+    integer_between(call.args[1], 0, 1)
+    required = at_least(0, call.args[2], "value is out of range, must be positive")
+    if live.config.appendfsync != "always":
+        raise errors.generic(
+            "WAITAOF cannot be used unless appendfsync is 'always': otherwise replicas do not report what is on disk"
+        )
+    return required
 
 
 def _written_shards(call: Call, router: SlotRouter, view: ViewRouter) -> list[ShardHandle]:
