@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from respkv.server.metrics.cross_shard import cross_shard_fields, register_cross_shard_counters
+from respkv.server.metrics.counters import CROSS_SHARD_COUNTERS, cross_shard_fields
 from respkv.server.metrics.prometheus import Metrics
 from respkv.shard.cross_shard.stats import CrossShardStats
 from tests.support.cluster import free_ports, running_cluster, wait_until
@@ -13,7 +13,7 @@ from tests.support.prometheus import scrape
 
 def test_each_counter_has_a_field_and_a_metric() -> None:
     stats, metrics = CrossShardStats(commands=10, rounds=4, aborts=3, lock_waits=2, locked_s=0.5), Metrics()
-    register_cross_shard_counters(metrics, stats)
+    CROSS_SHARD_COUNTERS.register(metrics, stats)
     expected = {"commands": 10, "rounds": 4, "aborts": 3, "lock_waits": 2, "locked_seconds": 0.5}
     served = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
     assert served == {f"respkv_cross_shard_{name}_total": value for name, value in expected.items()}

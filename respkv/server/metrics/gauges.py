@@ -6,10 +6,9 @@ from collections.abc import Callable
 
 from respkv.cluster.comparison import ComparisonReport
 from respkv.server.metrics.backup import BACKUP_GAUGES
-from respkv.server.metrics.cross_shard import register_cross_shard_counters
+from respkv.server.metrics.counters import CROSS_SHARD_COUNTERS, MIGRATION_COUNTERS
 from respkv.server.metrics.histogram import Histogram
 from respkv.server.metrics.membership import MEMBERSHIP_GAUGES
-from respkv.server.metrics.migration import register_migration_counters
 from respkv.server.metrics.prometheus import Metrics
 from respkv.server.metrics.shortages import register_shortage_gauges, rejecting_resources
 from respkv.server.metrics.sources import MetricSources
@@ -33,8 +32,8 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics.register("peers_connected", "Connected peers.", lambda: len(sources.peers.links))
     metrics.register("journal_bytes", "Size of the journal's files.", lambda: sources.journal.file_bytes)
     register_shortage_gauges(metrics, sources)
-    register_cross_shard_counters(metrics, sources.cross_shard)
-    register_migration_counters(metrics, sources.migration)
+    CROSS_SHARD_COUNTERS.register(metrics, sources.cross_shard)
+    MIGRATION_COUNTERS.register(metrics, sources.migration)
     for name, about, read in _SHARD:
         metrics.register(name, about, _by_shard(sources, read), labels=("shard",))
     metrics.register_gauges(sources.changes.status, MEMBERSHIP_GAUGES)

@@ -31,8 +31,7 @@ from typing import Any
 from respkv.cluster.comparison import ComparisonReport
 from respkv.config.example import is_example_secret
 from respkv.control.status_info import to_info
-from respkv.server.metrics.cross_shard import cross_shard_fields
-from respkv.server.metrics.migration import migration_fields
+from respkv.server.metrics.counters import MIGRATION_COUNTERS, cross_shard_fields
 from respkv.server.metrics.shortages import rejecting_resources, shortage_fields
 from respkv.server.metrics.sources import MetricSources
 from respkv.shard.replica.replica import Replica
@@ -118,7 +117,7 @@ def respkv(sources: MetricSources) -> Fields:
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
         **cross_shard_fields(sources.cross_shard, sources.stats.commands),
-        **migration_fields(sources.migration),
+        **MIGRATION_COUNTERS.info_fields(sources.migration),
         **_comparison_fields(sources.verifier.reports),
     }
 
