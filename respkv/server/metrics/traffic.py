@@ -43,7 +43,7 @@ class Traffic:
         self._baseline = _ZERO
         self._read_at = float("-inf")
         self._total = _ZERO
-        self._per_s: tuple[float, ...] = (0.0, 0.0, 0.0, 0.0)
+        self.kib_per_s = _ZERO  # the throughput between the last two refreshes by `total`
 
     def gone(self, sock: Any) -> None:
         """Adds the final byte counts of a client connection that is closing."""
@@ -54,7 +54,8 @@ class Traffic:
         now = self._now()
         if (elapsed_s := now - self._read_at) >= _REFRESH_S:
             before, self._total, self._read_at = self._total, self._read(), now
-            self._per_s = tuple((new - old) / elapsed_s for old, new in zip(before, self._total, strict=True))
+            changes = (new - old for old, new in zip(before, self._total, strict=True))
+            self.kib_per_s = Flow(*(change / elapsed_s / 1024 for change in changes))
         return Flow(*(now - then for now, then in zip(self._total, self._baseline, strict=True)))
 
     def _read(self) -> Flow:
@@ -63,11 +64,6 @@ class Traffic:
             [self._closed_bytes, *(platform.tcp_bytes(connection.socket) for connection in self._clients.values())]
         )
         return Flow(*clients, counts.received_bytes, counts.sent_bytes)
-
-    @property
-    def kib_per_s(self) -> Flow:
-        """The throughput between the last two refreshes by `total`."""
-        return Flow(*(rate / 1024 for rate in self._per_s))
 
     def reset(self) -> None:
         self._baseline = self._total = self._read()
