@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from itertools import accumulate
 from typing import Final
 
 # Bucket bounds double from 50 us to 13 s, which covers a fast fdatasync as well as a failing disk.
@@ -24,9 +25,5 @@ class Histogram:
 
     def buckets(self) -> list[tuple[str, float]]:
         """Returns the cumulative count for each upper bound, in Prometheus's format."""
-        found = []
-        total = 0
-        for bound, count in zip((*map(repr, BOUNDS_SECONDS), "+Inf"), self.counts, strict=True):
-            total += count
-            found.append((bound, float(total)))
-        return found
+        bounds = (*map(repr, BOUNDS_SECONDS), "+Inf")
+        return list(zip(bounds, map(float, accumulate(self.counts)), strict=True))

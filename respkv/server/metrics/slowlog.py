@@ -38,15 +38,9 @@ class Slowlog:
     def __len__(self) -> int:
         return len(self._entries)
 
-    @property
-    def length_max(self) -> int:
-        return self._entries.maxlen or 0
-
-    @length_max.setter
-    def length_max(self, length: int) -> None:
-        if length != self.length_max:
-            self._entries = deque(islice(reversed(self._entries), length), maxlen=length)
-            self._entries.reverse()
+    def resize(self, length_max: int) -> None:
+        """Changes the maximum length, and drops the oldest entries beyond it."""
+        self._entries = deque(self._entries, maxlen=length_max)
 
     def add(self, args: Sequence[bytes], seconds: float, address: str, name: bytes) -> None:
         entry = Entry(self._next, int(self._unix_s()), int(seconds * 1e6), trimmed(args), address.encode(), name)

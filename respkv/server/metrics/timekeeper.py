@@ -71,7 +71,7 @@ class Timekeeper:
         self._slowlog_s = slower_than_us / 1e6 if slower_than_us >= 0 else _NEVER
         self._latency_s = config.latency_monitor_threshold_ms / 1000 or _NEVER
         self.slow_s = min(self._slowlog_s, self._latency_s)
-        self.slowlog.length_max = config.slowlog_length_max
+        self.slowlog.resize(config.slowlog_length_max)
         self.latency.threshold_ms = config.latency_monitor_threshold_ms
         self.stats.tracking = config.latency_tracking
 

@@ -35,9 +35,9 @@ def test_reducing_the_length_keeps_the_newest_entries() -> None:
     log = Slowlog(5, stopped_clock())
     for number in range(5):
         log.add([b"%d" % number], 1.0, "", b"")
-    log.length_max = 2
+    log.resize(2)
     assert [entry.args for entry in log.newest(-1)] == [[b"4"], [b"3"]]
-    log.length_max = 0
+    log.resize(0)
     log.add([b"x"], 1.0, "", b"")
     assert len(log) == 0
 
