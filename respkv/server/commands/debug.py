@@ -241,7 +241,7 @@ async def _verify(replicas: list[Replica]) -> Reply:
 async def _digest(replicas: list[Replica]) -> Reply:
     total = 0
     for replica in replicas:
-        set_clock(replica.machine)
+        replica.machine.update_read_time()
         total ^= int.from_bytes((await _in_slices(digest(replica.machine.db))).value, "big")
     return Simple(b"%040x" % total)
 
@@ -260,11 +260,6 @@ async def _in_slices(slices: Generator[None, None, T]) -> T:
         await asyncio.sleep(_PAUSE_S)
 
 
-def set_clock(machine: Machine) -> None:
-    """Sets the time against which a shard's state machine checks key expiry to the present, as a read does."""
-    machine.update_read_time()
-
-
 def _locate_keys(call: Call, router: SlotRouter, keys: list[bytes]) -> list[tuple[bytes, Machine]]:
     """Returns each key as it is stored (prefixed with its database), paired with its shard's local state machine.
 
@@ -277,7 +272,7 @@ def _locate_keys(call: Call, router: SlotRouter, keys: list[bytes]) -> list[tupl
         machine = router.handle_of(key).machine
         if machine is None:
             raise RespError(f"ERR this node holds no replica of the shard of this key (slot {slot_of(key)})")
-        set_clock(machine)
+        machine.update_read_time()
         found.append((prefix_of(call.session.database) + key, machine))
     return found
 

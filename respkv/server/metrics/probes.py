@@ -46,17 +46,13 @@ def _problem(path: str, not_ready: Callable[[], str | None]) -> str | None:
     return not_ready() if path == "/readyz" else None
 
 
-def response_to(args: Sequence[bytes], readiness: Readiness) -> bytes | None:
-    """Returns the HTTP response if the command `args` is the request line of a probe, otherwise None."""
-    return _response_to(args, readiness.problem)
-
-
 def response_when_full(args: Sequence[bytes]) -> bytes | None:
     """Like `response_to`, for a connection beyond `maxclients`: the node is alive, but cannot take a client."""
-    return _response_to(args, lambda: errors.max_clients().text.removeprefix("ERR "))
+    return response_to(args, lambda: errors.max_clients().text.removeprefix("ERR "))
 
 
-def _response_to(args: Sequence[bytes], not_ready: Callable[[], str | None]) -> bytes | None:
+def response_to(args: Sequence[bytes], not_ready: Callable[[], str | None]) -> bytes | None:
+    """Returns the HTTP response if the command `args` is the request line of a probe, otherwise None."""
     if len(args) != 3 or args[0] not in _METHODS or args[2] not in _VERSIONS:
         return None
     path = args[1].partition(b"?")[0].decode(errors="replace")
