@@ -294,10 +294,6 @@ def no_proto() -> RespError:
     return RespError("NOPROTO unsupported protocol version")
 
 
-def proto_not_integer() -> RespError:
-    return RespError("ERR Protocol version is not an integer or out of range")
-
-
 def hello_syntax(option: bytes) -> RespError:
     return RespError(f"ERR Syntax error in HELLO option '{quoted(option, len(option))}'")
 

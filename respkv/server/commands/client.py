@@ -49,7 +49,7 @@ def client_getname(call: Call) -> Reply:
 
 @_client("CLIENT|SETNAME", arity=3, since="2.6.9", summary="Name this connection", syntax="connection-name")
 def client_setname(call: Call) -> Reply:
-    set_name(call, call.args[2])
+    set_name(call.session, call.args[2])
     return OK
 
 

@@ -9,11 +9,11 @@ from functools import partial
 
 from respkv import errors
 from respkv.acl.user import DEFAULT
-from respkv.commands.core.args import integer
+from respkv.commands.core.args import integer_or_error
 from respkv.commands.core.table import command
 from respkv.config.live import Live
 from respkv.peers.capabilities import Capabilities
-from respkv.reply import OK, PONG, Encoded, Reply, RespError, Simple
+from respkv.reply import OK, PONG, Encoded, Reply, Simple
 from respkv.resp.encoder import encode
 from respkv.server.auth.access import Access
 from respkv.server.commands.modules import listed_modules
@@ -70,7 +70,7 @@ def hello(call: Call, access: Access, outbox: Outbox, router: SlotRouter, capabi
             access.log_in(call.connection, args[at + 1], args[at + 2], args[0])
             at += 3
         elif option == b"SETNAME" and left:
-            set_name(call, args[at + 1])
+            set_name(session, args[at + 1])
             at += 2
         else:
             raise errors.hello_syntax(args[at])
@@ -97,10 +97,7 @@ def _greeting(session: Session, router: SlotRouter, capabilities: Capabilities) 
 
 def parse_protocol(text: bytes) -> int:
     """Parses the protocol version of HELLO. Raises RespError unless it is 2 or 3."""
-    try:
-        protocol = integer(text)
-    except RespError:
-        raise errors.proto_not_integer() from None
+    protocol = integer_or_error(text, "Protocol version is not an integer or out of range")
     if protocol not in (2, 3):
         raise errors.no_proto()
     return protocol
@@ -125,11 +122,11 @@ def auth(call: Call, access: Access) -> Reply:
     return OK
 
 
-def set_name(call: Call, name: bytes) -> None:
+def set_name(session: Session, name: bytes) -> None:
     """Sets the connection's name; an empty name clears it. Raises RespError for spaces or control characters."""
     if not is_printable(name):
         raise errors.client_name()
-    call.session.name = name
+    session.name = name
 
 
 def is_printable(text: bytes) -> bool:

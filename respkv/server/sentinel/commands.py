@@ -13,7 +13,7 @@ from respkv.acl.user import DEFAULT
 from respkv.commands.core.glob import matches
 from respkv.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, Simple
 from respkv.resp.encoder import encode
-from respkv.server.commands.connection import is_printable, parse_protocol
+from respkv.server.commands.connection import parse_protocol, set_name
 from respkv.server.sentinel.events import CHANNELS, EventSource
 from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.session.session import Session
@@ -126,7 +126,7 @@ def _hello(client: SentinelClient, args: Args) -> Reply:
             _log_in(session, options[1], options[2])
             del options[:3]
         elif options[0].upper() == b"SETNAME" and len(options) >= 2:
-            _set_name(client, options[:2])
+            set_name(session, options[1])
             del options[:2]
         else:
             raise errors.hello_syntax(options[0])
@@ -144,9 +144,7 @@ def _hello(client: SentinelClient, args: Args) -> Reply:
 
 
 def _set_name(client: SentinelClient, args: Args) -> Reply:
-    if not is_printable(args[-1]):
-        raise errors.client_name()
-    client.session.name = args[-1]
+    set_name(client.session, args[2])
     return OK
 
 
