@@ -254,11 +254,9 @@ class Node:
 
     def renew_tls(self) -> None:
         """Reads the certificates again and uses them for new connections."""
-        task = self._loop.create_task(self._renew_tls(self.live.config))
-        self._tasks.append(task)
-        task.add_done_callback(self._tasks.remove)
+        self._loop.call_soon(self._renew_tls, self.live.config)
 
-    async def _renew_tls(self, config: Config) -> None:
+    def _renew_tls(self, config: Config) -> None:
         try:
             tls.check(config)
             self.core.peers.use_tls(tls.peer_contexts(config))
