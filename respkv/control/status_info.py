@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from itertools import count, takewhile
 from typing import Final
 
+from msgspec.structs import asdict
+
 from respkv.cluster.topology import Node
 from respkv.control.status import ChangeStatus, ClusterStatus, MemberStatus, ShardStatus
 
@@ -100,12 +102,8 @@ def _ids(joined: str) -> tuple[str, ...]:
 def _member(values: dict[str, str]) -> MemberStatus:
     node = Node(values["id"], values["host"], *(int(values[name]) for name in ("port", "cluster_port", "peer_port")))
     return MemberStatus(
-        id=node.id,
+        **asdict(node),
         address=node.address,
-        host=node.host,
-        port=node.port,
-        cluster_port=node.cluster_port,
-        peer_port=node.peer_port,
         tls_port=int(values["tls_port"]),
         zone=values["zone"],
         version=int(values["version"]) or None,
