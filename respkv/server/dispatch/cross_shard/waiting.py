@@ -45,7 +45,6 @@ class CrossShardWait:
     def __init__(
         self, call: Call, wait: Wait, route: CrossShardRoute, arrival: Arrival, answer: Callable[[Reply], None]
     ) -> None:
-        self._connection, self._session = call.connection, call.session
         self._database = call.session.database
         self.args = call.args
         self._keys = list(wait.keys)
@@ -70,7 +69,7 @@ class CrossShardWait:
         if self._leading:
             handle, pop, done = self._router.handle_of(self._leading[0]), self._pop_command(), self._on_first_pop
             handle.blocked.undelivered.track_pop(
-                pop, handle.write, pop, done, self._connection, on_failure=done, on_overdue=self._fail
+                pop, handle.write, pop, done, self._call.connection, on_failure=done, on_overdue=self._fail
             )
         elif self._call.spec.is_readonly and not {b"$", b"+"}.isdisjoint(reading_of(self.args).ids):  # XREAD
             steps = [step_args(StreamStart(*stream)) for stream in self._streams()]
@@ -80,7 +79,7 @@ class CrossShardWait:
             self._attempt()
 
     def _pop_command(self) -> list[bytes]:
-        return for_shard(self._session, with_keys(self.args, self._leading))
+        return for_shard(self._call.session, with_keys(self.args, self._leading))
 
     def _streams(self) -> list[tuple[bytes, bytes]]:
         return list(zip(self._keys, reading_of(self.args).ids, strict=True))
@@ -155,7 +154,7 @@ class CrossShardWait:
     # -- waiting between attempts
 
     def _register(self) -> None:
-        wait = partial(ShardWait, self._connection, arrival=self._arrival)
+        wait = partial(ShardWait, self._call.connection, arrival=self._arrival)
         if self._leading:
             self._pop = wait(self._router.handle_of(self._leading[0]), self._pop_command(), answer=self._on_pop)
         by_shard: dict[int, list[int]] = {}
