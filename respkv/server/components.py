@@ -187,7 +187,6 @@ class ServerComponents:
             archivers=self.archivers,
             changes=self.changes,
             channels=self.channels,
-            client_limits=self.client_limits,
             clients=self.clients,
             clock=self.clock,
             config=self.config,

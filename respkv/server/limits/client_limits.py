@@ -32,15 +32,6 @@ class ClientLimits:
         self._over_since: dict[int, float] = {}
         self._total_limit_bytes = 0
 
-    @property
-    def evicted(self) -> int:
-        """The number of clients that were evicted by `maxmemory-clients` or by the limit on undelivered replies."""
-        return self._reply_memory.evicted
-
-    @evicted.setter
-    def evicted(self, count: int) -> None:
-        self._reply_memory.evicted = count
-
     def configure(self, config: Config) -> None:
         self._soft = config.client_output_buffer.normal
         self._total_limit_bytes = config.maxmemory_clients.of(config.maxmemory_bytes)
@@ -75,7 +66,7 @@ class ClientLimits:
         for size, connection in sorted(sizes, key=lambda each: each[0], reverse=True):
             log.warning("client_evicted", client=connection.session.id, address=connection.session.address, bytes=size)
             connection.abort()
-            self.evicted += 1
+            self._reply_memory.evicted += 1
             excess -= size
             if excess <= 0:
                 return

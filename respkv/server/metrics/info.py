@@ -246,7 +246,7 @@ def stats(sources: MetricSources) -> Fields:
         "expired_time_cap_reached_count": sum(handle.expiry_limit_hits for handle in sources.handles),
         "expire_cycle_cpu_milliseconds": int(counted.expire_s * 1000),
         "evicted_keys": sources.evictor.evicted,
-        "evicted_clients": sources.client_limits.evicted,
+        "evicted_clients": sources.clients.reply_memory.evicted,
         "total_eviction_exceeded_time": int(exceeded_s * 1000),
         "current_eviction_exceeded_time": int(exceeding_s * 1000),
         "keyspace_hits": hits,

@@ -19,7 +19,6 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.process import ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
-from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
 from respkv.server.metrics.readiness import Readiness
@@ -40,7 +39,6 @@ class MetricSources:
     archivers: Archivers
     changes: MembershipChanges
     channels: Channels
-    client_limits: ClientLimits
     clients: ClientRegistry
     clock: Clock
     config: Live
@@ -75,7 +73,7 @@ class MetricSources:
         self.cross_shard.reset()
         self.migration.reset()
         self.evictor.reset_stats()
-        self.client_limits.evicted = 0
+        self.clients.reply_memory.evicted = 0
         for handle in self.handles:
             handle.expired = handle.expiry_limit_hits = 0
         for replica in self.replicas:
