@@ -84,11 +84,6 @@ class Access:
 
     # -- users from the configuration
 
-    @property
-    def every_channel(self) -> bool:
-        """Whether new users may use all channels until a rule says otherwise."""
-        return self.configured.every_channel
-
     def read_file(self, path: Path) -> Users:
         """Returns the users that ACL LOAD installs. Raises UsersError if the file is unreadable or invalid."""
         return Users({DEFAULT: self._local_default, **self.configured.read_file(path)})

@@ -161,7 +161,7 @@ def acl_dryrun(call: Call, access: Access, renamed: RenamedCommands) -> Reply:
 )
 def acl_setuser(call: Call, access: Access, shared_users: SharedUsers) -> Later:
     name, rules = call.args[2], call.args[3:]
-    every_channel = access.every_channel
+    every_channel = access.configured.every_channel
 
     def edit(users: Users) -> tuple[Users, Reply]:
         return users.with_rules(name, rules, every_channel), OK

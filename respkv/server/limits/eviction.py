@@ -149,7 +149,7 @@ class Evictor(Service):
         self._usage: type[Recency | Frequency] | None = None
         self._log_factor, self._decay_minutes = 10, 1
         self._evicting: set[int] = set()  # shards with an eviction in flight
-        self._full = False
+        self.is_full = False  # above a limit and unable to evict, so writes that add data are refused
         self._announcing: set[int] = set()  # the shards that this node has announced as full
         self._announced_full: dict[int, float] = {}  # shard -> when its leader last announced that it is full
         self._next_announcement_at = 0.0
@@ -171,11 +171,6 @@ class Evictor(Service):
         # OBJECT FREQ needs access frequencies even without a limit. OBJECT IDLETIME works without usage records.
         self._usage = Frequency if algorithm == "lfu" else Recency if algorithm == "lru" and is_limited else None
         self.poll()
-
-    @property
-    def is_full(self) -> bool:
-        """Whether this node is above a limit and cannot evict, so that it refuses writes that add data."""
-        return self._full
 
     def key_bytes(self) -> int:
         return sum(keys_bytes(replica.machine.db, self._rng) for replica in self._replicas)
@@ -263,7 +258,7 @@ class Evictor(Service):
             or bool(victims(replica.machine.db, self._policy, 1, 1, self._rng))
             for replica in self._replicas
         )
-        return not self._replicas or (all(has_victims) if self._full else any(has_victims))
+        return not self._replicas or (all(has_victims) if self.is_full else any(has_victims))
 
     def _evict(self, replica: Replica) -> bool:
         """Proposes the eviction of the shard's share of the excess. Returns False if there is no victim."""
@@ -291,7 +286,7 @@ class Evictor(Service):
     # -- admission control
 
     def _set_full(self, full: bool) -> None:
-        self._full = full
+        self.is_full = full
         own = {replica.shard.id for replica in self._replicas} if full else set()
         restriction = _DATA_FULL if self._data.is_exceeded and not self._memory.is_exceeded else _FULL
         for handle in self._handles:
@@ -322,4 +317,4 @@ class Evictor(Service):
             self._announced_full[message.shard] = self._now()
         else:
             self._announced_full.pop(message.shard, None)
-        self._set_full(self._full)
+        self._set_full(self.is_full)
