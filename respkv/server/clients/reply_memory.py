@@ -54,7 +54,7 @@ class _Usage:
 
 
 class ReplyMemory:
-    """Accounts for undelivered replies. `evicted` counts the clients that it has disconnected."""
+    """Accounts for undelivered replies. `evicted` counts the clients that it or `maxmemory-clients` has closed."""
 
     def __init__(self) -> None:
         self.limit_bytes = DEFAULT_TUNABLES.reply_memory_bytes  # until `ClientLimits.configure` sets it
