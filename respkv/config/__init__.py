@@ -12,8 +12,9 @@ The file may also be a `redis.conf`: the module `redis_conf` reads its syntax an
 of a running server, which CONFIG SET can change. `machine` derives the files of a machine's processes from one file.
 """
 
+from respkv.config.errors import ConfigError
 from respkv.config.live import Live, Parameter, parameters
-from respkv.config.load import ConfigError, load
+from respkv.config.load import load
 from respkv.config.tree import Cluster, ClusterNode, Config, ConfigWarning, Option, options
 
 __all__ = [

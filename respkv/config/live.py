@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from respkv.config.errors import ConfigError
 from respkv.config.limits import OutputLimits, output_limits
-from respkv.config.load import ConfigError
 from respkv.config.redis import ALIASES, FIXED, IMMUTABLE, WITHOUT_EFFECT, as_text
 from respkv.config.redis_directives import LOG_LEVELS
 from respkv.config.tree import Config, options

@@ -19,7 +19,8 @@ from respkv.address import connect_host, is_loopback
 from respkv.config import redis_directives, secret_file
 from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import variables
-from respkv.config.redis_conf import Directive, Reader, RedisConfError, is_redis_conf
+from respkv.config.errors import ConfigError
+from respkv.config.redis_conf import Directive, Reader, is_redis_conf
 from respkv.config.toml import parse_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, ConfigWarning, Option, options
 from respkv.config.typed import did_you_mean, resolve_path, shown_name, unquote
@@ -38,15 +39,6 @@ _NODE_KEYS: Final = {
     "zone": ZONE,
 }
 _NODE_TEXT: Final = re.compile(r"([^=]+)=(\[[^]]+\]|[^:]+):([0-9]+)")
-
-
-class ConfigError(ValueError):
-    """An invalid configuration. `option` is the name as the user wrote it, and `str()` is the whole message."""
-
-    def __init__(self, option: str, reason: str) -> None:
-        super().__init__(f"{option}: {reason}")
-        self.option = option
-        self.reason = reason
 
 
 def load(
@@ -84,17 +76,14 @@ def _from_files(
     """
     values: dict[str, Any] = {}
     reader = Reader()
-    try:
-        if file is not None:
-            data = _read(file)
-            if is_redis_conf(file, data):
-                reader.read(file, data)
-            else:
-                values = _from_toml(file, data, warnings)
-        for pattern in includes:
-            reader.include_flag(pattern)
-    except RedisConfError as error:
-        raise ConfigError(error.location, str(error)) from None
+    if file is not None:
+        data = _read(file)
+        if is_redis_conf(file, data):
+            reader.read(file, data)
+        else:
+            values = _from_toml(file, data, warnings)
+    for pattern in includes:
+        reader.include_flag(pattern)
     if not reader.files:
         return values
     return combine(values, _from_redis_conf(reader.files[0], reader.directives, values, overrides, warnings))

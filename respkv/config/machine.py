@@ -14,7 +14,8 @@ from typing import Any, Final
 
 from respkv.address import HostPort
 from respkv.config.environment import CONFIG_VARIABLE
-from respkv.config.load import ConfigError, load
+from respkv.config.errors import ConfigError
+from respkv.config.load import load
 from respkv.config.toml import parse_toml
 from respkv.config.tree import Config, options
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from respkv.config.errors import ConfigError
 from respkv.config.textfile import to_utf8
 from respkv.quoting import UnbalancedQuotesError, split_words
 
@@ -22,14 +23,6 @@ class Directive(NamedTuple):
     name: str  # in lower case
     args: list[str]
     location: str  # FILE:LINE
-
-
-class RedisConfError(ValueError):
-    """A line that cannot be read. `location` is FILE:LINE."""
-
-    def __init__(self, location: str, reason: str) -> None:
-        super().__init__(reason)
-        self.location = location
 
 
 def is_redis_conf(file: Path, data: bytes) -> bool:
@@ -54,7 +47,7 @@ class Reader:
     """Collects the directives of a file and its includes.
 
     Redis changes its working directory at each `dir`, so a later `include` or `dir` is relative to it. The methods
-    raise RedisConfError if a line cannot be parsed.
+    raise ConfigError if a line cannot be parsed.
     """
 
     def __init__(self) -> None:
@@ -70,10 +63,10 @@ class Reader:
             try:
                 name, *args = map(os.fsdecode, split_words(line))
             except UnbalancedQuotesError:
-                raise RedisConfError(location, "unbalanced quotes") from None
+                raise ConfigError(location, "unbalanced quotes") from None
             name = name.lower()
             if name in ("include", "dir") and (len(args) != 1 or not args[0] or "\0" in args[0]):
-                raise RedisConfError(location, f"{name}: takes one path")
+                raise ConfigError(location, f"{name}: takes one path")
             if name == "include":
                 self._include(args[0], self._directory, f"{location}: include", (*parents, file.resolve()))
                 continue
@@ -85,7 +78,7 @@ class Reader:
     def include_flag(self, pattern: str) -> None:
         """Adds the files of `--include`. Like other paths in flags, `pattern` is relative to the working directory."""
         if not pattern or "\0" in pattern:
-            raise RedisConfError("--include", "takes one path")
+            raise ConfigError("--include", "takes one path")
         self._include(pattern, Path(), "--include", ())
 
     def _include(self, pattern: str, folder: Path, location: str, parents: tuple[Path, ...]) -> None:
@@ -96,9 +89,9 @@ class Reader:
             try:
                 data = file.read_bytes()
             except OSError as error:
-                raise RedisConfError(location, f"{file}: {error.strerror}") from None
+                raise ConfigError(location, f"{file}: {error.strerror}") from None
             if file.resolve() in parents:
-                raise RedisConfError(location, f"{file} includes itself")
+                raise ConfigError(location, f"{file} includes itself")
             self.read(file, data, parents)
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from respkv.config.load import ConfigError
+from respkv.config.errors import ConfigError
 from respkv.config.redis_directives import MULTI_WORD, joined, redis_only
 from respkv.config.typed import shown_name
 from respkv.quoting import UnbalancedQuotesError, split_words

@@ -8,7 +8,7 @@ from typing import Any
 import tomlkit
 
 from respkv.config import machine
-from respkv.config.load import ConfigError
+from respkv.config.errors import ConfigError
 from respkv.config.redis import as_text
 from respkv.config.redis_conf import is_redis_conf, quoted
 from respkv.config.redis_directives import LOG_LEVELS, MULTI_WORD, canonical

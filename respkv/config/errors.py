@@ -1,0 +1,12 @@
+"""The error for an invalid configuration or command-line argument."""
+
+from __future__ import annotations
+
+
+class ConfigError(ValueError):
+    """An invalid configuration. `option` is the name as the user wrote it, and `str()` is the whole message."""
+
+    def __init__(self, option: str, reason: str) -> None:
+        super().__init__(f"{option}: {reason}")
+        self.option = option
+        self.reason = reason
