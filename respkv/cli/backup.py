@@ -19,7 +19,7 @@ from respkv.admin.overview import gather, own_address
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, say
 from respkv.cli.status import address_of
-from respkv.config import ConfigError
+from respkv.config import ConfigError, parsing
 from respkv.printable import counted
 
 _FORGET_TIMEOUT_S: Final = 30.0
@@ -27,10 +27,8 @@ _FORGET_TIMEOUT_S: Final = 30.0
 
 def destination_of(text: str, *, creates: bool = False) -> Destination:
     """Opens DEST. Raises ConfigError and `DestinationError`."""
-    try:
+    with parsing("DEST"):
         return open_destination(text, creates=creates)
-    except ValueError as error:
-        raise ConfigError("DEST", str(error)) from None
 
 
 def schedule_of(retention: str, base_every: str, interval: str, *, shortens_now: bool = False) -> Schedule:
@@ -44,10 +42,8 @@ def schedule_of(retention: str, base_every: str, interval: str, *, shortens_now:
 
 
 def _seconds(flag: str, text: str, least: str, most: str) -> float:
-    try:
+    with parsing(flag):
         duration_us = parse_duration_us(text)
-    except ValueError as error:
-        raise ConfigError(flag, str(error)) from None
     if not parse_duration_us(least) <= duration_us <= parse_duration_us(most):
         raise ConfigError(flag, f"must be between {least} and {most}")
     return duration_us / 1e6

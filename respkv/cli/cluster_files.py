@@ -10,7 +10,7 @@ from typing import Final
 from respkv.address import is_loopback
 from respkv.cli.output import print_error
 from respkv.cli.ownership import acting_as_owner
-from respkv.config import Config, ConfigError
+from respkv.config import Config, ConfigError, parsing
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
 from respkv.node import layout
@@ -47,10 +47,8 @@ def within(flag: str, value: int | None, default: int, low: int, high: int) -> i
 
 def checked_host(flag: str, host: str) -> str:
     """Returns `host`, or raises ConfigError if it is not a host name or address."""
-    try:
+    with parsing(flag):
         HOST(host)
-    except ValueError as error:
-        raise ConfigError(flag, str(error)) from None
     return host
 
 

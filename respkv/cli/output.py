@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from respkv.cli.credentials import with_login_hint
-from respkv.config import ConfigError
+from respkv.config import ConfigError, parsing
 from respkv.config.typed import resolve_path
 from respkv.config.values import directory
 from respkv.errors import KnownError
@@ -81,11 +81,9 @@ def refuse(reason: object) -> int:
 
 def resolve_path_argument(written: str, text: str) -> Path:
     """Unquotes the path `text` and expands `~`. `written` names the argument in a ConfigError, such as `DIR`."""
-    try:
+    with parsing(written):
         resolved, warning = resolve_path(text, Path())
         found = directory(resolved)
-    except ValueError as error:
-        raise ConfigError(written, str(error)) from None
     if warning:
         print_error(f"{written}: {warning}")
     return found

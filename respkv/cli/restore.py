@@ -33,7 +33,7 @@ from respkv.cli.backup_list import describe_periods, report_bad_objects
 from respkv.cli.output import exit_on_signals, failed, print_error, progress, say, warn
 from respkv.cli.status import human_bytes
 from respkv.cli.transfer import Import, reporting_incomplete, target_address
-from respkv.config import ConfigError
+from respkv.config import ConfigError, parsing
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import counted, printable
 from respkv.system.clock import SYSTEM_CLOCK
@@ -57,10 +57,8 @@ def time_of(at: str | None, *, before_flush: bool) -> int | None:
     """Parses --at. Raises ConfigError."""
     if at is not None and before_flush:
         raise ConfigError("--at", "cannot be combined with --before-flush")
-    try:
+    with parsing("--at"):
         return None if at is None else parse_time_us(at, SYSTEM_CLOCK.unix_us())
-    except ValueError as error:
-        raise ConfigError("--at", str(error)) from None
 
 
 def selection_of(

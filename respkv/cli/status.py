@@ -14,7 +14,7 @@ from respkv.admin.overview import NodeStatus, gather
 from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, summarize
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import cell, console, print_error
-from respkv.config import Config, ConfigError
+from respkv.config import Config, parsing
 from respkv.printable import printable
 
 if TYPE_CHECKING:
@@ -24,10 +24,8 @@ if TYPE_CHECKING:
 
 def address_of(url: str, argument: str = "--url") -> Address:
     """Parses a server's URL. Raises ConfigError, which names the command-line `argument`."""
-    try:
+    with parsing(argument):
         return Address.parse(url)
-    except ValueError as error:
-        raise ConfigError(argument, str(error)) from None
 
 
 def run(url: str, *, as_json: bool) -> int:

@@ -12,7 +12,7 @@ The file may also be a `redis.conf`: the module `redis_conf` reads its syntax an
 of a running server, which CONFIG SET can change. `machine` derives the files of a machine's processes from one file.
 """
 
-from respkv.config.errors import ConfigError
+from respkv.config.errors import ConfigError, parsing
 from respkv.config.live import Live, Parameter, parameters
 from respkv.config.load import load
 from respkv.config.tree import Cluster, ClusterNode, Config, ConfigWarning, Option, options
@@ -29,4 +29,5 @@ __all__ = [
     "load",
     "options",
     "parameters",
+    "parsing",
 ]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from respkv.config.errors import ConfigError
+from respkv.config.errors import ConfigError, parsing
 from respkv.config.limits import OutputLimits, output_limits
 from respkv.config.redis import ALIASES, FIXED, IMMUTABLE, WITHOUT_EFFECT, as_text
 from respkv.config.redis_directives import LOG_LEVELS
@@ -108,10 +108,8 @@ class Live:
                 raise ConfigError(name, "can't set immutable config")
             if not parameter.live or parameter.parse is None:
                 continue  # a fixed parameter is set to its current value
-            try:
+            with parsing(name):
                 value = parameter.parse(text)
-            except ValueError as error:
-                raise ConfigError(name, str(error)) from None
             if parameter.field is None:
                 remembered[ALIASES.get(name, name)] = as_text(value)
             else:

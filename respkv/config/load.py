@@ -19,7 +19,7 @@ from respkv.address import connect_host, is_loopback
 from respkv.config import redis_directives, secret_file
 from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import variables
-from respkv.config.errors import ConfigError
+from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_conf import Directive, Reader, is_redis_conf
 from respkv.config.toml import parse_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, ConfigWarning, Option, options
@@ -199,10 +199,8 @@ def _list_ignored(source: str, names: Iterable[str], warnings: list[ConfigWarnin
 
 
 def _from_toml(file: Path, data: bytes, warnings: list[ConfigWarning]) -> dict[str, Any]:
-    try:
+    with parsing(str(file)):
         tables = parse_toml(data)
-    except ValueError as error:
-        raise ConfigError(str(file), str(error)) from None
     cluster = tables.pop("cluster", {})
     if not isinstance(cluster, dict):
         raise ConfigError(f"{file}: cluster", "must be a table, written as [cluster]")
@@ -284,10 +282,8 @@ def _value(written: str, option: Option, value: object, warnings: list[ConfigWar
 
 
 def _parse(written: str, parse: Parser, value: object) -> Any:
-    try:
+    with parsing(written):
         return parse(value)
-    except ValueError as error:
-        raise ConfigError(written, str(error)) from None
 
 
 def _nodes_from_tables(written: str, tables: object) -> tuple[ClusterNode, ...]:
@@ -379,10 +375,8 @@ def _secrets_from_file(cluster: dict[str, Any]) -> dict[str, str]:
         return {}
     if cluster.get("secret") or cluster.get("alternate_secret"):
         raise ConfigError(secret_file.OPTION, "cannot be combined with cluster.secret or cluster.alternate-secret")
-    try:
+    with parsing(secret_file.OPTION):
         secret, alternate = secret_file.read_secrets(cluster["secret_file"])
-    except ValueError as error:
-        raise ConfigError(secret_file.OPTION, str(error)) from None
     return {"secret": secret, "alternate_secret": alternate}
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from respkv.address import HostPort
 from respkv.config.environment import CONFIG_VARIABLE
-from respkv.config.errors import ConfigError
+from respkv.config.errors import ConfigError, parsing
 from respkv.config.load import load
 from respkv.config.toml import parse_toml
 from respkv.config.tree import Config, options
@@ -66,10 +66,8 @@ class Machine:
 
     def __init__(self, file: Path, environ: Mapping[str, str]) -> None:
         self.config = config = load(file.absolute(), environ)
-        try:
+        with parsing(str(file)):
             self._settings = parse_toml(file.read_bytes())
-        except ValueError as error:
-            raise ConfigError(str(file), str(error)) from None
         for name in _UNSUPPORTED:
             if _value(config, name) is not None:
                 raise ConfigError(name, "cannot be used with several processes, which would share the path; remove it")

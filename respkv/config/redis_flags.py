@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from respkv.config.errors import ConfigError
+from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_directives import MULTI_WORD, joined, redis_only
 from respkv.config.typed import shown_name
 from respkv.quoting import UnbalancedQuotesError, split_words
@@ -35,10 +35,8 @@ def redis_flags(words: Sequence[str]) -> dict[str, str] | None:
         raise ConfigError("--config", "the configuration file is already given as the first argument")
     flags = {"config": words[0]} if has_file else {}
     for name, args in groups:
-        try:
+        with parsing(f"--{shown_name(name)}"):
             value = joined(name, args)
-        except ValueError as error:
-            raise ConfigError(f"--{shown_name(name)}", str(error)) from None
         flags[name] = flags[name] + _SEPARATORS[name] + value if name in flags and name in _SEPARATORS else value
     return flags
 
