@@ -225,11 +225,7 @@ class _ProgressLines:
 
 def run_status(client: ChangeClient, *, as_json: bool) -> int:
     """Prints the members, the replicas and any membership change, as one node sees them."""
-    try:
-        status = client.status()
-    except ClientError as error:
-        print_error(with_login_hint(str(error)))
-        return 1
+    status = client.status()
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(status)).decode())
         return 0

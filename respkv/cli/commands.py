@@ -10,11 +10,12 @@ from cyclopts import App, CycloptsError, Group, Parameter
 from cyclopts.exceptions import UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
+from respkv.admin.client import ClientError
 from respkv.admin.tls import move_to_environment
 from respkv.cli import backup_commands, change_commands, node_commands
 from respkv.cli.connection import DEFAULT_URL, NO_SOURCE_TLS, NO_TLS, TLS_HELP, SourceTlsFlags, TlsFlags, Url
-from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted
-from respkv.cli.output import refuse, resolve_path_argument
+from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, redacted, with_login_hint
+from respkv.cli.output import print_error, refuse, resolve_path_argument
 from respkv.config import Option, options
 from respkv.config.redis import as_text
 from respkv.config.tree import ENGINES
@@ -291,6 +292,9 @@ def run(words: Sequence[str]) -> int:
         return refuse(redacted(reason, words))
     except CycloptsError as error:
         return refuse(redacted(str(error), words))
+    except ClientError as error:
+        print_error(with_login_hint(str(error)))
+        return 1
     return result if isinstance(result, int) else 0
 
 

@@ -6,8 +6,6 @@ import os
 from typing import Any
 
 from respkv.admin.client import Client, ClientError, as_dict, parse_info
-from respkv.cli.credentials import with_login_hint
-from respkv.cli.output import print_error
 from respkv.cli.status import address_of
 from respkv.control.status_info import from_info
 from respkv.keyspace.hash_slot import slot_of
@@ -19,13 +17,9 @@ def run(key: str, url: str | None) -> int:
     if url is None:
         print(f"slot {slot}")
         return 0
-    try:
-        with Client(address_of(url)) as client:
-            shards = client.call("CLUSTER", "SHARDS")
-            numbers = _shard_numbers(client, len(shards))
-    except ClientError as error:
-        print_error(with_login_hint(str(error)))
-        return 1
+    with Client(address_of(url)) as client:
+        shards = client.call("CLUSTER", "SHARDS")
+        numbers = _shard_numbers(client, len(shards))
     for number, shard in zip(numbers, shards, strict=True):
         found = as_dict(shard)
         ranges = found[b"slots"]

@@ -15,12 +15,8 @@ TIMEOUT_S: Final = 30.0
 
 
 def run_get(url: str, pattern: str) -> int:
-    try:
-        with Client(address_of(url), TIMEOUT_S) as client:
-            reply = [word.decode(errors="replace") for word in client.call("CONFIG", "GET", pattern)]
-    except ClientError as error:
-        print_error(with_login_hint(str(error)))
-        return 1
+    with Client(address_of(url), TIMEOUT_S) as client:
+        reply = [word.decode(errors="replace") for word in client.call("CONFIG", "GET", pattern)]
     if not reply:
         print_error(f"no option matches {pattern}")
         return 1
