@@ -403,28 +403,28 @@ class Supervisor:
 
     def _shut_down(self) -> int:
         """Sends SIGTERM to the nodes started here, then SIGKILL after `supervisor_stop_s` or on a second signal."""
-        children = [process for process in self._processes if process.child is not None]
+        children = [(process, process.child) for process in self._processes if process.child is not None]
         for process in self._processes:
             if process.child is None and process.up:
                 say(f"{process.name} was not started here: left running")
         if children:
-            say(f"stopping {', '.join(process.name for process in children)}")
-        for process in children:
-            _child(process).send_signal(signal.SIGTERM)
+            say(f"stopping {', '.join(process.name for process, _ in children)}")
+        for _, child in children:
+            child.send_signal(signal.SIGTERM)
         deadline = self._now() + self._stop_s
         before = self._signals
         while self._now() < deadline and self._signals == before:
-            if all(_child(process).poll() is not None for process in children):
+            if all(child.poll() is not None for _, child in children):
                 break
             time.sleep(0.05)
-        killed = [process for process in children if _child(process).poll() is None]
-        for process in killed:
-            _child(process).send_signal(signal.SIGKILL)
-            _child(process).wait()
+        killed = [(process, child) for process, child in children if child.poll() is None]
+        for process, child in killed:
+            child.send_signal(signal.SIGKILL)
+            child.wait()
             say(f"{process.name} did not stop in time: killed")
-        for process in children:
+        for process, child in children:
             # A node that SIGTERM ended before it had installed its handler also counts as stopped cleanly.
-            if process not in killed and (status := _child(process).wait()) not in (0, -signal.SIGTERM):
+            if (process, child) not in killed and (status := child.wait()) not in (0, -signal.SIGTERM):
                 say(f"{process.name} exited: {_describe_exit(status)}; see {process.log}")
         if not killed:
             say("stopped")
@@ -511,12 +511,6 @@ def _output() -> Iterator[None]:
 
 def _alive(process: Process) -> bool:
     return process.up or process.runs
-
-
-def _child(process: Process) -> Child:
-    if process.child is None:
-        raise AssertionError("only for nodes started here")
-    return process.child
 
 
 def is_port_in_use(address: Address) -> bool:
