@@ -211,10 +211,8 @@ class Target(Generic[T]):
         """Sends the current batch, then reads the replies to all earlier batches."""
         before = len(self._in_flight) - len(self._unsent)
         data, self._unsent, self._unsent_bytes = b"".join(self._unsent), [], 0
-        try:
+        with _as_target_error():
             self._link.send(data)
-        except ClientError as error:
-            raise OutcomeUnknown(str(error)) from None
         self._receive(before)
 
     def flush(self) -> None:
@@ -277,10 +275,8 @@ class Target(Generic[T]):
             raise failures[0]
 
     def _handle_replies(self, count: int, failures: list[TargetError]) -> None:
-        try:
+        with _as_target_error():
             replies = self._link.replies(count)
-        except ClientError as error:
-            raise OutcomeUnknown(str(error)) from None
         for reply in replies:
             sent = self._in_flight[0]
             code = error_code(reply) if isinstance(reply, hiredis.ReplyError) else None
