@@ -95,7 +95,7 @@ def _run(
     url: Url = DEFAULT_URL,
     retention: Annotated[str, Parameter(help="How long the past stays restorable.")] = "7d",
     shorten_now: Annotated[
-        bool, Parameter(negative="", help="Apply a --retention that is shorter than before at once, not after a day.")
+        bool, Parameter(help="Apply a --retention that is shorter than before at once, not after a day.")
     ] = False,
     base_every: Annotated[str, Parameter(help="Longest time between base copies.")] = "1d",
     interval: Annotated[str, Parameter(help="Time between reads of the logs, from 10ms to 1m.")] = "1s",
@@ -109,7 +109,7 @@ def _run(
 
 
 @backup.command(name="list", help=LIST)
-def _list(destination: Dest, /, *, json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False) -> int:
+def _list(destination: Dest, /, *, json: Annotated[bool, Parameter(help="Print JSON.")] = False) -> int:
     from respkv.cli import backup_list
 
     return backup_list.run(destination, as_json=json)
@@ -138,18 +138,16 @@ def restore(
     /,
     *,
     at: Annotated[str | None, Parameter(help="The time to restore. [default: the newest]")] = None,
-    before_flush: Annotated[
-        bool, Parameter(negative="", help="Restore the state before the newest FLUSHALL or FLUSHDB.")
-    ] = False,
+    before_flush: Annotated[bool, Parameter(help="Restore the state before the newest FLUSHALL or FLUSHDB.")] = False,
     timeline: Annotated[int | None, Parameter(help="The timeline, if several could be meant.")] = None,
     to: Annotated[str | None, Parameter(help="The RDB file to write. A name that ends in .gz selects gzip.")] = None,
     url: Annotated[str | None, Parameter(help=_URL)] = None,
     database: Annotated[int | None, Parameter(help="Restore only this database.")] = None,
     match: Annotated[str | None, Parameter(help="Restore only the keys that match this glob pattern.")] = None,
-    keep_existing: Annotated[bool, Parameter(negative="", help="Add only keys that the target lacks.")] = False,
-    replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys, or an existing file.")] = False,
-    functions: Annotated[bool | None, Parameter(help=_FUNCTIONS)] = None,
-    users: Annotated[bool, Parameter(negative="", help="Include the ACL users and their password hashes.")] = False,
+    keep_existing: Annotated[bool, Parameter(help="Add only keys that the target lacks.")] = False,
+    replace: Annotated[bool, Parameter(help="Overwrite existing keys, or an existing file.")] = False,
+    functions: Annotated[bool | None, Parameter(negative="--no-functions", help=_FUNCTIONS)] = None,
+    users: Annotated[bool, Parameter(help="Include the ACL users and their password hashes.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import restore

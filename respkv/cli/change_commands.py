@@ -134,8 +134,8 @@ class Flags:
     """The flags of every command that changes the cluster."""
 
     url: Url = DEFAULT_URL
-    yes: Annotated[bool, Parameter(alias="-y", negative="", help="Do not ask for confirmation.")] = False
-    no_wait: Annotated[bool, Parameter(negative="", help="Return as soon as the change has begun.")] = False
+    yes: Annotated[bool, Parameter(alias="-y", help="Do not ask for confirmation.")] = False
+    no_wait: Annotated[bool, Parameter(help="Return as soon as the change has begun.")] = False
     tls: TlsFlags = NO_TLS
 
 
@@ -241,7 +241,7 @@ def _move(
 def _status(
     *,
     url: Url = DEFAULT_URL,
-    json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
+    json: Annotated[bool, Parameter(help="Print JSON.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli.change import run_status
@@ -252,9 +252,7 @@ def _status(
 @change.command(name="cancel", help=CANCEL)
 def _cancel(
     *,
-    rollback: Annotated[
-        bool, Parameter(negative="", help="Roll back the current step instead of completing it.")
-    ] = False,
+    rollback: Annotated[bool, Parameter(help="Roll back the current step instead of completing it.")] = False,
     flags: Flags = _DEFAULTS,
 ) -> int:
     return _run(["CANCEL", "ROLLBACK"] if rollback else ["CANCEL"], flags)
@@ -263,7 +261,7 @@ def _cancel(
 @change.command(name="upgrade", help=UPGRADE)
 def _upgrade(
     *,
-    dead: Annotated[list[str] | None, Parameter(negative="", help="A lost node to leave out; may be repeated.")] = None,
+    dead: Annotated[list[str] | None, Parameter(help="A lost node to leave out; may be repeated.")] = None,
     flags: Flags = _DEFAULTS,
 ) -> int:
     return _run(["UPGRADE", *(dead or ())], flags)

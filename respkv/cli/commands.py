@@ -273,6 +273,7 @@ _SOURCE_PASSWORD = f"The password can be given in {SOURCE_AUTH_VARIABLE}."
 app = App(
     name="respkv", version=f"respkv {__version__}", version_flags=["--version"], help=ABOUT, help_format="plaintext"
 )
+app.default_parameter = Parameter(negative="")  # no generated --no-FLAG or --empty-FLAG
 for _group in change_commands.GROUPS:
     app.command(_group)
 app.command(backup_commands.backup)
@@ -365,7 +366,7 @@ def _cluster(
     host: Annotated[str | None, Parameter(help="With --processes: this machine's address.")] = None,
     join: Annotated[str | None, Parameter(help="With --processes: members of a cluster, HOST:PORT,...")] = None,
     engine: Annotated[str | None, Parameter(help=f"Storage engine: {' or '.join(ENGINES)}. [default: bitcask]")] = None,
-    init_only: Annotated[bool, Parameter(negative="", help="Write the configuration and exit.")] = False,
+    init_only: Annotated[bool, Parameter(help="Write the configuration and exit.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import cluster
@@ -385,7 +386,7 @@ def _cluster(
 def _status(
     *,
     url: Url = DEFAULT_URL,
-    json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
+    json: Annotated[bool, Parameter(help="Print JSON.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import status
@@ -397,7 +398,7 @@ def _status(
 def _verify(
     *,
     url: Url = DEFAULT_URL,
-    json: Annotated[bool, Parameter(negative="", help="Print JSON.")] = False,
+    json: Annotated[bool, Parameter(help="Print JSON.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import verify
@@ -410,7 +411,7 @@ def _top(
     *,
     url: Url = DEFAULT_URL,
     every: Annotated[float, Parameter(help="Refresh interval in seconds.")] = 1.0,
-    once: Annotated[bool, Parameter(negative="", help="Print one sample and exit.")] = False,
+    once: Annotated[bool, Parameter(help="Print one sample and exit.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import top
@@ -443,16 +444,16 @@ def _recover(
     save_summary: Annotated[str | None, Parameter(help="Only write a summary of DIR to this file.")] = None,
     summaries: Annotated[
         list[str] | None,
-        Parameter(negative="", consume_multiple=True, help="The summaries of all survivors, including DIR."),
+        Parameter(consume_multiple=True, help="The summaries of all survivors, including DIR."),
     ] = None,
     recreate_lost_shards: Annotated[
-        bool, Parameter(negative="", help="Recreate shards without a surviving replica as empty.")
+        bool, Parameter(help="Recreate shards without a surviving replica as empty.")
     ] = False,
     rebuild_corrupt_shards: Annotated[
-        bool, Parameter(negative="", help="Read all data, and rebuild corrupt shards without their unreadable keys.")
+        bool, Parameter(help="Read all data, and rebuild corrupt shards without their unreadable keys.")
     ] = False,
-    yes: Annotated[bool, Parameter(negative="", help="Do not ask for confirmation.")] = False,
-    force: Annotated[bool, Parameter(negative="", help="Recover even if a majority still answers.")] = False,
+    yes: Annotated[bool, Parameter(help="Do not ask for confirmation.")] = False,
+    force: Annotated[bool, Parameter(help="Recover even if a majority still answers.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import recover
@@ -512,11 +513,11 @@ def _import(
     /,
     *,
     url: Url = DEFAULT_URL,
-    replace: Annotated[bool, Parameter(negative="", help="Overwrite existing keys.")] = False,
-    keep_existing: Annotated[bool, Parameter(negative="", help="Add only keys that do not exist.")] = False,
-    once: Annotated[bool, Parameter(negative="", help="Copy a snapshot without following new writes.")] = False,
-    skip_unsupported: Annotated[bool, Parameter(negative="", help=_SKIP)] = False,
-    users: Annotated[bool, Parameter(negative="", help="Also restore the ACL users of a backup.")] = False,
+    replace: Annotated[bool, Parameter(help="Overwrite existing keys.")] = False,
+    keep_existing: Annotated[bool, Parameter(help="Add only keys that do not exist.")] = False,
+    once: Annotated[bool, Parameter(help="Copy a snapshot without following new writes.")] = False,
+    skip_unsupported: Annotated[bool, Parameter(help=_SKIP)] = False,
+    users: Annotated[bool, Parameter(help="Also restore the ACL users of a backup.")] = False,
     tls: TlsFlags = NO_TLS,
     source_tls: SourceTlsFlags = NO_SOURCE_TLS,
 ) -> int:
@@ -537,8 +538,8 @@ def _export(
     /,
     *,
     url: Url = DEFAULT_URL,
-    users: Annotated[bool, Parameter(negative="", help="Include the ACL users and their password hashes.")] = False,
-    replace: Annotated[bool, Parameter(negative="", help="Replace FILE if the export succeeds.")] = False,
+    users: Annotated[bool, Parameter(help="Include the ACL users and their password hashes.")] = False,
+    replace: Annotated[bool, Parameter(help="Replace FILE if the export succeeds.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import transfer

@@ -76,7 +76,7 @@ def _get(
 def _set(
     *pairs: Annotated[str, Parameter(name="NAME VALUE", help="One or more options, which are set together.")],
     url: _URL = DEFAULT_URL,
-    rewrite: Annotated[bool, Parameter(negative="", help="Also save them in the node's configuration file.")] = False,
+    rewrite: Annotated[bool, Parameter(help="Also save them in the node's configuration file.")] = False,
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import settings

@@ -90,7 +90,8 @@ def _row(argument: Argument) -> tuple[str, str]:
 
 
 def _subcommand(name: str, command: App) -> Iterator[str]:
-    arguments = [argument for argument in command.assemble_argument_collection() if argument.show]
+    declared = command.assemble_argument_collection(default_parameter=app.default_parameter)
+    arguments = [argument for argument in declared if argument.show]
     names = {argument.name for argument in arguments}
     # Flags that are described elsewhere: the TLS flags on this page, and a node's options on their own page.
     shared = set(_TLS_FLAGS)
