@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Final
 
-from respkv.acl.selector import DATABASE, SYNTAX, Denial, RuleError, Selector
+from respkv.acl.selector import DATABASE, Denial, RuleError, Selector
 from respkv.commands.core.table import Spec
 
 DEFAULT: Final = b"default"
@@ -114,10 +114,9 @@ class User:
         elif first in (b">", b"#"):
             self._add_password(_hash(rule))
         elif first in (b"<", b"!"):
-            try:
-                self.passwords.remove(_hash(rule))
-            except ValueError as error:
-                raise error if isinstance(error, RuleError) else RuleError(NOTHING_TO_REMOVE) from None
+            if (hashed := _hash(rule)) not in self.passwords:
+                raise RuleError(NOTHING_TO_REMOVE)
+            self.passwords.remove(hashed)
         elif first == b"(" and rule.endswith(b")"):
             self.selectors.append(Selector.parse(rule[1:-1], every_channel))
         elif word == b"clearselectors":
@@ -252,6 +251,3 @@ def merged(rules: Iterable[bytes]) -> list[bytes]:
     if opened:
         raise UnmatchedParenthesis(opened[0])
     return found
-
-
-__all__ = ["DEFAULT", "SYNTAX", "InvalidRule", "UnmatchedParenthesis", "User", "default_user", "merged"]
