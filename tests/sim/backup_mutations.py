@@ -11,7 +11,7 @@ from respkv.admin.backup.sequencer import Sequencer
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
 from respkv.shard.protocol.cross_shard import decode_intent
 from respkv.storage.batch import Batch
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 
 def _stamp_after(replace: Replace, *, entry: bool) -> None:
@@ -42,14 +42,12 @@ def archived_before_complete_page(replace: Replace) -> None:
 
 @mutation("a decision is archived before its intents have been read")
 def decision_not_held(replace: Replace) -> None:
-    lacking = Sequencer._lacking
 
-    def _lacking(self: Sequencer, number: int, held: Any) -> list[int]:
+    @wrap(replace, Sequencer, "_lacking")
+    def _lacking(original: Any, self: Sequencer, number: int, held: Any) -> list[int]:
         for _, participant, round_id in self._new_decisions(held):
             participant.undecided.setdefault(round_id, 0)
-        return lacking(self, number, held)
-
-    replace(Sequencer, "_lacking", _lacking)
+        return original(self, number, held)
 
 
 @mutation("a decision can get an earlier archive time than its intents")
@@ -77,26 +75,22 @@ def restorable_by_one_shard(replace: Replace) -> None:
 
 @mutation("a time is restorable although a shard that was added has not passed it")
 def added_shard_not_awaited(replace: Replace) -> None:
-    follow = Sequencer._follow
 
-    def _follow(self: Sequencer, *args: Any) -> None:
+    @wrap(replace, Sequencer, "_follow")
+    def _follow(original: Any, self: Sequencer, *args: Any) -> None:
         slotless = [shard.cursor for shard in self._shards.values() if not shard.cursor.owns_slots]
-        follow(self, *args)
+        original(self, *args)
         for cursor in slotless:
             cursor.owns_slots = False
-
-    replace(Sequencer, "_follow", _follow)
 
 
 @mutation("a restore applies every remaining intent")
 def intent_always_restored(replace: Replace) -> None:
-    settle = Replay._settle
 
-    def _settle(_self: Replay, engine: Any, _decision: bytes | None) -> None:
+    @wrap(replace, Replay, "_settle")
+    def _settle(original: Any, _self: Replay, engine: Any, _decision: bytes | None) -> None:
         if (record := engine.get(INTENT_KEY, RECORDS_BUCKET)) is not None:
-            settle(engine, b"%d" % decode_intent(record.value).round)
-
-    replace(Replay, "_settle", _settle)
+            original(engine, b"%d" % decode_intent(record.value).round)
 
 
 @mutation("a restore applies no remaining intent")
@@ -106,24 +100,20 @@ def intent_never_restored(replace: Replace) -> None:
 
 @mutation("a restore includes the keys of hidden slots")
 def hidden_slots_restored(replace: Replace) -> None:
-    replayed = Replay.shards
 
-    def shards(self: Replay) -> Iterator[Any]:
-        for shard, engine in replayed(self):
+    @wrap(replace, Replay, "shards")
+    def shards(original: Any, self: Replay) -> Iterator[Any]:
+        for shard, engine in original(self):
             batch = Batch(engine)
             batch.remove(SLOT_RECORD_KEY)
             engine.append(engine.applied + 1, engine.applied_term, engine.clock_ms, batch.columns())
             yield shard, engine
 
-    replace(Replay, "shards", shards)
-
 
 @mutation("a base copy is used from the time of its snapshots on, whatever archive times their entries have")
 def base_used_too_early(replace: Replace) -> None:
-    wait = bases._first_restorable_us
 
-    def first_restorable_us(snapshots: Any, *args: Any) -> int:
-        wait(snapshots, *args)
+    @wrap(replace, bases, "_first_restorable_us")
+    def first_restorable_us(original: Any, snapshots: Any, *args: Any) -> int:
+        original(snapshots, *args)
         return 1000 * snapshots[0].now_ms
-
-    replace(bases, "_first_restorable_us", first_restorable_us)

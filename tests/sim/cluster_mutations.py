@@ -19,7 +19,7 @@ from respkv.node.replica_set import ReplicaSet
 from respkv.raft.configuration import Configuration
 from respkv.server.metrics import readiness
 from respkv.shard.state.executor import Executor
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 # --- the map ---
 
@@ -41,13 +41,11 @@ def map_written_without_compare(replace: Replace) -> None:
 
 @mutation("a map takes effect before it is synced")
 def map_published_before_sync(replace: Replace) -> None:
-    def poll(self: MapRecord, replica: Any) -> None:
+    @wrap(replace, MapRecord, "poll")
+    def poll(original: Any, self: MapRecord, replica: Any) -> None:
         self._sync_journal = lambda: None
         original(self, replica)
         self.synced_revision = self._applied.version
-
-    original = MapRecord.poll
-    replace(MapRecord, "poll", poll)
 
 
 @mutation("a node does not store the map that it adopts")
@@ -122,16 +120,14 @@ def new_replica_taken_for_lost_disk(replace: Replace) -> None:
 
 
 def _ignore_invitations(replace: Replace) -> None:
-    original = Vetting._may_replace_data
 
-    def may_replace_data(self: Vetting) -> bool:
+    @wrap(replace, Vetting, "_may_replace_data")
+    def may_replace_data(original: Any, self: Vetting) -> bool:
         groups = self._groups
         self._groups = {shard: group for shard, group in groups.items() if group.log.last_index > 1}
         result = original(self)
         self._groups = groups
         return result
-
-    replace(Vetting, "_may_replace_data", may_replace_data)
 
 
 @mutation("an invited replica that restarts empty is taken for a lost disk")
@@ -161,11 +157,9 @@ def unapplied_entries_not_recovered(replace: Replace) -> None:
 
 @mutation("a recovery keeps the lost voters")
 def lost_voters_kept(replace: Replace) -> None:
-    def keep(shard: int, replica: Any, configuration: Configuration, *args: Any) -> None:
+    @wrap(replace, rewrite, "_make_only_voter")
+    def keep(original: Any, shard: int, replica: Any, configuration: Configuration, *args: Any) -> None:
         original(shard, replica, changed(configuration, voters=dict.fromkeys(replica.voters, "")), *args)
-
-    original = rewrite._make_only_voter
-    replace(rewrite, "_make_only_voter", keep)
 
 
 @mutation("a recovery reuses a recorded term")
@@ -180,9 +174,7 @@ def recovered_in_old_term(replace: Replace) -> None:
 
 @mutation("a recovery does not fence off the old members")
 def old_members_not_fenced(replace: Replace) -> None:
-    def make_plan(survivors: Any) -> plan.RecoveryPlan:
+    @wrap(replace, plan, "make_plan")
+    def make_plan(original: Any, survivors: Any) -> plan.RecoveryPlan:
         made = original(survivors)
         return changed(made, map=changed(made.map, former_clusters=()))
-
-    original = plan.make_plan
-    replace(plan, "make_plan", make_plan)

@@ -26,14 +26,7 @@ from respkv.shard.state.local import LocalState
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.recent_writes import RecentWrites
-from tests.sim.planting import Replace, mutation
-
-
-def _wrap(replace: Replace, place: type, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replaces a method with `wrapper`, which gets the original as its first argument."""
-    original = getattr(place, name)
-    replace(place, name, lambda *args, **options: wrapper(original, *args, **options))
-
+from tests.sim.planting import Replace, mutation, wrap
 
 # --- holding a participant ---
 
@@ -45,12 +38,11 @@ def round_begins_early(replace: Replace) -> None:
 
 
 def _admit_writes_while_prepared(replace: Replace, *, commands: bool) -> None:
+    @wrap(replace, Participant, "advance")
     def advance(original: Any, self: Participant) -> bool:
         is_reserved = original(self)
         is_prepared = self._part is not None and self._part.phase is Phase.PREPARED
         return is_reserved and not (is_prepared and self._role._has_commands == commands)
-
-    _wrap(replace, Participant, "advance", advance)
 
 
 @mutation("a prepared shard executes other commands")
@@ -65,7 +57,8 @@ def plain_sets_while_prepared(replace: Replace) -> None:
 
 @mutation("a new leader proposes plain SETs before its first entry is applied")
 def sets_before_first_entry(replace: Replace) -> None:
-    _wrap(replace, Participant, "advance", lambda original, self: self._handle.group.readable and original(self))
+    advance = Participant.advance
+    replace(Participant, "advance", lambda self: self._handle.group.readable and advance(self))
     replace(LeaderRole, "_knows_slot_epoch", property(lambda _self: True))  # it holds the same SETs back
 
 
@@ -84,6 +77,7 @@ def no_entry_between_rounds(replace: Replace) -> None:
 
 
 def _ignore_locks(replace: Replace, method: str, applies: Callable[..., bool] = lambda *_: True) -> None:
+    @wrap(replace, Machine, method)
     def unlocked(original: Any, self: Machine, *args: Any, **options: Any) -> Any:
         are_held = self.locks.are_held
         self.locks.are_held = are_held and not applies(*args)
@@ -92,16 +86,13 @@ def _ignore_locks(replace: Replace, method: str, applies: Callable[..., bool] = 
         finally:
             self.locks.are_held = are_held
 
-    _wrap(replace, Machine, method, unlocked)
-
 
 def _keep_fast_path(replace: Replace, name: str) -> None:
+    @wrap(replace, LocalState, "_bypass_locked_keys")
     def bypass(original: Any, self: LocalState, *args: Any) -> None:
         unguarded = getattr(self, name)
         original(self, *args)
         setattr(self, name, unguarded)
-
-    _wrap(replace, LocalState, "_bypass_locked_keys", bypass)
 
 
 @mutation("GET's fast path reads locked keys")
@@ -162,13 +153,12 @@ def validation_ignores_expiry(replace: Replace) -> None:
 
 @mutation("a participant answers the last request as soon as it has proposed its intent")
 def prepared_before_commit(replace: Replace) -> None:
+    @wrap(replace, Participant, "_run")
     def run(original: Any, self: Participant, part: Any, now_ms: int) -> None:
         original(self, part, now_ms)
         if part.phase is Phase.PREPARING:
             part.phase = Phase.PREPARED
             self._send(part.coordinator, Executed(self._shard, part.round, part.last_replies))
-
-    _wrap(replace, Participant, "_run", run)
 
 
 @mutation("the coordinator decides without waiting for the participants to prepare")
@@ -183,31 +173,28 @@ def decision_before_prepare(replace: Replace) -> None:
 
 @mutation("a participant that has only read is not prepared")
 def read_only_not_prepared(replace: Replace) -> None:
+    @wrap(replace, Round, "_request")
     def request(original: Any, self: Round, branch: Any, is_last: bool) -> None:
         is_read_only = not branch.is_open and all(map(operations.can_read, branch.buffered))
         original(self, branch, is_last and not is_read_only)
 
-    _wrap(replace, Round, "_request", request)
-
 
 @mutation("a commit is announced when the decision is proposed")
 def commit_announced_early(replace: Replace) -> None:
+    @wrap(replace, TransactionCoordinator, "decide")
     def decide(original: Any, self: TransactionCoordinator, db: Any) -> None:
         if self._round is not None:
             self._round.announce(is_committed=True)
         original(self, db)
 
-    _wrap(replace, TransactionCoordinator, "decide", decide)
-
 
 @mutation("a broken link aborts a round whose decision has been proposed")
 def abort_after_decision(replace: Replace) -> None:
+    @wrap(replace, TransactionCoordinator, "link_down")
     def link_down(original: Any, self: TransactionCoordinator, peer: str) -> None:
         if self._decided is not None:
             self._decided.abort()
         original(self, peer)
-
-    _wrap(replace, TransactionCoordinator, "link_down", link_down)
 
 
 # --- outcomes ---
@@ -215,6 +202,7 @@ def abort_after_decision(replace: Replace) -> None:
 
 @mutation("the outcome query is a read of shard 0's applied state")
 def outcome_read_from_state(replace: Replace) -> None:
+    @wrap(replace, Participant, "_ask")
     def ask(original: Any, self: Participant, part: Any) -> None:
         def read(args: list[bytes], on_reply: Any) -> None:
             home.query(args, on_reply, client=Mock(is_write_blocked=False))
@@ -224,12 +212,12 @@ def outcome_read_from_state(replace: Replace) -> None:
         original(self, part)
         self._home = home
 
-    _wrap(replace, Participant, "_ask", ask)
     replace(operations.OPERATIONS, OUTCOME_OP, operations.Operation(is_read=lambda _args: True))
 
 
 @mutation("the decision of any round means commit")
 def any_decision_commits(replace: Replace) -> None:
+    @wrap(replace, Participant, "_ask")
     def ask(original: Any, self: Participant, part: Any) -> None:
         def submit(args: list[bytes], on_reply: Any) -> None:
             home.submit(args, lambda last: on_reply(b"%d" % part.round if isinstance(last, bytes) else last))
@@ -239,11 +227,10 @@ def any_decision_commits(replace: Replace) -> None:
         original(self, part)
         self._home = home
 
-    _wrap(replace, Participant, "_ask", ask)
-
 
 @mutation("the coordinator accepts a response to an earlier round")
 def responses_of_any_round(replace: Replace) -> None:
+    @wrap(replace, TransactionCoordinator, "receive")
     def receive(original: Any, self: TransactionCoordinator, peer: str, message: Any) -> None:
         if isinstance(message, Executed) and self._round is not None:
             branch = self._round.branches.get(message.shard)
@@ -252,25 +239,21 @@ def responses_of_any_round(replace: Replace) -> None:
             message = changed(message, round=self._round.id)
         original(self, peer, message)
 
-    _wrap(replace, TransactionCoordinator, "receive", receive)
-
 
 @mutation("a participant accepts the outcome of another round")
 def outcomes_of_any_round(replace: Replace) -> None:
+    @wrap(replace, Participant, "receive")
     def receive(original: Any, self: Participant, peer: str, message: Any) -> None:
         if isinstance(message, Outcome) and self._part is not None:
             message = changed(message, round=self._part.round)
         original(self, peer, message)
 
-    _wrap(replace, Participant, "receive", receive)
-
 
 @mutation("a follow-up request begins a new run")
 def follow_up_without_run(replace: Replace) -> None:
+    @wrap(replace, Participant, "_on_execute")
     def on_execute(original: Any, self: Participant, peer: str, message: Any, part: Any) -> None:
         original(self, peer, changed(message, is_first=part is None), part)
-
-    _wrap(replace, Participant, "_on_execute", on_execute)
 
 
 # --- aborted rounds ---
@@ -279,13 +262,12 @@ def follow_up_without_run(replace: Replace) -> None:
 def _keep_after_abort(replace: Replace, owner: Callable[[Machine], Any], method: str, instead: str = "") -> None:
     """Disables one method, or substitutes another of its owner, while a participant settles."""
 
+    @wrap(replace, Participant, "_settle")
     def settle(original: Any, self: Participant, part: Any) -> None:
         place = owner(self._machine)
         setattr(place, method, getattr(place, instead) if instead else lambda: None)
         original(self, part)
         delattr(place, method)
-
-    _wrap(replace, Participant, "_settle", settle)
 
 
 @mutation("an aborted round's pages stay in memory")
@@ -308,19 +290,17 @@ def abort_keeps_libraries(replace: Replace) -> None:
 
 @mutation("watched keys on other shards are not compared")
 def remote_watches_ignored(replace: Replace) -> None:
+    @wrap(replace, CrossShardTransaction, "_are_unchanged")
     def are_unchanged(original: Any, self: CrossShardTransaction, watched: list[Any]) -> bool:
         return bool(original(self, [each for each in watched if self._owner_of(each) == COORDINATOR_SHARD]))
-
-    _wrap(replace, CrossShardTransaction, "_are_unchanged", are_unchanged)
 
 
 @mutation("watched keys are compared after the commands have executed")
 def watches_compared_last(replace: Replace) -> None:
+    @wrap(replace, CrossShardTransaction, "execute")
     def execute(original: Any, self: CrossShardTransaction, transaction: Any) -> Any:
         result = original(self, changed(transaction, watched=[]))
         return result if self._are_unchanged(transaction.watched) else lambda: NULL_ARRAY
-
-    _wrap(replace, CrossShardTransaction, "execute", execute)
 
 
 @mutation("a cross-shard command overtakes its client's earlier commands")

@@ -11,7 +11,7 @@ from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.server.limits.connectivity import Connectivity
 from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.placement import Placement
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 _CUT_LINK: dict[str, Any] = {
     "nodes": 3, "shards": 3, "replicas": 3, "keeps_link_cut": True, "leader_stays": False, "steps": 0,
@@ -25,12 +25,10 @@ def placement_ignores_links(replace: Replace) -> None:
 
 @mutation("a node that cannot reach a shard reports that it is ready for shard 0")
 def cut_off_node_is_ready(replace: Replace) -> None:
-    original = Connectivity.extend_report
 
-    def extend_report(self: Connectivity, report: Report, view: ReportView) -> Report:
+    @wrap(replace, Connectivity, "extend_report")
+    def extend_report(original: Any, self: Connectivity, report: Report, view: ReportView) -> Report:
         return changed(original(self, report, view), unready=report.unready)
-
-    replace(Connectivity, "extend_report", extend_report)
 
 
 @mutation("a transfer that bounces is repeated at the same interval")

@@ -13,7 +13,7 @@ from respkv.server.limits import degradation
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.replica.space import SpaceGuard
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 _FULL_DISK: dict[str, Any] = {
     "nodes": 3, "shards": 1, "replicas": 3, "fills_disks": True, "leader_stays": False, "steps": 12,
@@ -33,14 +33,12 @@ def full_engine_is_fatal(replace: Replace) -> None:
 
 @mutation("a full journal counts the entries that it could not write as durable")
 def unwritten_entries_acknowledged(replace: Replace) -> None:
-    original = Journal._on_write_error
 
-    def on_write_error(self: Journal, error: OSError) -> None:
+    @wrap(replace, Journal, "_on_write_error")
+    def on_write_error(original: Any, self: Journal, error: OSError) -> None:
         original(self, error)
         for shard_log in self.logs.values():
             shard_log.durable = shard_log.last_index
-
-    replace(Journal, "_on_write_error", on_write_error)
 
 
 @mutation("a full journal is never written again")
@@ -60,13 +58,11 @@ def failed_engine_still_used(replace: Replace) -> None:
 
 @mutation("a halted follower rejects the entries that it does not store")
 def halted_follower_rejects(replace: Replace) -> None:
-    original = Follower._choose_response
 
-    def choose_response(self: Follower, leader_commit: int) -> None:
+    @wrap(replace, Follower, "_choose_response")
+    def choose_response(original: Any, self: Follower, leader_commit: int) -> None:
         if not self.is_halted:
             original(self, leader_commit)
-
-    replace(Follower, "_choose_response", choose_response)
 
 
 @mutation("a node relies on the log of its halted replica")
@@ -96,13 +92,11 @@ def halt_not_reported(replace: Replace) -> None:
 
 @mutation("a follower that resumes does not ask for the entries that it has skipped")
 def skipped_entries_not_requested(replace: Replace) -> None:
-    original = Follower.resume
 
-    def resume(self: Follower) -> None:
+    @wrap(replace, Follower, "resume")
+    def resume(original: Any, self: Follower) -> None:
         original(self)
         self._must_rewind = False
-
-    replace(Follower, "resume", resume)
 
 
 @mutation("a node that cannot write its users file does not confirm changes")

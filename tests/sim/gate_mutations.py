@@ -23,7 +23,7 @@ from respkv.server.routing import SlotRouter
 from respkv.server.server import Server
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.protocol.runs import command_of
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 # --- closing and opening ---
 
@@ -35,12 +35,10 @@ def gate_holds_nothing(replace: Replace) -> None:
 
 @mutation("the gate obeys an earlier leader of shard 0")
 def gate_obeys_old_leader(replace: Replace) -> None:
-    def receive(self: Gate, *args: Any) -> None:
+    @wrap(replace, Gate, "receive")
+    def receive(original: Any, self: Gate, *args: Any) -> None:
         self._term = 0
         original(self, *args)
-
-    original = Gate.receive
-    replace(Gate, "receive", receive)
 
 
 @mutation("the new map does not open the gate")
@@ -56,12 +54,10 @@ def gate_confirmed_early(replace: Replace) -> None:
 
 @mutation("the handover starts after the first confirmation")
 def confirmations_not_awaited(replace: Replace) -> None:
-    def on_drained(self: HandoverCoordinator, _node: str, message: GateDrained) -> None:
+    @wrap(replace, HandoverCoordinator, "on_drained")
+    def on_drained(original: Any, self: HandoverCoordinator, _node: str, message: GateDrained) -> None:
         for node in self._nodes():
             original(self, node, message)
-
-    original = HandoverCoordinator.on_drained
-    replace(HandoverCoordinator, "on_drained", on_drained)
 
 
 @mutation("a confirmation of an earlier closure counts")
@@ -90,12 +86,10 @@ def gates_opened_before_new_map(replace: Replace) -> None:
 
 @mutation("a deposed coordinator opens the gates")
 def deposed_coordinator_opens_gates(replace: Replace) -> None:
-    def postpone(self: HandoverCoordinator, attempt: Any, reason: str) -> None:
+    @wrap(replace, HandoverCoordinator, "_postpone")
+    def postpone(original: Any, self: HandoverCoordinator, attempt: Any, reason: str) -> None:
         original(self, attempt, reason)
         self._announce(OpenGate(0, attempt.request.term))
-
-    original = HandoverCoordinator._postpone
-    replace(HandoverCoordinator, "_postpone", postpone)
 
 
 # --- what delays the gate ---
@@ -145,7 +139,8 @@ def unpause_bypasses_gate(replace: Replace) -> None:
 def _ignore_gate(replace: Replace, place: type, name: str) -> None:
     """Makes a method that returns `Steps` skip its waits for the gate."""
 
-    def method(*args: Any, **options: Any) -> Any:
+    @wrap(replace, place, name)
+    def method(original: Any, *args: Any, **options: Any) -> Any:
         steps, result = original(*args, **options), None
         try:
             while True:
@@ -153,9 +148,6 @@ def _ignore_gate(replace: Replace, place: type, name: str) -> None:
                 result = None if getattr(step, "__func__", None) is Gate.run else (yield step)
         except StopIteration as end:
             return end.value
-
-    original = getattr(place, name)
-    replace(place, name, method)
 
 
 @mutation("a transaction is resubmitted through a closed gate")
@@ -201,12 +193,10 @@ def overdue_pop_forgotten(replace: Replace) -> None:
 
 @mutation("the gate is confirmed before EXEC has submitted all parts")
 def unsubmitted_parts_not_awaited(replace: Replace) -> None:
-    def confirm_if_drained(self: Gate, send: Any) -> None:
+    @wrap(replace, Gate, "confirm_if_drained")
+    def confirm_if_drained(original: Any, self: Gate, send: Any) -> None:
         self.unsubmitted.clear()
         original(self, send)
-
-    original = Gate.confirm_if_drained
-    replace(Gate, "confirm_if_drained", confirm_if_drained)
 
 
 @mutation("EXEC submits its parts after slots have moved")

@@ -13,7 +13,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.log import ShardLog
 from respkv.raft.rejoin import VoterRecovery
 from respkv.shard.replica import journal_opening, replica
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 
 @mutation("a running node does not verify its journal")
@@ -38,13 +38,11 @@ def corrupt_segments_deleted(replace: Replace) -> None:
 
 @mutation("no frame records that the last write was synced")
 def last_sync_not_recorded(replace: Replace) -> None:
-    original = OutlineWriter.tick
 
-    def tick(self: OutlineWriter) -> None:
+    @wrap(replace, OutlineWriter, "tick")
+    def tick(original: Any, self: OutlineWriter) -> None:
         if self._journal.sequence != self._outline:
             original(self)
-
-    replace(OutlineWriter, "tick", tick)
 
 
 @mutation("a salvage trusts an outline from before the corrupt frame")

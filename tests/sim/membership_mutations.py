@@ -24,7 +24,7 @@ from respkv.raft.rejoin import VoterRecovery
 from respkv.shard.replica import store
 from respkv.shard.replica.membership import Membership
 from respkv.shard.replica.snapshots import RateLimit
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 # --- overlapping majorities ---
 
@@ -40,13 +40,11 @@ def several_voters_per_entry(replace: Replace) -> None:
 
 @mutation("a configuration entry follows one that is not committed")
 def previous_entry_uncommitted(replace: Replace) -> None:
-    original = Membership._situation
     replace(Group, "is_configuration_committed", property(lambda self: True))
 
-    def situation(self: Membership) -> Situation:
+    @wrap(replace, Membership, "_situation")
+    def situation(original: Any, self: Membership) -> Situation:
         return Situation(**vars(original(self)) | {"current": self._group.configuration})
-
-    replace(Membership, "_situation", situation)
 
 
 @mutation("a leader changes voters before it has committed in its term")
@@ -88,46 +86,38 @@ def snapshot_without_configuration(replace: Replace) -> None:
 
 @mutation("the founding members are not stored")
 def founders_not_stored(replace: Replace) -> None:
-    original = Identity.keep_configuration
 
-    def keep(self: Identity, shard: int, committed: Indexed) -> None:
+    @wrap(replace, Identity, "keep_configuration")
+    def keep(original: Any, self: Identity, shard: int, committed: Indexed) -> None:
         if committed.at:
             original(self, shard, committed)
-
-    replace(Identity, "keep_configuration", keep)
 
 
 @mutation("a configuration entry is appended while a command is suspended")
 def entry_during_suspended_command(replace: Replace) -> None:
-    original = Membership.__init__
 
-    def init(self: Membership, *args: Any, **options: Any) -> None:
+    @wrap(replace, Membership, "__init__")
+    def init(original: Any, self: Membership, *args: Any, **options: Any) -> None:
         original(self, *args, **options | {"is_suspended": lambda: False})
-
-    replace(Membership, "__init__", init)
 
 
 @mutation("a leader takes its steps only on ticks")
 def delayed_step_waits_for_a_tick(replace: Replace) -> None:
-    original = Membership.advance
 
-    def advance(self: Membership) -> None:
+    @wrap(replace, Membership, "advance")
+    def advance(original: Any, self: Membership) -> None:
         original(self)
         self.is_step_deferred = False
-
-    replace(Membership, "advance", advance)
 
 
 @mutation("a configuration entry is appended between the chunks of a large command")
 def entry_during_chunked_append(replace: Replace) -> None:
-    original = Membership.advance
 
-    def advance(self: Membership) -> None:
+    @wrap(replace, Membership, "advance")
+    def advance(original: Any, self: Membership) -> None:
         chunked, self._group._appending = self._group._appending, None
         original(self)
         self._group._appending = chunked
-
-    replace(Membership, "advance", advance)
 
 
 @mutation("a leader does not invite new members")
@@ -145,38 +135,32 @@ def epoch_not_checked(replace: Replace) -> None:
 
 @mutation("non-voters count towards the commit index")
 def non_voters_commit(replace: Replace) -> None:
-    original = PySyncObjAdapter.move_commit
 
-    def move_commit(self: PySyncObjAdapter) -> None:
+    @wrap(replace, PySyncObjAdapter, "move_commit")
+    def move_commit(original: Any, self: PySyncObjAdapter) -> None:
         voters = self.other_voters
         self.other_voters = tuple(name for name in self.nodes if name in voters or self.matched(name))
         original(self)
         self.other_voters = voters
 
-    replace(PySyncObjAdapter, "move_commit", move_commit)
-
 
 @mutation("non-voters count towards the lease")
 def non_voters_extend_lease(replace: Replace) -> None:
-    original = Group._use_configuration
 
-    def use_configuration(self: Group) -> None:
+    @wrap(replace, Group, "_use_configuration")
+    def use_configuration(original: Any, self: Group) -> None:
         original(self)
         self.lease.use_voters(self.nodes)
-
-    replace(Group, "_use_configuration", use_configuration)
 
 
 @mutation("non-voters keep a leader from stepping down")
 def non_voters_keep_leader(replace: Replace) -> None:
-    original = PySyncObjAdapter.leader_tick
 
-    def leader_tick(self: PySyncObjAdapter) -> None:
+    @wrap(replace, PySyncObjAdapter, "leader_tick")
+    def leader_tick(original: Any, self: PySyncObjAdapter) -> None:
         responded_at = self._SyncObj__lastResponseTime
         responded_at.update(dict.fromkeys(responded_at, max(responded_at.values())))
         original(self)
-
-    replace(PySyncObjAdapter, "leader_tick", leader_tick)
 
 
 @mutation("an only voter with non-voters commits unsynced entries")
@@ -315,27 +299,23 @@ def old_dismissal_obeyed(replace: Replace) -> None:
 
 @mutation("a dropped replica leaves no tombstone")
 def no_tombstone(replace: Replace) -> None:
-    original = ReplicaSet._on_invitation
 
-    def on_invitation(self: ReplicaSet, peer: str, invitation: Any) -> None:
+    @wrap(replace, ReplicaSet, "_on_invitation")
+    def on_invitation(original: Any, self: ReplicaSet, peer: str, invitation: Any) -> None:
         if invitation.shard not in self._after_sync:
             self._journal.tombstones.pop(invitation.shard, None)
         original(self, peer, invitation)
 
-    replace(ReplicaSet, "_on_invitation", on_invitation)
-
 
 @mutation("an invitation from before the removal creates a replica")
 def old_invitation_accepted(replace: Replace) -> None:
-    original = ReplicaSet._on_invitation
 
-    def on_invitation(self: ReplicaSet, peer: str, invitation: Any) -> None:
+    @wrap(replace, ReplicaSet, "_on_invitation")
+    def on_invitation(original: Any, self: ReplicaSet, peer: str, invitation: Any) -> None:
         tombstones = self._journal.tombstones
         if invitation.shard in tombstones:
             tombstones[invitation.shard] = tombstones[invitation.shard]._replace(removed_at=0)
         original(self, peer, invitation)
-
-    replace(ReplicaSet, "_on_invitation", on_invitation)
 
 
 # --- lost disks ---
@@ -343,12 +323,10 @@ def old_invitation_accepted(replace: Replace) -> None:
 
 @mutation("a node reports entries as synced that are only written")
 def unsynced_entries_reported(replace: Replace) -> None:
-    original = Vetting.__init__
 
-    def init(self: Vetting, *args: Any, **options: Any) -> None:
+    @wrap(replace, Vetting, "__init__")
+    def init(original: Any, self: Vetting, *args: Any, **options: Any) -> None:
         original(self, *args, **options | {"journal": SimpleNamespace(sequence=0, synced=0)})
-
-    replace(Vetting, "__init__", init)
 
 
 @mutation("an invitation admits a replica whatever its incarnation")
@@ -369,13 +347,11 @@ def admitted_in_old_term(replace: Replace) -> None:
 
 @mutation("an admitted replica votes before it is filled")
 def admitted_as_voter(replace: Replace) -> None:
-    original = VoterRecovery._become_learner
 
-    def become_voter(self: VoterRecovery, term: int) -> None:
+    @wrap(replace, VoterRecovery, "_become_learner")
+    def become_voter(original: Any, self: VoterRecovery, term: int) -> None:
         original(self, term)
         self._group.log.set_voter_status(VoterStatus.VOTER)
-
-    replace(VoterRecovery, "_become_learner", become_voter)
 
 
 @mutation("a voter that has lost its journal is not removed and added again")

@@ -30,7 +30,7 @@ from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 # --- copying ---
 
@@ -95,11 +95,11 @@ def hidden_keys_not_masked(replace: Replace) -> None:
 
 @mutation("a cross-shard command reads the hidden copy of an absent source key")
 def absent_sources_not_masked(replace: Replace) -> None:
-    def execute_on(shards: Any, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Any]) -> Any:
+    @wrap(replace, commands, "_execute_on")
+    def execute_on(
+        original: Any, shards: Any, home: int, args: list[bytes], keys: Sequence[bytes], copies: list[Any]
+    ) -> Any:
         return original(shards, home, args, [] if args[0].endswith(b"STORE") else keys, copies)
-
-    original = commands._execute_on
-    replace(commands, "_execute_on", execute_on)
 
 
 @mutation("masking a key discards what the same entry has staged for it")

@@ -75,7 +75,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     migration_mutations,
     repair_mutations,
 )
-from tests.sim.planting import MUTATIONS, mutation
+from tests.sim.planting import MUTATIONS, Replace, mutation, wrap
 from tests.sim.simulation import Result, run
 
 SEEDS_MAX = 500
@@ -88,7 +88,7 @@ _LEGACY: dict[str, Any] = {"nodes": 3, "replicas": 3, "shards": 1, "inherits": T
 
 
 @mutation("an acknowledgement from an earlier term is counted")
-def acks_of_any_term(replace: Callable[..., None]) -> None:
+def acks_of_any_term(replace: Replace) -> None:
     original = group_module._RECEIVERS[ACK]
 
     def on_ack(self: Group, name: str, message: Any) -> None:
@@ -98,49 +98,43 @@ def acks_of_any_term(replace: Callable[..., None]) -> None:
 
 
 @mutation("a follower acknowledges before its fdatasync")
-def ack_before_sync(replace: Callable[..., None]) -> None:
-    original = Follower.acknowledge
+def ack_before_sync(replace: Replace) -> None:
 
-    def acknowledge(self: Follower, name: str, next_index: int) -> None:
+    @wrap(replace, Follower, "acknowledge")
+    def acknowledge(original: Any, self: Follower, name: str, next_index: int) -> None:
         if self._reject is not None:
             original(self, name, next_index)
             return
         next_index = min(next_index, self.verified + 1)
         self._send(name, Ack(ACK, self._shard, self._core.term, next_index, True, False, self._echo))
 
-    replace(Follower, "acknowledge", acknowledge)
-
 
 @mutation("the leader counts its own entries before they are synced")
-def own_vote_before_sync(replace: Callable[..., None]) -> None:
-    original = PySyncObjAdapter.move_commit
+def own_vote_before_sync(replace: Replace) -> None:
 
-    def move_commit(self: PySyncObjAdapter) -> None:
+    @wrap(replace, PySyncObjAdapter, "move_commit")
+    def move_commit(original: Any, self: PySyncObjAdapter) -> None:
         durable, self.log.durable = self.log.durable, self.log.last_index
         original(self)
         self.log.durable = durable
 
-    replace(PySyncObjAdapter, "move_commit", move_commit)
-
 
 @mutation("votes are sent before the term and vote are durable")
-def state_not_synced(replace: Callable[..., None]) -> None:
-    original = ShardLog.setCurrentTerm
+def state_not_synced(replace: Replace) -> None:
 
-    def set_current_term(self: ShardLog, term: int, voted_for: str | None) -> None:
+    @wrap(replace, ShardLog, "setCurrentTerm")
+    def set_current_term(original: Any, self: ShardLog, term: int, voted_for: str | None) -> None:
         original(self, term, voted_for)
         self.state_durable = True
 
-    replace(ShardLog, "setCurrentTerm", set_current_term)
-
 
 @mutation("a matching APPEND truncates the entries after it")
-def truncates_a_matching_tail(replace: Callable[..., None]) -> None:
+def truncates_a_matching_tail(replace: Replace) -> None:
     replace(Follower, "_new_entries", lambda self, entries: entries)
 
 
 @mutation("an APPEND that does not match moves the commit index")
-def commit_by_unverified_append(replace: Callable[..., None]) -> None:
+def commit_by_unverified_append(replace: Replace) -> None:
     take, on_append = PySyncObjAdapter.take, Follower.on_append
 
     def remember(self: Follower, name: str, message: Any) -> None:
@@ -157,35 +151,31 @@ def commit_by_unverified_append(replace: Callable[..., None]) -> None:
 
 
 @mutation("entries not verified against the leader's log are acknowledged")
-def acks_of_unverified_entries(replace: Callable[..., None]) -> None:
+def acks_of_unverified_entries(replace: Replace) -> None:
     replace(Follower, "verified", property(lambda self: 1 << 60, lambda self, value: None))
 
 
 @mutation("a stale rejection rewinds replication")
-def stale_rejections(replace: Callable[..., None]) -> None:
-    original = Replicator.acknowledged
+def stale_rejections(replace: Replace) -> None:
 
-    def acknowledged(self: Replicator, name: str, next_index: int, sent: float, **answer: bool) -> None:
+    @wrap(replace, Replicator, "acknowledged")
+    def acknowledged(original: Any, self: Replicator, name: str, next_index: int, sent: float, **answer: bool) -> None:
         original(self, name, next_index, float("inf"), **answer)
-
-    replace(Replicator, "acknowledged", acknowledged)
 
 
 @mutation("a leader trusts the match index of a follower that has reconnected")
-def match_index_kept(replace: Callable[..., None]) -> None:
-    original = Replicator.link_up
+def match_index_kept(replace: Replace) -> None:
 
-    def link_up(self: Replicator, name: str) -> None:
+    @wrap(replace, Replicator, "link_up")
+    def link_up(original: Any, self: Replicator, name: str) -> None:
         matched = self._core.matched(name) if self._core.leader else 0
         original(self, name)
         if matched:
             self._core.raise_match(name, matched)
 
-    replace(Replicator, "link_up", link_up)
-
 
 @mutation("elections start without a PreVote")
-def no_prevote(replace: Callable[..., None]) -> None:
+def no_prevote(replace: Replace) -> None:
     def tick(self: Elections, now: float) -> None:
         if self._core.election_deadline <= now:
             self._campaign()
@@ -194,55 +184,53 @@ def no_prevote(replace: Callable[..., None]) -> None:
 
 
 @mutation("votes are granted while a leader is alive")
-def no_stickiness(replace: Callable[..., None]) -> None:
+def no_stickiness(replace: Replace) -> None:
     replace(Elections, "_sticky", property(lambda self: False))
 
 
 @mutation("a duplicated vote counts twice")
-def votes_count_twice(replace: Callable[..., None]) -> None:
-    original = Elections.on_voted
+def votes_count_twice(replace: Replace) -> None:
 
-    def on_voted(self: Elections, name: str, message: Any) -> None:
+    @wrap(replace, Elections, "on_voted")
+    def on_voted(original: Any, self: Elections, name: str, message: Any) -> None:
         self._votes.discard(name)
         original(self, name, message)
 
-    replace(Elections, "on_voted", on_voted)
-
 
 @mutation("a lease outlasts the time for which followers withhold votes")
-def lease_too_long(replace: Callable[..., None]) -> None:
+def lease_too_long(replace: Replace) -> None:
     replace(lease_module, "DRIFT", 2.0)
 
 
 @mutation("a lease has no margin for clock drift")
-def lease_without_margin(replace: Callable[..., None]) -> None:
+def lease_without_margin(replace: Replace) -> None:
     replace(lease_module, "DRIFT", 1.0)
 
 
 @mutation("a lease starts when the acknowledgement is received")
-def lease_from_receive_time(replace: Callable[..., None]) -> None:
+def lease_from_receive_time(replace: Replace) -> None:
     original = Lease.record_ack
     replace(Lease, "record_ack", lambda self, name, sent: original(self, name, self._now()))
 
 
 @mutation("a lease is trusted although a paused machine freezes its clocks")
-def lease_in_a_paused_machine(replace: Callable[..., None]) -> None:
+def lease_in_a_paused_machine(replace: Replace) -> None:
     original = Lease.__init__
     replace(Lease, "__init__", lambda self, *args, **options: original(self, *args, **options | {"used": True}))
 
 
 @mutation("a leader keeps its lease during a leadership transfer")
-def lease_kept_in_transfer(replace: Callable[..., None]) -> None:
+def lease_kept_in_transfer(replace: Replace) -> None:
     replace(Group, "_give_up_lease", lambda self: None)
 
 
 @mutation("a new leader serves reads before its first entry is applied")
-def reads_before_first_entry(replace: Callable[..., None]) -> None:
+def reads_before_first_entry(replace: Replace) -> None:
     replace(PySyncObjAdapter, "readable", property(lambda self: self.leader))
 
 
 @mutation("acknowledged writes are applied later without suspending the lease")
-def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
+def reads_before_puts_are_applied(replace: Replace) -> None:
     def promise(group: Group, index: int) -> None:
         group.replicator.promised = index
 
@@ -255,17 +243,15 @@ def reads_before_puts_are_applied(replace: Callable[..., None]) -> None:
 
 
 @mutation("reads in readindex mode do not confirm leadership")
-def reads_without_majority(replace: Callable[..., None]) -> None:
-    original = Read.__init__
+def reads_without_majority(replace: Replace) -> None:
 
-    def init(self: Read, part: Any, token: int, args: list[bytes], asked_at: float, *rest: Any) -> None:
+    @wrap(replace, Read, "__init__")
+    def init(original: Any, self: Read, part: Any, token: int, args: list[bytes], asked_at: float, *rest: Any) -> None:
         original(self, part, token, args, float("-inf"), *rest)
-
-    replace(Read, "__init__", init)
 
 
 @mutation("the log is not reset when a snapshot is installed")
-def log_not_reset(replace: Callable[..., None]) -> None:
+def log_not_reset(replace: Replace) -> None:
     def installed(self: Group, index: int, term: int, _committed: object) -> None:
         self.core.jump_to(index)
         self._wake()
@@ -277,13 +263,13 @@ def log_not_reset(replace: Callable[..., None]) -> None:
 
 
 @mutation("a read does not wait for earlier writes of its pipeline")
-def own_writes_unseen(replace: Callable[..., None]) -> None:
+def own_writes_unseen(replace: Replace) -> None:
     for module in (general, batched, shards):
         replace(module, "has_writes_in_flight", lambda connection, batch, handle: False)
 
 
 @mutation("a read is answered without a lease")
-def answered_without_lease(replace: Callable[..., None]) -> None:
+def answered_without_lease(replace: Replace) -> None:
     answer = batched.BatchedRoute.read
 
     class Before:
@@ -304,56 +290,52 @@ def answered_without_lease(replace: Callable[..., None]) -> None:
 
 
 @mutation("a cached value is not invalidated")
-def cache_not_invalidated(replace: Callable[..., None]) -> None:
+def cache_not_invalidated(replace: Replace) -> None:
     replace(ReadCache, "changed", lambda self, keys, written: None)
 
 
 @mutation("a pending read is overtaken by its client's later writes")
-def reads_left_behind(replace: Callable[..., None]) -> None:
+def reads_left_behind(replace: Replace) -> None:
     replace(Reads, "join_pending_reads", lambda self, batch: None)
 
 
 @mutation("a request sent to a lost leader is proposed again")
-def proposes_twice(replace: Callable[..., None]) -> None:
-    original = ShardHandle.link_down
+def proposes_twice(replace: Replace) -> None:
 
-    def link_down(self: ShardHandle, peer: str) -> None:
+    @wrap(replace, ShardHandle, "link_down")
+    def link_down(original: Any, self: ShardHandle, peer: str) -> None:
         original(self, peer)
         forwards = self.inflight.forwards
         for request in [request for request, forward in forwards.items() if forward.leader == peer]:
             self.inflight.retry([forwards.pop(request)])
 
-    replace(ShardHandle, "link_down", link_down)
-
 
 @mutation("a forwarded batch is accepted in any term")
-def forwards_of_any_term(replace: Callable[..., None]) -> None:
+def forwards_of_any_term(replace: Replace) -> None:
     replace(LeaderHint, "leads_in", lambda self, term: self._group is not None and self._group.leader)
     replace(InFlightBatches, "refuse_stale", lambda self, leads_in: None)
 
 
 @mutation("a read expires keys by a time that no entry has recorded")
-def expiry_by_one_clock(replace: Callable[..., None]) -> None:
+def expiry_by_one_clock(replace: Replace) -> None:
     replace(Machine, "check_expiry_applied", lambda self, args: None)
 
 
 @mutation("expiry counts from each replica's own clock")
-def own_clock(replace: Callable[..., None]) -> None:
-    original = Machine.apply
+def own_clock(replace: Replace) -> None:
 
-    def apply(self: Machine, index: int, term: int, now_ms: int, *rest: Any) -> None:
+    @wrap(replace, Machine, "apply")
+    def apply(original: Any, self: Machine, index: int, term: int, now_ms: int, *rest: Any) -> None:
         original(self, index, term, self.time._unix_ms(), *rest)
-
-    replace(Machine, "apply", apply)
 
 
 @mutation("an entry from a clock that was ahead stops its shard's time")
-def time_waits_for_clocks(replace: Callable[..., None]) -> None:
+def time_waits_for_clocks(replace: Replace) -> None:
     replace(ShardTime, "now_ms", lambda self: max(self._engine.clock_ms, self._unix_ms()))
 
 
 @mutation("a leader trusts only its own wall clock")
-def one_clock_is_believed(replace: Callable[..., None]) -> None:
+def one_clock_is_believed(replace: Replace) -> None:
     replace(TimeOfDay, "on_peer_time", lambda self, peer, unix_ms: None)
 
 
@@ -361,31 +343,27 @@ def one_clock_is_believed(replace: Callable[..., None]) -> None:
 
 
 @mutation("the applied index lags the data after a restart")
-def index_behind_data(replace: Callable[..., None]) -> None:
-    original = Bitcask._start
+def index_behind_data(replace: Replace) -> None:
 
-    def start(self: Bitcask, recovery: Any) -> None:
+    @wrap(replace, Bitcask, "_start")
+    def start(original: Any, self: Bitcask, recovery: Any) -> None:
         original(self, recovery)
         if self.applied > 2:
             self.applied -= 1
 
-    replace(Bitcask, "_start", start)
-
 
 @mutation("the journal is trimmed beyond the synced data")
-def trimmed_too_far(replace: Callable[..., None]) -> None:
-    original = ReplicaMaintenance._trim
+def trimmed_too_far(replace: Replace) -> None:
 
-    def trim(self: ReplicaMaintenance) -> None:
+    @wrap(replace, ReplicaMaintenance, "_trim")
+    def trim(original: Any, self: ReplicaMaintenance) -> None:
         synced, self.engine.synced = self.engine.synced, self.group.applied
         original(self)
         self.engine.synced = synced
 
-    replace(ReplicaMaintenance, "_trim", trim)
-
 
 @mutation("a torn tail of the journal is accepted as intact")
-def torn_tail_accepted(replace: Callable[..., None]) -> None:
+def torn_tail_accepted(replace: Replace) -> None:
     def read_frame(path: Any, data: Any, stamp: segment.FrameKey, at: int) -> segment.Frame | None:
         header = data[at : at + segment.FRAME.size]
         if len(header) < segment.FRAME.size or header[:4] != stamp[0]:
@@ -398,7 +376,7 @@ def torn_tail_accepted(replace: Callable[..., None]) -> None:
 
 
 @mutation("large commands are validated against entries that their leader lacks")
-def chunks_of_unmatched_append(replace: Callable[..., None]) -> None:
+def chunks_of_unmatched_append(replace: Replace) -> None:
     original = validation.check_append
 
     def check(log: ShardLog, message: Append, *rest: Any) -> None:
@@ -408,18 +386,18 @@ def chunks_of_unmatched_append(replace: Callable[..., None]) -> None:
 
 
 @mutation("a failed fdatasync counts as successful")
-def sync_error_ignored(replace: Callable[..., None]) -> None:
+def sync_error_ignored(replace: Replace) -> None:
     original = Journal.sync_done
     replace(Journal, "sync_done", lambda self, sequence, error=None: original(self, sequence))
 
 
 @mutation("the page cache is trusted after a failed fdatasync")
-def tail_not_written_again(replace: Callable[..., None]) -> None:
+def tail_not_written_again(replace: Replace) -> None:
     replace(Recovery, "_rewrite_unsynced", lambda self, file: None)
 
 
 @mutation("a record is returned without verifying its checksum")
-def checksum_not_verified(replace: Callable[..., None]) -> None:
+def checksum_not_verified(replace: Replace) -> None:
     replace(reading, "crc32", lambda data: reading._CRC_RESIDUE)
 
 
@@ -427,12 +405,12 @@ def checksum_not_verified(replace: Callable[..., None]) -> None:
 
 
 @mutation("commands are executed while an entry is in flight")
-def runs_ahead(replace: Callable[..., None]) -> None:
+def runs_ahead(replace: Replace) -> None:
     replace(LeaderRole, "_may_run", property(lambda self: self._group.readable))
 
 
 @mutation("a leader executes commands before an entry of its term is applied")
-def runs_before_first_entry(replace: Callable[..., None]) -> None:
+def runs_before_first_entry(replace: Replace) -> None:
     may_run = LeaderRole._may_run.fget
     assert may_run is not None
 
@@ -443,7 +421,7 @@ def runs_before_first_entry(replace: Callable[..., None]) -> None:
 
 
 @mutation("reads see executed but uncommitted writes")
-def reads_uncommitted_writes(replace: Callable[..., None]) -> None:
+def reads_uncommitted_writes(replace: Replace) -> None:
     run_all, read = Executor.run, Machine.read
     newest: WeakKeyDictionary[Executor, tuple[int, Any]] = WeakKeyDictionary()
 
@@ -466,37 +444,35 @@ def reads_uncommitted_writes(replace: Callable[..., None]) -> None:
 
 
 @mutation("an abandoned execution leaves changed strings in memory")
-def dropped_run_leaves_strings(replace: Callable[..., None]) -> None:
-    original = Db.end
+def dropped_run_leaves_strings(replace: Replace) -> None:
 
-    def end(self: Db) -> Any:
+    @wrap(replace, Db, "end")
+    def end(original: Any, self: Db) -> Any:
         changes = original(self)
         for key, state in changes.batch.changes.items():
             if isinstance(state, Patch) and state.value is not None:
                 self._strings.hold(key, state.value)
         return changes
 
-    replace(Db, "end", end)
-
 
 @mutation("only the node that executed a command tracks its key's expiry")
-def deadlines_of_own_runs(replace: Callable[..., None]) -> None:
-    original = Bitcask.append
+def deadlines_of_own_runs(replace: Replace) -> None:
 
-    def append(self: Bitcask, index: int, term: int, clock_ms: int, columns: Any, written: Any = None) -> None:
+    @wrap(replace, Bitcask, "append")
+    def append(
+        original: Any, self: Bitcask, index: int, term: int, clock_ms: int, columns: Any, written: Any = None
+    ) -> None:
         if not written and columns.fields and columns.fields[0] != CLEAR_FIELD:
             vars(self.deadlines)["_lower_bounds"] = lambda *_: None
         original(self, index, term, clock_ms, columns, written or {})
         vars(self.deadlines).pop("_lower_bounds", None)
 
-    replace(Bitcask, "append", append)
-
 
 @mutation("a write that changes nothing gets no entry")
-def no_entry_for_nothing(replace: Callable[..., None]) -> None:
-    original = LeaderRole._run
+def no_entry_for_nothing(replace: Replace) -> None:
 
-    def run_batches(self: LeaderRole, now_ms: int, batches: list[ClientBatch]) -> Any:
+    @wrap(replace, LeaderRole, "_run")
+    def run_batches(original: Any, self: LeaderRole, now_ms: int, batches: list[ClientBatch]) -> Any:
         ran = original(self, now_ms, batches)
         if ran is None or len(ran.changes.batch) or not self._reads._leadership.has_lease:
             return ran
@@ -504,31 +480,27 @@ def no_entry_for_nothing(replace: Callable[..., None]) -> None:
             self._inflight.complete(batch, batch.replies)
         return None
 
-    replace(LeaderRole, "_run", run_batches)
-
 
 @mutation("replies are sent after execution instead of after commit")
-def replies_before_commit(replace: Callable[..., None]) -> None:
-    original = LeaderRole._propose
+def replies_before_commit(replace: Replace) -> None:
 
-    def propose(self: LeaderRole) -> None:
+    @wrap(replace, LeaderRole, "_propose")
+    def propose(original: Any, self: LeaderRole) -> None:
         original(self)
         for proposal in self._inflight.proposals.values():
             self._inflight.complete_proposal(proposal)
 
-    replace(LeaderRole, "_propose", propose)
-
 
 @mutation("an entry is mistaken for another term's proposal at the same index")
-def proposals_of_any_term(replace: Callable[..., None]) -> None:
+def proposals_of_any_term(replace: Replace) -> None:
     replace(InFlightBatches, "proposal_at", lambda self, index, term: self.proposals.pop(index, None))
 
 
 @mutation("a node takes replies from an entry of another request")
-def replies_to_another_request(replace: Callable[..., None]) -> None:
-    original = Applier._applied
+def replies_to_another_request(replace: Replace) -> None:
 
-    def applied(self: Applier, entry: Entry, proposal: Any) -> None:
+    @wrap(replace, Applier, "_applied")
+    def applied(original: Any, self: Applier, entry: Entry, proposal: Any) -> None:
         for origin in entry.origins:
             request, forward = next(iter(self._inflight.forwards.items()), (0, None))
             if origin.node == self._node and forward is not None:
@@ -537,14 +509,12 @@ def replies_to_another_request(replace: Callable[..., None]) -> None:
                     origin.request = request
         original(self, entry, proposal)
 
-    replace(Applier, "_applied", applied)
-
 
 @mutation("a forwarded request is split across entries")
-def requests_divided(replace: Callable[..., None]) -> None:
-    original = InFlightBatches.take
+def requests_divided(replace: Replace) -> None:
 
-    def take(self: InFlightBatches, size_max: int) -> list[ClientBatch]:
+    @wrap(replace, InFlightBatches, "take")
+    def take(original: Any, self: InFlightBatches, size_max: int) -> list[ClientBatch]:
         """Takes only the first command; the entry of the remaining ones names the request."""
         batch = self.queue[0]
         if batch.origin is None or batch.origin.request == 0 or len(batch.runs) != 1 or len(batch.sinks) < 2:
@@ -559,12 +529,11 @@ def requests_divided(replace: Callable[..., None]) -> None:
     def origins(self: LeaderRole, batches: list[ClientBatch]) -> list[Origin]:
         return [Origin(batch.origin.node, batch.origin.request, b"") for batch in batches if batch.origin is not None]
 
-    replace(InFlightBatches, "take", take)
     replace(LeaderRole, "_origins", origins)
 
 
 @mutation("a node does not recognize its forwarded requests in the log")
-def log_not_searched(replace: Callable[..., None]) -> None:
+def log_not_searched(replace: Replace) -> None:
     def applied(self: Applier, entry: Entry, proposal: Any) -> None:
         if proposal is not None:
             self._inflight.complete_proposal(proposal)
@@ -573,20 +542,18 @@ def log_not_searched(replace: Callable[..., None]) -> None:
 
 
 @mutation("a request whose replies were too large for its entry is executed again")
-def large_replies_executed_again(replace: Callable[..., None]) -> None:
-    original = InFlightBatches.complete_forwarded
+def large_replies_executed_again(replace: Replace) -> None:
 
-    def complete(self: InFlightBatches, request: int, encoded: bytes) -> None:
+    @wrap(replace, InFlightBatches, "complete_forwarded")
+    def complete(original: Any, self: InFlightBatches, request: int, encoded: bytes) -> None:
         if encoded or not self.forwards[request].batch.sinks:
             original(self, request, encoded)
         else:
             self.retry([self.forwards.pop(request)])
 
-    replace(InFlightBatches, "complete_forwarded", complete)
-
 
 @mutation("requests in flight are retried after a snapshot that may contain them")
-def snapshot_without_requests(replace: Callable[..., None]) -> None:
+def snapshot_without_requests(replace: Replace) -> None:
     def installed(self: InFlightBatches) -> None:
         in_flight = [*self.proposals.values(), *self.forwards.values()]
         self.proposals.clear()
@@ -597,7 +564,7 @@ def snapshot_without_requests(replace: Callable[..., None]) -> None:
 
 
 @mutation("a request that was certainly not applied is failed instead of retried")
-def gives_up_early(replace: Callable[..., None]) -> None:
+def gives_up_early(replace: Replace) -> None:
     def requeue(self: InFlightBatches, batches: list[ClientBatch]) -> None:
         for batch in batches:
             if batch.origin is not None:
@@ -609,12 +576,12 @@ def gives_up_early(replace: Callable[..., None]) -> None:
 
 
 @mutation("EXEC ignores the watched keys")
-def watched_keys_ignored(replace: Callable[..., None]) -> None:
+def watched_keys_ignored(replace: Replace) -> None:
     replace(Executor, "_is_unchanged_since_watch", lambda self, watched: True)
 
 
 @mutation("watched keys are compared by value")
-def watched_by_value(replace: Callable[..., None]) -> None:
+def watched_by_value(replace: Replace) -> None:
     def is_the_same(self: Executor, watched: Watched) -> bool:
         return not self._db.has_written(watched.key) and self._db.fingerprint(watched.key) == watched.fingerprint
 
@@ -622,28 +589,24 @@ def watched_by_value(replace: Callable[..., None]) -> None:
 
 
 @mutation("two leaders can give a watched key the same version")
-def versions_of_another_leader(replace: Callable[..., None]) -> None:
-    original = Watches.clear
+def versions_of_another_leader(replace: Replace) -> None:
 
-    def clear(self: Watches) -> None:
+    @wrap(replace, Watches, "clear")
+    def clear(original: Any, self: Watches) -> None:
         original(self)
         self._numbers = itertools.count()
 
-    replace(Watches, "clear", clear)
-
 
 @mutation("entries of version 0.1.0 check watched keys by a leader's versions", **_LEGACY)
-def old_entries_by_versions(replace: Callable[..., None]) -> None:
-    original = Executor.run
+def old_entries_by_versions(replace: Replace) -> None:
 
-    def run_by_stamps(self: Executor, *args: Any, is_untouched: Any = None, **options: Any) -> Any:
+    @wrap(replace, Executor, "run")
+    def run_by_stamps(original: Any, self: Executor, *args: Any, is_untouched: Any = None, **options: Any) -> Any:
         return original(self, *args, **options)
-
-    replace(Executor, "run", run_by_stamps)
 
 
 @mutation("entries of version 0.1.0 are skipped", **_LEGACY)
-def old_entries_passed_over(replace: Callable[..., None]) -> None:
+def old_entries_passed_over(replace: Replace) -> None:
     replace(legacy, "apply", lambda machine, index, term, content: machine.apply_noop(index, term))
 
 
@@ -651,12 +614,12 @@ def old_entries_passed_over(replace: Callable[..., None]) -> None:
 
 
 @mutation("a leader does not check which waiters earlier leaders have served")
-def served_by_two_leaders(replace: Callable[..., None]) -> None:
+def served_by_two_leaders(replace: Replace) -> None:
     replace(WaitQueues, "_reply_to", lambda self, name, known: None)
 
 
 @mutation("waiters are not registered again with a new leader")
-def waiters_not_registered_again(replace: Callable[..., None]) -> None:
+def waiters_not_registered_again(replace: Replace) -> None:
     replace(BlockedClients, "register_again", lambda self: None)
 
 

@@ -58,3 +58,9 @@ def mutation(about: str, **bias: Any) -> Callable[[Plant], Plant]:
         return plant
 
     return note
+
+
+def wrap(replace: Replace, place: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Replaces a function or method with the decorated one, which gets the original as its first argument."""
+    original = getattr(place, name)
+    return lambda wrapper: replace(place, name, lambda *args, **options: wrapper(original, *args, **options))

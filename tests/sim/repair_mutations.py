@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec.structs import replace as replace_fields
 
 from respkv.control.verification.leader import ComparisonLeader
@@ -19,7 +21,7 @@ from respkv.shard.replica.store import ReplicaStore
 from respkv.storage import rebuilding
 from respkv.storage.bitcask.key_log import KeyLogWrite
 from respkv.storage.bitcask.merge import Merge
-from tests.sim.planting import Replace, mutation
+from tests.sim.planting import Replace, mutation, wrap
 
 # --- replacing files ---
 
@@ -60,9 +62,9 @@ def empty_replica_rebuilds(replace: Replace) -> None:
 
 @mutation("a receiver does not verify the files of a snapshot")
 def snapshot_not_verified(replace: Replace) -> None:
-    original = store.open_snapshot
 
-    def open_snapshot(*args, **options):
+    @wrap(replace, store, "open_snapshot")
+    def open_snapshot(original: Any, *args, **options):
         engine = original(*args, **options)
 
         def skip_once():
@@ -71,8 +73,6 @@ def snapshot_not_verified(replace: Replace) -> None:
 
         engine.verify = skip_once
         return engine
-
-    replace(store, "open_snapshot", open_snapshot)
 
 
 @mutation("a corrupt leader offers its files to a corrupt follower for ever")
@@ -101,14 +101,12 @@ def replaced_files_not_kept(replace: Replace) -> None:
 
 @mutation("a new quarantine deletes the older ones")
 def quarantine_deletes_older(replace: Replace) -> None:
-    original = store.quarantine_directory
 
-    def quarantine_directory(path, *args):
+    @wrap(replace, store, "quarantine_directory")
+    def quarantine_directory(original: Any, path, *args):
         for older in quarantines_of(path):
             remove_tree(older)
         original(path, *args)
-
-    replace(store, "quarantine_directory", quarantine_directory)
 
 
 @mutation("old quarantines are deleted after a comparison that has skipped a voter")
@@ -129,15 +127,13 @@ def discards_after_old_comparison(replace: Replace) -> None:
 
 @mutation("a replica that waits to discard its files takes part in comparisons")
 def discarding_replica_is_compared(replace: Replace) -> None:
-    original = ChecksumJob.poll
 
-    def poll(self: ChecksumJob) -> None:
+    @wrap(replace, ChecksumJob, "poll")
+    def poll(original: Any, self: ChecksumJob) -> None:
         discard = self.replica.repair.discard
         need, discard._need = discard._need, None
         original(self)
         discard._need = need
-
-    replace(ChecksumJob, "poll", poll)
 
 
 @mutation("a replica keeps its files although a snapshot fits only in their place")
