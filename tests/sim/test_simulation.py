@@ -33,7 +33,7 @@ from tests.sim.parameters import (
 )
 
 SEEDS = range(60, 80)  # fixed, so that the suite is repeatable; `make sim` explores new ones
-CHANGE_SEEDS = 12
+CHANGE_SEEDS = range(CHANGES_FROM, CHANGES_FROM + 12)
 CROSS_SHARD_SEEDS = range(CROSS_SHARD_FROM + 47, CROSS_SHARD_FROM + 57)
 MIGRATION_SEEDS = range(MIGRATIONS_FROM + 6, MIGRATIONS_FROM + 18)
 LARGE_CLUSTER_SEED = LARGE_CLUSTER_FROM + 1
@@ -50,150 +50,107 @@ ROCKSDB_SEEDS = range(ROCKSDB_FROM + 3, ROCKSDB_FROM + 6)
 LOST_BLOCKS_SEEDS = range(LOST_BLOCKS_FROM + 3, LOST_BLOCKS_FROM + 6)
 
 
-def simulate(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tests.sim", *arguments]
-    return subprocess.run(command, capture_output=True, text=True)
+def simulate(*arguments: str) -> str:
+    """Returns the output of a run, which must succeed."""
+    result = subprocess.run([sys.executable, "-m", "tests.sim", *arguments], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
 
 
-def last_line(result: subprocess.CompletedProcess[str]) -> str:
-    return result.stdout.splitlines()[-1]
+def run_seeds(seeds: range, *events: str) -> str:
+    """Checks that the seeds pass and that each event occurs in one of them. Returns their summary."""
+    summary = simulate("seeds", str(seeds.start), str(seeds.stop)).splitlines()[-1]
+    for event in events:
+        assert event in summary
+    return summary
 
 
-@pytest.mark.timeout(600)
 def test_a_range_of_seeds_violates_no_invariant() -> None:
-    result = simulate("seeds", str(SEEDS.start), str(SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert last_line(result).startswith(f"{len(SEEDS)} seeds")
+    assert run_seeds(SEEDS).startswith(f"{len(SEEDS)} seeds")
 
 
-@pytest.mark.timeout(600)
 def test_membership_changes_complete_and_violate_no_invariant() -> None:
-    result = simulate("seeds", str(CHANGES_FROM), str(CHANGES_FROM + CHANGE_SEEDS))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("completed: shard", "completed: node", "fault after", "loses its disk"):
-        assert event in last_line(result)
+    run_seeds(CHANGE_SEEDS, "completed: shard", "completed: node", "fault after", "loses its disk")
 
 
-@pytest.mark.timeout(600)
 def test_cross_shard_histories_are_strictly_serializable() -> None:
-    result = simulate("seeds", str(CROSS_SHARD_SEEDS.start), str(CROSS_SHARD_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("fault after prepare", "fault after decision", "fault after settle", "abort_proposed"):
-        assert event in last_line(result)
+    run_seeds(CROSS_SHARD_SEEDS, "fault after prepare", "fault after decision", "fault after settle", "abort_proposed")
 
 
-@pytest.mark.timeout(600)
 def test_shards_are_added_and_removed_under_faults() -> None:
-    result = simulate("seeds", str(MIGRATION_SEEDS.start), str(MIGRATION_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
     changes = ("completed: shard add", "completed: shard remove", "cancelled: shard")
     faults = (f"fault after {step}" for step in ("import", "part", "gate", "release", "handover", "drop"))
-    for event in (*changes, *faults, "misses the gate", "refused as outdated", "hidden key masked"):
-        assert event in last_line(result)
+    run_seeds(MIGRATION_SEEDS, *changes, *faults, "misses the gate", "refused as outdated", "hidden key masked")
 
 
-@pytest.mark.timeout(600)
 def test_a_shard_is_added_to_a_large_cluster() -> None:
-    result = simulate("seeds", str(LARGE_CLUSTER_SEED), str(LARGE_CLUSTER_SEED + 1))
-    assert result.returncode == 0, result.stdout + result.stderr
     assert choose(LARGE_CLUSTER_SEED).nodes == 30
-    for event in ("completed: shard add", "fault after", "misses the gate"):
-        assert event in last_line(result)
+    run_seeds(
+        range(LARGE_CLUSTER_SEED, LARGE_CLUSTER_SEED + 1), "completed: shard add", "fault after", "misses the gate"
+    )
 
 
-@pytest.mark.timeout(600)
 def test_shards_stay_writable_with_a_degraded_node() -> None:
-    result = simulate("seeds", str(DEGRADED_SEEDS.start), str(DEGRADED_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("node_degraded", "leadership_given_up", "writable despite a degraded node"):
-        assert event in last_line(result)
+    run_seeds(DEGRADED_SEEDS, "node_degraded", "leadership_given_up", "writable despite a degraded node")
 
 
-@pytest.mark.timeout(600)
 def test_leadership_settles_while_a_link_stays_cut() -> None:
-    result = simulate("seeds", str(CUT_LINK_SEEDS.start), str(CUT_LINK_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("coordinator_cannot_reach_shard", "leadership settled", "writable despite a cut link"):
-        assert event in last_line(result)
+    run_seeds(CUT_LINK_SEEDS, "coordinator_cannot_reach_shard", "leadership settled", "writable despite a cut link")
 
 
-@pytest.mark.timeout(600)
 def test_nodes_stay_up_and_leadership_settles_with_a_full_disk() -> None:
-    result = simulate("seeds", str(FULL_DISK_SEEDS.start), str(FULL_DISK_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("replica_halted", "replica_resumed", "leadership settled", "writable despite a degraded node"):
-        assert event in last_line(result)
+    run_seeds(
+        FULL_DISK_SEEDS, "replica_halted", "replica_resumed", "leadership settled", "writable despite a degraded node"
+    )
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("other_event", CORRUPTION_SEEDS)
 def test_nothing_is_lost_while_each_record_is_intact_on_a_majority(other_event: str) -> None:
     seeds = CORRUPTION_SEEDS[other_event]
-    result = simulate("seeds", str(seeds.start), str(seeds.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("corrupt record", "corrupt journal frame", "keys_rewritten", "data_file_repaired", other_event):
-        assert event in last_line(result)
+    run_seeds(seeds, "corrupt record", "corrupt journal frame", "keys_rewritten", "data_file_repaired", other_event)
 
 
-@pytest.mark.timeout(600)
 def test_replies_are_right_and_last_copies_are_kept_with_fewer_intact_copies() -> None:
-    result = simulate("seeds", str(LOST_COPIES_SEEDS.start), str(LOST_COPIES_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("corrupt copies", "key_unavailable", "keys_rewritten", "damaged_files_kept"):
-        assert event in last_line(result)
+    run_seeds(LOST_COPIES_SEEDS, "corrupt copies", "key_unavailable", "keys_rewritten", "damaged_files_kept")
 
 
-@pytest.mark.timeout(600)
 def test_nothing_is_lost_while_each_block_of_rocksdb_is_intact_on_a_majority() -> None:
-    result = simulate("seeds", str(ROCKSDB_SEEDS.start), str(ROCKSDB_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"):
-        assert event in last_line(result)
+    run_seeds(
+        ROCKSDB_SEEDS, "corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"
+    )
 
 
-@pytest.mark.timeout(600)
 def test_replies_are_right_and_last_copies_are_kept_with_blocks_corrupt_on_a_majority() -> None:
-    result = simulate("seeds", str(LOST_BLOCKS_SEEDS.start), str(LOST_BLOCKS_SEEDS.stop))
-    assert result.returncode == 0, result.stdout + result.stderr
-    for event in ("corrupt copies", "damaged_files_kept"):
-        assert event in last_line(result)
+    run_seeds(LOST_BLOCKS_SEEDS, "corrupt copies", "damaged_files_kept")
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", [ROCKSDB_FROM, LOST_BLOCKS_FROM])
 def test_many_seeds_with_corrupt_rocksdb_files_violate_no_invariant(first: int) -> None:
-    result = simulate("seeds", str(first), str(first + 30))
-    assert result.returncode == 0, result.stdout + result.stderr
+    run_seeds(range(first, first + 30))
 
 
-@pytest.mark.timeout(600)
 def test_regression_seeds_pass() -> None:
-    result = simulate("regressions")
-    assert result.returncode == 0, result.stdout + result.stderr
+    simulate("regressions")
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11])
 def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
-    traces = {last_line(simulate("replay", str(seed))) for _ in range(2)}
+    traces = {simulate("replay", str(seed)).splitlines()[-1] for _ in range(2)}
     assert len(traces) == 1
     assert traces.pop().endswith("the same twice")
 
 
-@pytest.mark.timeout(600)
 def test_a_failing_seed_prints_its_event_log() -> None:
-    result = simulate("planted", "old_entries_passed_over")
-    assert result.returncode == 0, result.stdout + result.stderr
+    output = simulate("planted", "old_entries_passed_over")
     for word in ("Parameters(nodes=3", "APPEND shard 0", "found in"):
-        assert word in result.stdout
+        assert word in output
 
 
 @pytest.mark.timeout(900)
 def test_every_planted_bug_without_a_scenario_is_found_by_a_seed() -> None:
-    result = simulate("mutations", "known")
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "NOT FOUND" not in result.stdout
+    assert "NOT FOUND" not in simulate("mutations", "known")
 
 
 def test_dropping_a_large_entry_completes_its_job_without_waiting_for_simulated_time() -> None:
