@@ -52,13 +52,6 @@ from tests.support.running import stable_cluster
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
 
-@pytest.fixture(scope="module")
-def redis(redis_port: int) -> Iterator[SocketTarget]:
-    target = SocketTarget(redis_port)
-    yield target
-    target.close()
-
-
 @pytest.fixture(scope="module", params=[(False, 0), (True, 0), (False, 3)], ids=["a batch per write", "one batch", "3"])
 def ours(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[LocalTarget]:
     target = LocalTarget(tmp_path_factory.mktemp("respkv"), *request.param)

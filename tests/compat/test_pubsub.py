@@ -14,6 +14,7 @@ import hiredis
 import pytest
 
 from tests.support.cluster import TestCluster, running_redis, wait_until
+from tests.support.replies import error
 from tests.support.running import respkv
 from tests.support.wire import Wire
 
@@ -34,11 +35,6 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 def wire(port: int) -> Iterator[Wire]:
     with Wire(port) as wire:
         yield wire
-
-
-def error(reply: object) -> str:
-    assert isinstance(reply, hiredis.ReplyError), reply
-    return str(reply)
 
 
 def messages(wire: Wire, count: int) -> list[Any]:

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 DEAD_AFTER_S = 4.0
 REPLAY_MAX = 100  # how many past messages of a link can be replayed
-REDIAL_S = 0.3
 
 
 def raft(message: Any) -> bool:

@@ -50,7 +50,6 @@ INTERNAL_ERROR = Error(500, "InternalError", "We encountered an internal error. 
 TOO_MANY_REQUESTS = Error(429, "TooManyRequests")
 REQUEST_TIMEOUT = Error(400, "RequestTimeout", "Your socket connection was not read from or written to in time.")
 CONFLICT = Error(409, "ConditionalRequestConflict", "A conflicting operation occurred.")
-ACCESS_DENIED = Error(403, "AccessDenied", "Access Denied")
 RESET = "reset"  # the connection is reset, and the request is not executed
 LOST_RESPONSE = "lost response"  # the request is executed, and then the connection is reset
 TRUNCATED = "truncated"  # the request is executed, and the connection is closed in the middle of the response

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
 
 import pytest
 
@@ -13,12 +12,6 @@ from tests.sim.cluster import Sim
 from tests.sim.storage import files_of
 
 FILE = "journal/archivers"
-
-
-@pytest.fixture
-def sim() -> Iterator[Sim]:
-    with Sim(nodes=1) as sim:
-        yield sim
 
 
 def fields(sim: Sim) -> dict[str, str]:
