@@ -6,11 +6,8 @@ import itertools
 import random
 
 from respkv.cluster.map import MEMBERSHIP_VERSION
-from respkv.keyspace.hash_slot import slot_of
-from tests.sim.clients import Client
-from tests.sim.degraded import REPLY_S
+from tests.sim.degraded import is_written
 from tests.sim.invariants import Broken
-from tests.sim.model import Failure
 from tests.sim.settling import check_leadership_settles
 from tests.sim.world import World
 
@@ -42,7 +39,7 @@ def check_availability(world: World) -> None:
         writes.append((0, shards))
     for name, (executor, written) in itertools.product(members, writes):
         if {name, _leader(world, executor)} != set(link):
-            if not any(_is_written(world, name, written) for _ in range(ATTEMPTS)):
+            if not any(is_written(world, name, b"MSET", written) for _ in range(ATTEMPTS)):
                 raise Broken(f"{fault}, and writes to the shards {written} via {name} fail")
             world.event_log.counts["writable despite a cut link"] += 1
     world.network.heal()
@@ -69,20 +66,3 @@ def _await_preferred_leaders(world: World) -> None:
         RETURN_S,
         "the preferred leaders lead",
     )
-
-
-def _is_written(world: World, through: str, shards: list[int]) -> bool:
-    """Sets a new key of each shard with one command, and returns whether that was acknowledged."""
-    client = Client(world, len(world.clients))
-    client.stopped = True
-    world.clients.append(client)
-    if not client.connect(world.nodes[through]):
-        return False
-    slots, args = world.cluster_map.topology.slots, [b"MSET"]
-    for shard in shards:
-        keys = (b"probe%d.%d" % (client.number, number) for number in itertools.count())
-        args += next(key for key in keys if slots[slot_of(key)] == shard), b"v"
-    client.send([args])
-    (operation,) = client.waiting
-    world.run_until(lambda: not client.waiting, REPLY_S, "a write is answered")
-    return operation.outcome == "applied" and not isinstance(operation.reply, Failure)

@@ -26,15 +26,18 @@ def free_disk(node: SimNode) -> None:
     node.disk.reported_free_bytes = AMPLE_BYTES
 
 
-def is_written(world: World, through: SimNode, shard: int = 0) -> bool:
-    """Sets a new key of `shard` through a node, and returns whether that was acknowledged."""
+def is_written(world: World, through: str, command: bytes, shards: list[int]) -> bool:
+    """Sets a new key of each shard with one `SET` or `MSET`, and returns whether that was acknowledged."""
     client = Client(world, len(world.clients))
     client.stopped = True
     world.clients.append(client)
-    if not client.connect(through):
+    if not client.connect(world.nodes[through]):
         return False
-    keys = (b"probe%d.%d" % (client.number, number) for number in itertools.count())
-    client.send([[b"SET", next(key for key in keys if world.cluster_map.topology.slots[slot_of(key)] == shard), b"v"]])
+    slots, args = world.cluster_map.topology.slots, [command]
+    for shard in shards:
+        keys = (b"probe%d.%d" % (client.number, number) for number in itertools.count())
+        args += next(key for key in keys if slots[slot_of(key)] == shard), b"v"
+    client.send([args])
     (operation,) = client.waiting
     world.run_until(lambda: not client.waiting, REPLY_S, "a write is answered")
     return operation.outcome == "applied" and not isinstance(operation.reply, Failure)
@@ -73,7 +76,7 @@ def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
     healthy = {replica.node for replica in world.replicas_of(shard) if replica.node != victim.name}
     if 2 * len(voters & healthy) <= len(voters):  # a small shard, or one with a lost machine
         return True
-    if leader is None or leader.node == victim.name or not is_written(world, world.nodes[name], shard):
+    if leader is None or leader.node == victim.name or not is_written(world, name, b"SET", [shard]):
         return False
     world.event_log.counts["writable despite a degraded node"] += 1
     return True
