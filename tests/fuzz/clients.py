@@ -21,7 +21,7 @@ from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.quoting import UnbalancedQuotesError, split_words
 from respkv.reply import Reply
 from respkv.resp.encoder import encode, encode_commands
-from respkv.resp.parser import Limits, Parser, ProtocolError
+from respkv.resp.parser import Limits, Parser
 from respkv.resp.strict import StrictParser
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
 from respkv.shard.protocol.runs import Ops
@@ -30,6 +30,7 @@ from respkv.storage import Bitcask
 from tests.fuzz import extremes
 from tests.fuzz.source import cut, mutate, some_bytes
 from tests.support.packed import FORMS, payload
+from tests.support.parsing import parsed
 
 WORDS = (
     *(b"*%d\r\n" % n for n in (-1, 0, 1, 2, 9, 100_000, 1_048_577, 2**31, 10**20)),
@@ -45,16 +46,6 @@ def commands(rng: Random) -> list[list[bytes]]:
         return [rng.choice(NAMES), *(some_bytes(rng) for _ in range(rng.randrange(4)))]
 
     return [one() for _ in range(rng.randrange(1, 5))]
-
-
-def parsed(parser: Parser | StrictParser, chunks: list[bytes]) -> tuple[list[list[bytes]], str | None]:
-    found: list[list[bytes]] = []
-    try:
-        for chunk in chunks:
-            found += parser.feed(chunk)
-    except ProtocolError as error:
-        return found + error.commands, error.text
-    return found, None
 
 
 def resp(rng: Random) -> None:

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from respkv.resp.encoder import encode, encode_commands
 from respkv.resp.parser import Limits, Parser, ProtocolError
 from respkv.resp.strict import StrictParser
+from tests.support.parsing import parsed
 
 TOKENS = [
     *(b"*%d\r\n" % n for n in (-1, 0, 1, 2, 3, 10, 99_999, 100_000, 1_048_577)),
@@ -38,16 +39,6 @@ def chunks_of(data: bytes, cuts: list[int]) -> list[bytes]:
     return [data[start:end] for start, end in pairwise(places)]
 
 
-def run(parser: Parser | StrictParser, chunks: list[bytes]) -> tuple[list[list[bytes]], str | None]:
-    commands: list[list[bytes]] = []
-    try:
-        for chunk in chunks:
-            commands += parser.feed(chunk)
-    except ProtocolError as error:
-        return commands + error.commands, error.text
-    return commands, None
-
-
 cut_places = st.lists(st.integers(min_value=0, max_value=1 << 30), max_size=6)
 
 
@@ -56,9 +47,9 @@ cut_places = st.lists(st.integers(min_value=0, max_value=1 << 30), max_size=6)
 def test_valid_streams_parse_to_the_commands_sent(commands: list[list[bytes]], cuts: list[int]) -> None:
     data = encode_commands(commands)
     parser = Parser(Limits())
-    assert run(parser, chunks_of(data, cuts)) == (commands, None)
+    assert parsed(parser, chunks_of(data, cuts)) == (commands, None)
     assert parser.pending_bytes == 0
-    assert run(Parser(Limits()), [data[at : at + 1] for at in range(len(data))]) == (commands, None)
+    assert parsed(Parser(Limits()), [data[at : at + 1] for at in range(len(data))]) == (commands, None)
 
 
 @settings(max_examples=200, deadline=None)
@@ -77,16 +68,16 @@ def test_inline_commands_and_arrays_may_alternate(
         wire += (
             b" ".join(command) + data.draw(st.sampled_from([b"\n", b"\r\n"])) if inline else encode_commands([command])
         )
-    assert run(Parser(Limits()), chunks_of(wire, cuts)) == (commands, None)
+    assert parsed(Parser(Limits()), chunks_of(wire, cuts)) == (commands, None)
 
 
 @settings(max_examples=800, deadline=None)
 @given(garbage, cut_places)
 def test_garbage_parses_the_same_for_any_chunking_and_in_both_tiers(data: bytes, cuts: list[int]) -> None:
-    expected = run(StrictParser(Limits()), [data])
-    assert run(Parser(Limits()), [data]) == expected
-    assert run(Parser(Limits()), chunks_of(data, cuts)) == expected
-    assert run(Parser(Limits()), [data[at : at + 1] for at in range(len(data))]) == expected
+    expected = parsed(StrictParser(Limits()), [data])
+    assert parsed(Parser(Limits()), [data]) == expected
+    assert parsed(Parser(Limits()), chunks_of(data, cuts)) == expected
+    assert parsed(Parser(Limits()), [data[at : at + 1] for at in range(len(data))]) == expected
     commands = expected[0]
     assert all(type(c) is list and c and all(type(a) is bytes for a in c) for c in commands)
 

@@ -8,19 +8,7 @@ from respkv.resp import strict
 from respkv.resp.encoder import encode_commands
 from respkv.resp.parser import _DECLARED_MAX, Limits, Parser, ProtocolError
 from respkv.resp.strict import StrictParser
-
-Outcome = tuple[list[list[bytes]], str | None]
-
-
-def run(parser: Parser | StrictParser, chunks: list[bytes]) -> Outcome:
-    """Returns the commands parsed from `chunks`, and the text of the error that ends them."""
-    commands: list[list[bytes]] = []
-    try:
-        for chunk in chunks:
-            commands += parser.feed(chunk)
-    except ProtocolError as error:
-        return commands + error.commands, error.text
-    return commands, None
+from tests.support.parsing import parsed
 
 
 def cuts(data: bytes) -> list[list[bytes]]:
@@ -31,8 +19,8 @@ def cuts(data: bytes) -> list[list[bytes]]:
 
 def check(data: bytes, expected: list[list[bytes]], text: str | None = None, *, authenticated: bool = True) -> None:
     for chunks in cuts(data):
-        assert run(Parser(Limits(), authenticated), chunks) == (expected, text), chunks
-        assert run(StrictParser(Limits(), authenticated), chunks) == (expected, text), chunks
+        assert parsed(Parser(Limits(), authenticated), chunks) == (expected, text), chunks
+        assert parsed(StrictParser(Limits(), authenticated), chunks) == (expected, text), chunks
 
 
 PING = b"*1\r\n$4\r\nPING\r\n"
@@ -165,15 +153,15 @@ def test_lines_are_bounded(start: bytes, text: str, chunk_bytes: int) -> None:
     for end in (b"", b"\r\n"):
         data = PING + start + b"1" * 70_000 + end
         chunks = [data[at : at + chunk_bytes] for at in range(0, len(data), chunk_bytes)]
-        assert run(Parser(Limits()), chunks) == ([[b"PING"]], text)
+        assert parsed(Parser(Limits()), chunks) == ([[b"PING"]], text)
 
 
 def test_the_longest_inline_command_passes_in_any_chunks() -> None:
     line = b"ECHO " + b"x" * (65_536 - 6) + b"\r"
     for cut in (1, 65_535, 65_536, 65_537):
         parser = Parser(Limits())
-        assert run(parser, [line[:cut], line[cut:] + b"\n"]) == ([line.split()], None)
-    assert run(Parser(Limits()), [line + b"x\n"])[1] == "Protocol error: too big inline request"
+        assert parsed(parser, [line[:cut], line[cut:] + b"\n"]) == ([line.split()], None)
+    assert parsed(Parser(Limits()), [line + b"x\n"])[1] == "Protocol error: too big inline request"
 
 
 def test_tighter_limits_apply_to_an_unauthenticated_client() -> None:
@@ -277,7 +265,7 @@ def test_declared_sizes_do_not_allocate_memory(data: bytes) -> None:
     for start in (b"", PING):
         for chunks in ([start + data], [start + data[:3], data[3:]]):
             tracemalloc.start()
-            run(Parser(Limits()), chunks)
+            parsed(Parser(Limits()), chunks)
             peak_bytes = tracemalloc.get_traced_memory()[1]
             tracemalloc.stop()
             assert peak_bytes < 3_000_000, chunks
@@ -306,7 +294,7 @@ def test_a_command_of_many_arguments() -> None:
     data = encode_commands([command, command])
     for chunk_bytes in (len(data), 65_536):
         chunks = [data[at : at + chunk_bytes] for at in range(0, len(data), chunk_bytes)]
-        assert run(Parser(Limits()), chunks) == ([command, command], None)
+        assert parsed(Parser(Limits()), chunks) == ([command, command], None)
 
 
 @pytest.mark.parametrize("portion", [1, 2, 3, 7, 1000])
