@@ -17,3 +17,15 @@ def make(tmp_path):
     yield build
     for world in made:
         world.close()
+
+
+@pytest.fixture
+def world(make):
+    """Three voters."""
+    return make(3)
+
+
+@pytest.fixture
+def leader(world):
+    """The first leader that `world` elects."""
+    return world.leader()

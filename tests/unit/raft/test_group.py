@@ -68,9 +68,7 @@ def test_the_leader_counts_itself_only_when_its_own_disk_has_the_entry(make: Cal
     assert leader.group.commit == index + 1
 
 
-def test_a_majority_of_followers_commits_without_the_leaders_disk(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_majority_of_followers_commits_without_the_leaders_disk(world, leader) -> None:
     world.settle(0.5)
     leader.syncs = False
     index = world.write(b"x")
@@ -78,9 +76,7 @@ def test_a_majority_of_followers_commits_without_the_leaders_disk(make: Callable
     assert leader.group.log.durable < index
 
 
-def test_one_durable_copy_of_three_commits_nothing(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_one_durable_copy_of_three_commits_nothing(world, leader) -> None:
     world.settle(0.5)
     for node in world.nodes.values():
         if node is not leader:
@@ -141,10 +137,9 @@ def test_an_acknowledgement_is_sent_after_the_sync_and_covers_only_durable_entri
 
 
 def test_acknowledgements_continue_while_entries_arrive_faster_than_the_disk_syncs(
-    make: Callable[..., World],
+    world,
+    leader,
 ) -> None:
-    world = make(3)
-    leader = world.leader()
     world.settle(0.2)
     world.sync_s = (0.03, 0.03)
     before = leader.group.commit
@@ -176,8 +171,7 @@ def test_no_vote_is_sent_before_term_and_vote_are_durable(make: Callable[..., Wo
     assert checked.count(VOTED) >= 8
 
 
-def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make: Callable[..., World]) -> None:
-    world = make(3)
+def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(world) -> None:
     world.leader()
     world.settle(0.5)
     voter = world.nodes["c"]
@@ -197,18 +191,14 @@ def test_a_vote_held_back_for_the_disk_is_dropped_when_the_term_has_passed(make:
 # --- acks, commits ---
 
 
-def test_an_acknowledgement_beyond_the_log_is_dropped(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_an_acknowledgement_beyond_the_log_is_dropped(world, leader) -> None:
     leader.group.receive("b", Ack(ACK, 0, leader.group.term, 1000, True, False, world.now))
     world.write(b"x")
     world.settle()
     assert all(applied(node) == [b"x"] for node in world.nodes.values())
 
 
-def test_a_rejection_of_an_old_term_does_not_confirm_leadership(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_rejection_of_an_old_term_does_not_confirm_leadership(world, leader) -> None:
     world.intercept = lambda source, target, message: False
     world.settle(0.2)
     before = leader.group.confirmed
@@ -216,9 +206,8 @@ def test_a_rejection_of_an_old_term_does_not_confirm_leadership(make: Callable[.
     assert leader.group.confirmed == before
 
 
-def test_entries_of_an_earlier_term_are_not_committed_by_counting_their_copies(make: Callable[..., World]) -> None:
+def test_entries_of_an_earlier_term_are_not_committed_by_counting_their_copies(world) -> None:
     """Raft, figure 8: only an entry of the leader's own term commits directly, and it commits its predecessors."""
-    world = make(3)
     world.leader()
     world.settle(0.3)
     world.intercept = lambda source, target, message: message[0] != ACK
@@ -240,9 +229,7 @@ def test_entries_of_an_earlier_term_are_not_committed_by_counting_their_copies(m
     assert new.group.commit == index + 1
 
 
-def test_a_follower_acknowledges_only_entries_verified_against_the_new_leader(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_follower_acknowledges_only_entries_verified_against_the_new_leader(world, leader) -> None:
     world.write(*[b"%d" % n for n in range(9)])
     world.settle(0.3)
     follower, other = world.followers()
@@ -255,8 +242,7 @@ def test_a_follower_acknowledges_only_entries_verified_against_the_new_leader(ma
     assert last_ack(world, follower.name)[3] == early[1] + 1
 
 
-def test_a_vote_of_an_earlier_term_does_not_count(make: Callable[..., World]) -> None:
-    world = make(3)
+def test_a_vote_of_an_earlier_term_does_not_count(world) -> None:
     world.intercept = lambda source, target, message: message[0] in {PREVOTE, PREVOTED, VOTE}
     candidate = world.nodes["a"]
     world.run_until(lambda: candidate.group.term == 2)
@@ -264,9 +250,7 @@ def test_a_vote_of_an_earlier_term_does_not_count(make: Callable[..., World]) ->
     assert not candidate.group.leader
 
 
-def test_a_late_or_duplicate_acknowledgement_does_not_rewind_replication(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_late_or_duplicate_acknowledgement_does_not_rewind_replication(world, leader) -> None:
     world.settle(0.2)
     index = world.write(*[b"%d" % n for n in range(20)])
     world.settle(0.2)
@@ -279,9 +263,7 @@ def test_a_late_or_duplicate_acknowledgement_does_not_rewind_replication(make: C
     assert leader.group.lag() == {"b": 0, "c": 0}
 
 
-def test_overlapping_appends_add_only_what_is_missing(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_overlapping_appends_add_only_what_is_missing(world, leader) -> None:
     world.write(b"1", b"2", b"3")
     world.settle(0.2)
     follower = world.followers()[0]
@@ -291,9 +273,7 @@ def test_overlapping_appends_add_only_what_is_missing(make: Callable[..., World]
     assert list(follower.group.log) == [*known[:-2], *[tuple(entry) for entry in more]]
 
 
-def test_an_append_that_starts_before_the_base_is_accepted_from_the_base_on(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_an_append_that_starts_before_the_base_is_accepted_from_the_base_on(world, leader) -> None:
     world.write(*[b"%d" % n for n in range(20)])
     world.settle(0.3)
     follower = world.followers()[0]
@@ -396,9 +376,7 @@ def test_a_divergent_tail_is_replaced_by_the_leaders_log(make: Callable[..., Wor
     ]
 
 
-def test_a_leader_that_contradicts_an_applied_entry_raises_log_divergence(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_leader_that_contradicts_an_applied_entry_raises_log_divergence(world, leader) -> None:
     index = world.write(b"x", b"y")
     world.settle(0.3)
     follower = world.followers()[0]
@@ -413,10 +391,8 @@ def test_a_leader_that_contradicts_an_applied_entry_raises_log_divergence(make: 
 
 
 def test_an_acknowledgement_that_completes_no_majority_does_not_wake_the_leader(
-    make: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+    world, leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = make(3)
-    leader = world.leader()
     world.settle(0.3)
     late: list[Any] = []
     slow = world.followers()[1]
@@ -441,9 +417,7 @@ def test_an_acknowledgement_that_completes_no_majority_does_not_wake_the_leader(
     assert leader.group.matched(slow.name) == index, "but it counts"
 
 
-def test_messages_from_outside_the_group_are_dropped(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_messages_from_outside_the_group_are_dropped(leader) -> None:
     leader.group.receive("z", Ack(ACK, 0, 99, 1, True, False, 0.0))
     assert leader.group.leader
 

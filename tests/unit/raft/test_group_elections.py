@@ -30,9 +30,7 @@ MIN = Timing().election_min
 # --- elections ---
 
 
-def test_a_prevote_is_discarded_once_the_leader_is_heard_again(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_prevote_is_discarded_once_the_leader_is_heard_again(world, leader) -> None:
     world.settle(0.3)
     candidate, other = world.followers()
     delayed: list[Any] = []
@@ -57,8 +55,7 @@ def test_a_prevote_is_discarded_once_the_leader_is_heard_again(make: Callable[..
     assert stood.group.term == term
 
 
-def test_no_vote_is_given_for_the_minimum_election_timeout_after_a_start(make: Callable[..., World]) -> None:
-    world = make(3)
+def test_no_vote_is_given_for_the_minimum_election_timeout_after_a_start(world) -> None:
     world.leader()
     world.settle(0.3)
     node = world.nodes["c"]
@@ -91,9 +88,7 @@ def test_only_the_first_election_can_be_hastened(make: Callable[..., World]) -> 
     assert node.group.term == 1, "the leader's lease may rely on it"
 
 
-def test_a_leader_grants_neither_votes_nor_prevotes(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_leader_grants_neither_votes_nor_prevotes(world, leader) -> None:
     world.record = True
     leader.group.receive("b", Vote(VOTE, 0, 50, 99, 99, False))
     leader.group.receive("b", Prevote(PREVOTE, 0, 50, 99, 99))
@@ -101,8 +96,7 @@ def test_a_leader_grants_neither_votes_nor_prevotes(make: Callable[..., World]) 
     assert [message[3] for _, _, message in world.sent if message[0] == PREVOTED] == [False]
 
 
-def test_a_replica_with_a_shorter_log_gets_no_prevote(make: Callable[..., World]) -> None:
-    world = make(3)
+def test_a_replica_with_a_shorter_log_gets_no_prevote(world) -> None:
     world.write(b"x")
     world.settle(0.3)
     world.intercept = lambda source, target, message: False
@@ -131,10 +125,9 @@ def test_a_leader_that_no_majority_answers_steps_down_within_about_an_election_t
 
 
 def test_a_follower_of_a_higher_term_makes_a_stale_leader_step_down_and_a_leader_is_found(
-    make: Callable[..., World],
+    world,
+    leader,
 ) -> None:
-    world = make(3)
-    leader = world.leader()
     world.settle(0.3)
     follower = world.nodes["b"]
     follower.group.core.step_down(leader.group.term + 7)
@@ -148,10 +141,9 @@ def test_a_follower_of_a_higher_term_makes_a_stale_leader_step_down_and_a_leader
 
 
 def test_a_higher_term_in_an_ack_or_a_refused_prevote_is_adopted(
-    make: Callable[..., World],
+    world,
+    leader,
 ) -> None:
-    world = make(3)
-    leader = world.leader()
     leader.group.receive("b", Ack(ACK, 0, 40, 1, False, False, world.now))
     assert not leader.group.leader
     assert leader.group.term == 40
@@ -173,9 +165,7 @@ def test_a_new_leader_is_found_soon_after_the_old_one_dies(make: Callable[..., W
 # --- leadership transfer ---
 
 
-def test_the_lease_is_not_used_again_in_the_term_of_a_transfer(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_the_lease_is_not_used_again_in_the_term_of_a_transfer(world, leader) -> None:
     world.settle(0.3)
     world.intercept = lambda source, target, message: message[0] != TIMEOUT_NOW
     leader.group.transfer("b")
@@ -192,9 +182,7 @@ def test_the_lease_is_not_used_again_in_the_term_of_a_transfer(make: Callable[..
     world.run_until(lambda: world.nodes["b"].group.readable, 1.0)
 
 
-def test_a_leader_knows_which_node_transferred_leadership_to_it(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_leader_knows_which_node_transferred_leadership_to_it(world, leader) -> None:
     world.settle(0.3)
     assert leader.group.elections.transferred_by is None, "it was elected"
     transferee = world.followers()[0]
@@ -206,9 +194,7 @@ def test_a_leader_knows_which_node_transferred_leadership_to_it(make: Callable[.
     assert world.leader().group.elections.transferred_by is None
 
 
-def test_timeout_now_from_another_term_or_a_non_leader_is_ignored(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_timeout_now_from_another_term_or_a_non_leader_is_ignored(world, leader) -> None:
     world.settle(0.3)
     term = leader.group.term
     follower, other = world.followers()
@@ -219,9 +205,7 @@ def test_timeout_now_from_another_term_or_a_non_leader_is_ignored(make: Callable
     assert follower.group.term == term + 1
 
 
-def test_leadership_is_not_transferred_to_a_follower_that_lacks_entries(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_leadership_is_not_transferred_to_a_follower_that_lacks_entries(world, leader) -> None:
     world.settle(0.3)
     world.isolate("c", notice=False)
     world.write(b"x", on=leader)
@@ -231,9 +215,7 @@ def test_leadership_is_not_transferred_to_a_follower_that_lacks_entries(make: Ca
     assert not [message for _, _, message in world.sent if message[0] == TIMEOUT_NOW]
 
 
-def test_a_stopping_replica_is_not_offered_leadership_and_does_not_accept_it(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_stopping_replica_is_not_offered_leadership_and_does_not_accept_it(world, leader) -> None:
     world.settle(0.3)
     stopping, other = world.followers()
     term = leader.group.term
@@ -250,9 +232,7 @@ def test_a_stopping_replica_is_not_offered_leadership_and_does_not_accept_it(mak
     assert leader.group.may_lead(stopping.name), "it was started again"
 
 
-def test_a_stopping_replica_does_not_campaign_but_still_votes(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_stopping_replica_does_not_campaign_but_still_votes(world, leader) -> None:
     world.settle(0.3)
     stopping, other = world.followers()
     stopping.group.elections.decline_leadership()

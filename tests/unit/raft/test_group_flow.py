@@ -10,9 +10,7 @@ from respkv.raft.messages import APPEND
 from tests.unit.raft.world import World, WorldNode, applied
 
 
-def test_lost_appends_are_sent_again_without_a_new_link(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_lost_appends_are_sent_again_without_a_new_link(world, leader) -> None:
     world.settle(0.2)
     world.intercept = lambda source, target, message: not (message[0] == APPEND and message[7])
     index = world.write(*[b"%d" % n for n in range(10)])
@@ -81,8 +79,7 @@ def test_a_delivered_snapshot_is_not_wanted_again_before_the_follower_responds(m
     assert applied(world.nodes["c"]) == applied(leader)
 
 
-def test_a_snapshot_that_contradicts_the_log_replaces_it(make: Callable[..., World]) -> None:
-    world = make(3)
+def test_a_snapshot_that_contradicts_the_log_replaces_it(world) -> None:
     world.leader()
     world.settle(0.3)
     log = world.followers()[0].group.log
@@ -90,8 +87,7 @@ def test_a_snapshot_that_contradicts_the_log_replaces_it(make: Callable[..., Wor
     assert list(log) == [(b"\x01", log.base_index, 9)]
 
 
-def test_a_restart_with_a_trimmed_journal_resumes_after_the_applied_index(make: Callable[..., World]) -> None:
-    world = make(3)
+def test_a_restart_with_a_trimmed_journal_resumes_after_the_applied_index(world) -> None:
     world.leader()
     world.write(*[b"%d" % n for n in range(30)])
     world.settle(0.5)

@@ -28,10 +28,9 @@ def test_a_lease_expires_before_another_leader_can_exist(make: Callable[..., Wor
 
 
 def test_the_lease_runs_from_the_time_of_sending_and_is_shorter_than_the_election_timeout(
-    make: Callable[..., World],
+    world,
+    leader,
 ) -> None:
-    world = make(3)
-    leader = world.leader()
     world.settle(0.3)
     world.intercept = lambda source, target, message: False
     sent = world.now
@@ -59,8 +58,7 @@ def test_only_a_majority_gives_a_lease(make: Callable[..., World], size: int, an
     assert leader.group.lease_until == world.now + DRIFT * MIN
 
 
-def test_there_is_no_lease_before_the_leaders_own_first_entry_is_applied(make: Callable[..., World]) -> None:
-    world = make(3)
+def test_there_is_no_lease_before_the_leaders_own_first_entry_is_applied(world) -> None:
     world.intercept = lambda source, target, message: not (message[0] == APPEND and message[7])
     node = world.nodes["a"]
     world.run_until(lambda: node.group.leader)
@@ -84,18 +82,14 @@ def test_a_leader_told_not_to_use_leases_has_none(make: Callable[..., World]) ->
     world.run_until(lambda: leader.group.confirmed >= before, 0.05)
 
 
-def test_a_leader_that_stepped_down_has_no_lease(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_leader_that_stepped_down_has_no_lease(world, leader) -> None:
     assert leader.group.lease_until > world.now
     leader.group.core.step_down(leader.group.term + 1)
     assert leader.group.lease_until < world.now
     assert leader.group.confirmed < world.now - 100
 
 
-def test_a_paused_process_has_no_lease_when_it_resumes(make: Callable[..., World]) -> None:
-    world = make(3)
-    leader = world.leader()
+def test_a_paused_process_has_no_lease_when_it_resumes(world, leader) -> None:
     world.settle(0.3)
     leader.pause(4 * MIN)
     world.run_until(lambda: len(world.leaders_now()) == 2)
