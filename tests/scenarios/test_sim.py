@@ -11,7 +11,7 @@ import redis
 from respkv.raft.messages import APPEND
 from tests.sim.cluster import Sim
 from tests.sim.invariants import Broken
-from tests.sim.mutations import MUTATIONS, recorded_seeds, seeded
+from tests.sim.mutations import MUTATIONS, seeded
 from tests.sim.storage import files_of, refusal, replace_directory, start_refused
 
 
@@ -107,5 +107,4 @@ def test_a_wait_that_never_ends_fails():
 def test_every_planted_bug_has_a_recorded_seed_or_a_scenario():
     sources = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
     arguments = "".join(re.findall(r"^@finds\(([^)]*)\)", sources, re.MULTILINE))
-    assert recorded_seeds().keys() == set(seeded())
     assert MUTATIONS.keys() - seeded() == set(re.findall(r'"(\w+)"', arguments))

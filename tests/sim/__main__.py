@@ -5,8 +5,6 @@
     python -m tests.sim replay 57 [a,b]        run one seed twice, compare the traces and print the event log
     python -m tests.sim regressions            run the seeds in seeds.txt
     python -m tests.sim mutations [name ...]   search for a seed that detects each bug that no scenario finds
-    python -m tests.sim mutations known        the same search, starting at the recorded seeds
-    python -m tests.sim mutations record       the same as `known`, and records the seeds that it finds
     python -m tests.sim planted NAME           print the event log of a seed that detects this bug
 
 The exit status is 1 if an invariant is violated or a planted bug goes undetected.
@@ -88,14 +86,12 @@ def main(args: list[str]) -> int:
             return replay(int(seed), "".join(nodes).replace(",", ""))
         case ["regressions"]:
             return run_all(regressions())
-        case ["mutations", "known" | "record" as mode, *names]:
-            return mutations.search(names, mutations.recorded_seeds(), records=mode == "record")
         case ["mutations", *names]:
             return mutations.search(names)
         case ["planted", name]:
-            count, result = mutations.find(name, range(mutations.recorded_seeds()[name], 10**6))
-            print(result, f"found in {count} seeds", sep="\n")
-            return 0
+            count, result = mutations.find(name)
+            print(f"{result}\nfound in {count} seeds" if result else f"NOT FOUND in {count} seeds")
+            return int(result is None)
         case _:
             print(__doc__)
             return 2

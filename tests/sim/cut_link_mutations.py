@@ -36,13 +36,13 @@ def bounces_ignored(replace: Replace) -> None:
     replace(Placement, "_has_bounced", lambda _self, _transferred_by, _now: False)
 
 
-@mutation("placement undoes the transfer of a coordinator that cannot reach a shard", **_CUT_LINK)
+@mutation("placement undoes the transfer of a coordinator that cannot reach a shard", seed=0, **_CUT_LINK)
 def cut_off_coordinator_restored(replace: Replace) -> None:
     for plant in (placement_ignores_links, cut_off_node_is_ready, bounces_ignored):  # each rule covers for the others
         plant(replace)
 
 
-@mutation("a coordinator that cannot reach a shard keeps its role", **_CUT_LINK)
+@mutation("a coordinator that cannot reach a shard keeps its role", seed=0, **_CUT_LINK)
 def cut_off_coordinator_stays(replace: Replace) -> None:
     replace(LeaderTransfers, "leave_cut_off_node", lambda _self, _unreachable, _candidates: None)
 

@@ -1,16 +1,14 @@
 """Mutation testing of the simulation: planted bugs, one for each safety mechanism, that it must detect.
 
 Each `Mutation` disables one rule of respkv by replacing a function. Most are named by a scenario in `tests/scenarios`,
-with `finds`. The others need random faults: `find` runs one seed after another until one fails, starting at the seed in
-`mutation_seeds.txt`.
+with `finds`. The others need random faults: `find` tries one seed after another, starting at their `seed`.
 """
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Iterable
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
@@ -79,7 +77,6 @@ from tests.sim.planting import MUTATIONS, Replace, mutation, wrap
 from tests.sim.simulation import Result, run
 
 SEEDS_MAX = 500
-SEEDS = Path(__file__).with_name("mutation_seeds.txt")
 
 _LEGACY: dict[str, Any] = {"nodes": 3, "replicas": 3, "shards": 1, "inherits": True, "steps": 0}
 
@@ -597,7 +594,7 @@ def versions_of_another_leader(replace: Replace) -> None:
         self._numbers = itertools.count()
 
 
-@mutation("entries of version 0.1.0 check watched keys by a leader's versions", **_LEGACY)
+@mutation("entries of version 0.1.0 check watched keys by a leader's versions", seed=1, **_LEGACY)
 def old_entries_by_versions(replace: Replace) -> None:
 
     @wrap(replace, Executor, "run")
@@ -605,7 +602,7 @@ def old_entries_by_versions(replace: Replace) -> None:
         return original(self, *args, **options)
 
 
-@mutation("entries of version 0.1.0 are skipped", **_LEGACY)
+@mutation("entries of version 0.1.0 are skipped", seed=1, **_LEGACY)
 def old_entries_passed_over(replace: Replace) -> None:
     replace(legacy, "apply", lambda machine, index, term, content: machine.apply_noop(index, term))
 
@@ -661,34 +658,22 @@ def _check_fits(name: str, failure: str) -> None:
         raise AssertionError(f"{name} does not fit the code: {failure}")
 
 
-_passed: list[tuple[int, dict[str, Any]]] = []  # many mutations share their parameters and seed
-
-
-def _check_passes(seed: int, bias: dict[str, Any]) -> None:
-    if (seed, bias) not in _passed:
-        result = run(seed, bias)
-        if result.failure:
-            raise AssertionError(f"the seed also fails without the bug: {result}")
-        _passed.append((seed, bias))
-
-
-def find(name: str, seeds: Iterable[int]) -> tuple[int, Result | None]:
+def find(name: str) -> tuple[int, Result | None]:
     """Runs seeds with the bug planted until one fails that passes without it.
 
     Returns the number of seeds run and the failing result. Raises AssertionError if a seed fails either way, or if the
     patch no longer fits the code, which would otherwise look like a detection.
     """
     chosen = MUTATIONS[name]
-    count = 0
-    for seed in seeds:
-        count += 1
+    for count, seed in enumerate(range(chosen.seed, chosen.seed + SEEDS_MAX), 1):
         with chosen.planted():
             result = run(seed, chosen.bias, events=60)
         if result.failure:
             _check_fits(name, result.failure)
-            _check_passes(seed, chosen.bias)
+            if (unplanted := run(seed, chosen.bias)).failure:
+                raise AssertionError(f"the seed also fails without the bug: {unplanted}")
             return count, result
-    return count, None
+    return SEEDS_MAX, None
 
 
 def seeded() -> list[str]:
@@ -696,33 +681,16 @@ def seeded() -> list[str]:
     return [name for name, mutation in MUTATIONS.items() if mutation.bias]
 
 
-def recorded_seeds() -> dict[str, int]:
-    """Returns the seed that last detected each bug."""
-    rows = [line.split() for line in SEEDS.read_text().splitlines() if not line.startswith("#")]
-    return {name: int(seed) for name, seed in rows}
-
-
-def _record(name: str, seed: int) -> None:
-    heading, seeds = SEEDS.read_text().splitlines()[0], recorded_seeds() | {name: seed}
-    SEEDS.write_text("\n".join([heading, *(f"{each} {seeds[each]}" for each in seeded() if each in seeds), ""]))
-
-
-def search(names: list[str], starts: dict[str, int] | None = None, *, records: bool = False) -> int:
-    """Prints the first seed that detects each bug, searching from `starts`. Returns 1 if a bug goes undetected.
-
-    A search from the recorded seeds is fast unless the order of events has changed. With `records`, the seeds that
-    it finds replace them.
-    """
+def search(names: list[str]) -> int:
+    """Prints the first seed that detects each bug. Returns 1 if a bug goes undetected."""
     missed = 0
     for name in names or seeded():
-        started, start = time.monotonic(), (starts or {}).get(name, 0)
-        count, result = find(name, range(start, start + SEEDS_MAX))
+        started = time.monotonic()
+        count, result = find(name)
         took = f"{time.monotonic() - started:6.1f} s"
         if result is None:
             missed += 1
             print(f"{name:30} NOT FOUND in {count} seeds {took}", flush=True)
             continue
         print(f"{name:30} seed {result.seed:4} {took}  {result.failure.splitlines()[0][:150]}", flush=True)
-        if records:
-            _record(name, result.seed)
     return int(missed > 0)

@@ -16,11 +16,13 @@ class Mutation:
     """A planted bug. `plant(replace)` patches the code with `replace(place, name, value)`.
 
     `bias` holds the parameters of the seeds that find the bug. It is empty if a scenario finds it.
+    `seed` is the first one to try.
     """
 
     about: str
     plant: Plant
     bias: dict[str, Any] = field(default_factory=dict)
+    seed: int = 0
 
     @contextmanager
     def planted(self) -> Iterator[None]:
@@ -52,9 +54,9 @@ class Mutation:
 MUTATIONS: dict[str, Mutation] = {}
 
 
-def mutation(about: str, **bias: Any) -> Callable[[Plant], Plant]:
+def mutation(about: str, *, seed: int = 0, **bias: Any) -> Callable[[Plant], Plant]:
     def note(plant: Plant) -> Plant:
-        MUTATIONS[plant.__name__] = Mutation(about, plant, bias)
+        MUTATIONS[plant.__name__] = Mutation(about, plant, bias, seed)
         return plant
 
     return note

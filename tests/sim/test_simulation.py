@@ -150,7 +150,7 @@ def test_a_failing_seed_prints_its_event_log() -> None:
 
 @pytest.mark.timeout(900)
 def test_every_planted_bug_without_a_scenario_is_found_by_a_seed() -> None:
-    assert "NOT FOUND" not in simulate("mutations", "known")
+    assert "NOT FOUND" not in simulate("mutations")
 
 
 def test_dropping_a_large_entry_completes_its_job_without_waiting_for_simulated_time() -> None:
