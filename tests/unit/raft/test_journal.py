@@ -16,7 +16,7 @@ from respkv.fileio.checksum import crc32
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import CLEARED_BYTES, JournalInUse
 from respkv.raft.journal_reader import check
-from respkv.raft.log import NO_OP
+from respkv.raft.log import NO_OP, ShardLog
 from respkv.raft.segment import MAGIC, JournalCorrupt, head_of, list_segments, scan
 from tests.support.clock import ManualTime
 from tests.support.fault_disk import FaultDisk, PowerLossDisk, ProcessDied
@@ -27,6 +27,23 @@ def reopened(journal: Journal, path: Path) -> Journal:
     shards = tuple(journal.logs)
     journal.close()
     return opened(path, shards)
+
+
+@pytest.fixture
+def journal(tmp_path: Path) -> Journal:
+    return opened(tmp_path)
+
+
+@pytest.fixture
+def shard_log(journal: Journal) -> ShardLog:
+    return journal.logs[0]
+
+
+def check_survives_reopening(journal: Journal, path: Path) -> None:
+    before = states(journal)
+    journal = reopened(journal, path)
+    assert states(journal) == before
+    journal.close()
 
 
 # --- persistence ---
@@ -53,8 +70,7 @@ def test_entries_term_and_vote_of_all_shards_survive(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_the_newest_of_several_votes_survives_many_roll_overs(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
+def test_the_newest_of_several_votes_survives_many_roll_overs(tmp_path: Path, journal: Journal) -> None:
     journal.logs[0].setCurrentTerm(7, "b")
     sync(journal)
     fill(journal, segments=4)
@@ -94,15 +110,12 @@ def test_frames_use_only_the_zero_filled_part_of_the_first_segment(tmp_path: Pat
     first = list_segments(tmp_path)[0][1]
     ends = [frame.offset + len(frame.body) for frame in scan(tmp_path)[0] if frame.file == first]
     assert (max(ends) > CLEARED_BYTES + (1 << 20)) == (outcome is None)
-    before = states(journal)
-    journal = reopened(journal, tmp_path)
-    assert states(journal) == before
-    journal.close()
+    check_survives_reopening(journal, tmp_path)
 
 
-def test_truncation_survives_and_so_does_what_was_written_in_its_place(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_truncation_survives_and_so_does_what_was_written_in_its_place(
+    tmp_path: Path, journal: Journal, shard_log: ShardLog
+) -> None:
     for index in range(2, 10):
         shard_log.add(b"\0old", index, 1)
     sync(journal)
@@ -114,9 +127,7 @@ def test_truncation_survives_and_so_does_what_was_written_in_its_place(tmp_path:
     journal.close()
 
 
-def test_bytes_counts_the_commands_held(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_bytes_counts_the_commands_held(tmp_path: Path, journal: Journal, shard_log: ShardLog) -> None:
     for index in range(2, 10):
         shard_log.add(b"\0" * index, index, 1)
     assert shard_log.bytes == sum(range(2, 10))
@@ -131,9 +142,8 @@ def test_bytes_counts_the_commands_held(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("beyond", range(-3, 4))
 def test_trimming_around_the_top_of_the_oldest_segment_and_releasing_it_leaves_a_journal_that_opens(
-    tmp_path: Path, beyond: int
+    tmp_path: Path, beyond: int, journal: Journal
 ) -> None:
-    journal = opened(tmp_path)
     fill(journal)
     shard_log = journal.logs[0]
     for index in range(shard_log.last_index + 1, shard_log.last_index + 6):
@@ -143,16 +153,12 @@ def test_trimming_around_the_top_of_the_oldest_segment_and_releasing_it_leaves_a
     sync(journal)
     journal.release()
     assert len(journal._files.segments) == (2 if beyond < 0 else 1)
-    before = states(journal)
-    journal = reopened(journal, tmp_path)
-    assert states(journal) == before
-    journal.close()
+    check_survives_reopening(journal, tmp_path)
 
 
 def test_a_truncation_that_reaches_back_over_a_roll_over_survives_the_release_of_the_older_segment(
-    tmp_path: Path,
+    tmp_path: Path, journal: Journal
 ) -> None:
-    journal = opened(tmp_path)
     fill(journal)
     shard_log = journal.logs[0]
     last = shard_log.last_index
@@ -164,15 +170,12 @@ def test_a_truncation_that_reaches_back_over_a_roll_over_survives_the_release_of
     sync(journal)
     journal.release()
     assert len(journal._files.segments) == 1
-    before = states(journal)
-    journal = reopened(journal, tmp_path)
-    assert states(journal) == before
-    journal.close()
+    check_survives_reopening(journal, tmp_path)
 
 
-def test_a_roll_over_in_the_same_flush_as_a_reset_leaves_a_journal_that_opens(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_a_roll_over_in_the_same_flush_as_a_reset_leaves_a_journal_that_opens(
+    tmp_path: Path, journal: Journal, shard_log: ShardLog
+) -> None:
     while journal._files.offset < 3500:
         shard_log.add(b"\0" + b"x" * 300, shard_log.last_index + 1, 1)
         sync(journal)
@@ -222,8 +225,7 @@ def test_a_segment_is_kept_until_the_base_itself_is_durable_and_every_shard_has_
     journal.close()
 
 
-def test_a_segment_is_kept_while_its_entries_are_below_a_base_that_a_crash_could_lose(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
+def test_a_segment_is_kept_while_its_entries_are_below_a_base_that_a_crash_could_lose(journal: Journal) -> None:
     fill(journal)
     shard_log = journal.logs[0]
     shard_log.trim(shard_log.last_index)
@@ -236,8 +238,7 @@ def test_a_segment_is_kept_while_its_entries_are_below_a_base_that_a_crash_could
     journal.close()
 
 
-def test_a_segment_stays_open_while_its_sync_is_in_flight(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
+def test_a_segment_stays_open_while_its_sync_is_in_flight(journal: Journal) -> None:
     asked: list[int] = []
     shard_log = journal.logs[0]
     while journal._files.offset < 3500:
@@ -287,10 +288,7 @@ def test_forged_frames_in_values_are_never_read_as_frames(tmp_path: Path) -> Non
         assert check(tmp_path)[0] == []
     assert journal._files.segments[-1].number > 6
     assert forged in journal._files.segments[-1].path.read_bytes()[journal._files.offset :]
-    before = states(journal)
-    journal = reopened(journal, tmp_path)
-    assert states(journal) == before
-    journal.close()
+    check_survives_reopening(journal, tmp_path)
 
 
 def test_a_write_ends_at_a_page_boundary_so_that_no_page_is_read(tmp_path: Path) -> None:
@@ -304,8 +302,7 @@ def test_a_write_ends_at_a_page_boundary_so_that_no_page_is_read(tmp_path: Path)
     journal.close()
 
 
-def test_a_released_segment_is_recycled_and_its_old_frames_are_ignored(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
+def test_a_released_segment_is_recycled_and_its_old_frames_are_ignored(tmp_path: Path, journal: Journal) -> None:
     for _ in range(6):
         fill(journal, segments=len(journal._files.segments) + 1)
         journal.logs[0].trim(journal.logs[0].last_index - 1)
@@ -322,25 +319,19 @@ def test_a_released_segment_is_recycled_and_its_old_frames_are_ignored(tmp_path:
     journal.close()
 
 
-def test_an_entry_larger_than_a_segment_gets_one_of_its_own(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
+def test_an_entry_larger_than_a_segment_gets_one_of_its_own(tmp_path: Path, journal: Journal) -> None:
     journal.logs[0].add(b"\0" + bytes(50_000), 2, 1)
     journal.logs[0].add(b"\0small", 3, 1)
     sync(journal)
     journal.logs[0].add(b"\0next", 4, 1)
     sync(journal)
-    before = states(journal)
-    journal = reopened(journal, tmp_path)
-    assert states(journal) == before
-    journal.close()
+    check_survives_reopening(journal, tmp_path)
 
 
 # --- durability ---
 
 
-def test_nothing_is_durable_before_its_sync(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_nothing_is_durable_before_its_sync(journal: Journal, shard_log: ShardLog) -> None:
     shard_log.setCurrentTerm(2, "b")
     shard_log.add(b"\0x", 2, 2)
     assert (shard_log.durable, shard_log.state_durable) == (1, False)
@@ -366,9 +357,9 @@ def test_the_save_time_is_that_of_the_last_sync_while_a_frame_is_unsynced(tmp_pa
     journal.close()
 
 
-def test_a_sync_in_flight_does_not_cover_entries_rewritten_after_a_truncation(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_a_sync_in_flight_does_not_cover_entries_rewritten_after_a_truncation(
+    journal: Journal, shard_log: ShardLog
+) -> None:
     for index in range(2, 8):
         shard_log.add(b"\0old", index, 1)
     journal.flush()
@@ -386,9 +377,7 @@ def test_a_sync_in_flight_does_not_cover_entries_rewritten_after_a_truncation(tm
     journal.close()
 
 
-def test_a_truncation_lowers_the_durable_index(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_a_truncation_lowers_the_durable_index(journal: Journal, shard_log: ShardLog) -> None:
     for index in range(2, 8):
         shard_log.add(b"\0old", index, 1)
     sync(journal)
@@ -398,9 +387,7 @@ def test_a_truncation_lowers_the_durable_index(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_sync_in_flight_does_not_cover_a_later_vote(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_a_sync_in_flight_does_not_cover_a_later_vote(journal: Journal, shard_log: ShardLog) -> None:
     shard_log.setCurrentTerm(2, None)
     journal.flush()
     under_way = journal.sequence
@@ -413,8 +400,7 @@ def test_a_sync_in_flight_does_not_cover_a_later_vote(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_the_sync_request_names_every_file_that_has_unsynced_frames(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
+def test_the_sync_request_names_every_file_that_has_unsynced_frames(journal: Journal) -> None:
     asked: list[tuple[tuple[int, ...], int]] = []
     shard_log = journal.logs[0]
     while len(journal._files.segments) < 3:
@@ -429,9 +415,9 @@ def test_the_sync_request_names_every_file_that_has_unsynced_frames(tmp_path: Pa
     journal.close()
 
 
-def test_frames_counted_without_a_sync_are_not_marked_synced_so_their_loss_is_not_corruption(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_frames_counted_without_a_sync_are_not_marked_synced_so_their_loss_is_not_corruption(
+    tmp_path: Path, journal: Journal, shard_log: ShardLog
+) -> None:
     offsets = []
     for index in (2, 3, 4):
         offsets.append(journal._files.offset)
@@ -450,9 +436,9 @@ def test_frames_counted_without_a_sync_are_not_marked_synced_so_their_loss_is_no
     journal.close()
 
 
-def test_a_segment_rolled_off_before_its_sync_is_named_by_the_next_one_and_stays_open(tmp_path: Path) -> None:
-    journal = opened(tmp_path)
-    shard_log = journal.logs[0]
+def test_a_segment_rolled_off_before_its_sync_is_named_by_the_next_one_and_stays_open(
+    journal: Journal, shard_log: ShardLog
+) -> None:
     while len(journal._files.segments) < 2:
         shard_log.add(b"\0" + bytes(900), shard_log.last_index + 1, 1)
         journal.flush()
@@ -554,10 +540,7 @@ def test_what_is_appended_after_a_cut_survives_and_the_torn_frame_does_not(tmp_p
     assert states(journal) == seen[-2][1]
     journal.logs[1].add(b"\0later", 3, 5)
     sync(journal)
-    before = states(journal)
-    journal = reopened(journal, tmp_path)
-    assert states(journal) == before
-    journal.close()
+    check_survives_reopening(journal, tmp_path)
 
 
 def test_a_flipped_bit_in_synced_frames_is_refused_and_found_by_check(tmp_path: Path) -> None:

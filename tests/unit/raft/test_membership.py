@@ -53,11 +53,15 @@ def add_without_promoting(world: ChangingWorld, target: str) -> None:
     world.settle()
 
 
+@pytest.fixture
+def world(make):
+    return make()
+
+
 # -- whole changes
 
 
-def test_a_shard_with_its_founders_writes_no_configuration_and_sends_no_new_message(make: Make) -> None:
-    world = make()
+def test_a_shard_with_its_founders_writes_no_configuration_and_sends_no_new_message(world) -> None:
     world.record = True
     world.nodes["c"].wipe()
     world.nodes["c"].start()
@@ -78,8 +82,7 @@ def test_one_replica_grows_to_five_and_shrinks_to_another_one(make: Make) -> Non
     assert world.nodes["e"].group.lease_until == float("inf")
 
 
-def test_a_dead_voter_is_replaced_and_is_dismissed_by_nodes_that_it_never_knew(make: Make) -> None:
-    world = make()
+def test_a_dead_voter_is_replaced_and_is_dismissed_by_nodes_that_it_never_knew(world) -> None:
     world.nodes["c"].crash()
     change(world, "de")
     world.nodes["c"].start()
@@ -87,8 +90,7 @@ def test_a_dead_voter_is_replaced_and_is_dismissed_by_nodes_that_it_never_knew(m
     assert world.holders() == "de"
 
 
-def test_a_cancelled_addition_drops_the_non_voter(make: Make) -> None:
-    world = make()
+def test_a_cancelled_addition_drops_the_non_voter(world) -> None:
     add_without_promoting(world, "abcd")
     world.retarget("abc")
     world.leader().is_suspended = False
@@ -112,8 +114,7 @@ def test_a_wiped_voter_is_removed_and_added_again(make: Make, *, has_map: bool) 
     assert applied(wiped) == [b"kept"]
 
 
-def test_a_voter_that_lost_its_entries_is_refilled_in_place(make: Make) -> None:
-    world = make()
+def test_a_voter_that_lost_its_entries_is_refilled_in_place(world) -> None:
     change(world, "abd")
     before = world.configurations()
     world.nodes["d"].corrupt()
@@ -121,8 +122,7 @@ def test_a_voter_that_lost_its_entries_is_refilled_in_place(make: Make) -> None:
     assert world.configurations() == before
 
 
-def test_a_removal_that_would_lose_the_quorum_waits_and_says_why(make: Make) -> None:
-    world = make()
+def test_a_removal_that_would_lose_the_quorum_waits_and_says_why(world) -> None:
     world.nodes["b"].crash()
     world.retarget("ab")
     world.settle()
@@ -133,8 +133,7 @@ def test_a_removal_that_would_lose_the_quorum_waits_and_says_why(make: Make) -> 
     world.complete()
 
 
-def test_a_leader_with_an_outdated_map_does_not_undo_a_change(make: Make) -> None:
-    world = make()
+def test_a_leader_with_an_outdated_map_does_not_undo_a_change(world) -> None:
     world.retarget("abc")
     world.retarget("abcd", informed="acd")
     world.run_until(lambda: len(world.nodes["b"].group.committed_configuration.voters) == 4)
@@ -145,8 +144,7 @@ def test_a_leader_with_an_outdated_map_does_not_undo_a_change(make: Make) -> Non
     assert "newest cluster map" in world.nodes["b"].membership.progress().waiting_for
 
 
-def test_the_founders_survive_a_restart_with_a_map_that_names_others(make: Make) -> None:
-    world = make()
+def test_the_founders_survive_a_restart_with_a_map_that_names_others(world) -> None:
     for node in world.nodes.values():
         node.crash()
     world.retarget("de")
@@ -159,8 +157,7 @@ def test_the_founders_survive_a_restart_with_a_map_that_names_others(make: Make)
 # -- non-voters
 
 
-def test_non_voters_neither_commit_nor_keep_a_leader_or_its_lease(make: Make) -> None:
-    world = make()
+def test_non_voters_neither_commit_nor_keep_a_leader_or_its_lease(world) -> None:
     add_without_promoting(world, "abcde")
     group = world.nodes["a"].group
     assert set(group.lag()) == {"b", "c"}
@@ -174,8 +171,7 @@ def test_non_voters_neither_commit_nor_keep_a_leader_or_its_lease(make: Make) ->
     assert world.leaders_now() == []
 
 
-def test_the_vote_of_a_non_voter_does_not_count(make: Make) -> None:
-    world = make()
+def test_the_vote_of_a_non_voter_does_not_count(world) -> None:
     add_without_promoting(world, "abcd")
     world.partition("bd")
     candidate = world.nodes["b"].group
@@ -210,8 +206,7 @@ def test_an_only_voter_syncs_the_promotion_before_sending_it_and_gives_up_its_un
     assert not group.needs_sync
 
 
-def test_a_truncated_configuration_is_reverted(make: Make) -> None:
-    world = make()
+def test_a_truncated_configuration_is_reverted(world) -> None:
     group = world.nodes["a"].group
     world.isolate("a")
     group.propose_configuration(Configuration.of("ab"))
@@ -226,8 +221,7 @@ def test_a_truncated_configuration_is_reverted(make: Make) -> None:
     )
 
 
-def test_an_uncommitted_configuration_is_in_effect_after_a_restart(make: Make) -> None:
-    world = make()
+def test_an_uncommitted_configuration_is_in_effect_after_a_restart(world) -> None:
     node = world.nodes["a"]
     world.isolate("a")
     node.group.propose_configuration(Configuration.of("ab"))
@@ -237,8 +231,7 @@ def test_an_uncommitted_configuration_is_in_effect_after_a_restart(make: Make) -
     assert (node.group.configuration, node.group.committed_configuration_index) == (Configuration.of("ab"), 0)
 
 
-def test_a_new_leader_changes_nothing_before_it_has_committed_an_entry(make: Make) -> None:
-    world = make()
+def test_a_new_leader_changes_nothing_before_it_has_committed_an_entry(world) -> None:
     world.nodes["a"].crash()
     world.intercept = lambda _source, _target, message: message[0] != APPEND
     world.retarget("bcd")
@@ -247,8 +240,7 @@ def test_a_new_leader_changes_nothing_before_it_has_committed_an_entry(make: Mak
     assert all(node.group.configuration_index == 0 for node in world.nodes.values())
 
 
-def test_no_configuration_is_appended_during_a_suspended_run_or_a_chunked_append(make: Make) -> None:
-    world = make()
+def test_no_configuration_is_appended_during_a_suspended_run_or_a_chunked_append(world) -> None:
     node = world.nodes["a"]
     node.is_suspended = True
     world.retarget("abcd")
@@ -296,8 +288,7 @@ def test_only_the_named_incarnation_of_a_non_voter_is_admitted(
     assert node.group.term == (7 if status is VoterStatus.LEARNER else 0)
 
 
-def test_a_dismissal_from_before_the_replica_was_added_is_ignored(make: Make) -> None:
-    world = make()
+def test_a_dismissal_from_before_the_replica_was_added_is_ignored(world) -> None:
     change(world, "abcd")
     world.retarget("abc", informed="d")
     node = world.nodes["d"]
@@ -306,8 +297,7 @@ def test_a_dismissal_from_before_the_replica_was_added_is_ignored(make: Make) ->
     assert node.has_replica
 
 
-def test_a_candidate_that_loses_its_entries_is_not_elected_by_the_votes_in_flight(make: Make) -> None:
-    world = make()
+def test_a_candidate_that_loses_its_entries_is_not_elected_by_the_votes_in_flight(world) -> None:
     node = world.nodes["b"]
     node.group.core.begin_term()
     node.corrupt()
@@ -315,8 +305,7 @@ def test_a_candidate_that_loses_its_entries_is_not_elected_by_the_votes_in_fligh
     assert not node.group.leader
 
 
-def test_a_forced_configuration_lets_a_survivor_lead_and_grow_again(make: Make) -> None:
-    world = make()
+def test_a_forced_configuration_lets_a_survivor_lead_and_grow_again(world) -> None:
     change(world, "abd")
     world.write(b"kept")
     world.settle()

@@ -101,11 +101,15 @@ def invalidation(*keys: bytes) -> bytes:
 EVERYTHING = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 
 
+@pytest.fixture
+def node(time: ManualTime) -> Node:
+    return Node(time)
+
+
 # --- the change feed
 
 
-def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard(time: ManualTime) -> None:
-    node = Node(time)
+def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard(node: Node) -> None:
     node.start_feed("a", "b")
     moved, unmoved = node.client(), node.client()
     node.tracking.remember(moved, [node.key[1]])
@@ -117,8 +121,7 @@ def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard
     assert node.invalidations() == [(moved.connection, invalidation(node.key[1]))]
 
 
-def test_a_key_is_invalidated_once_until_it_is_read_again(time: ManualTime) -> None:
-    node = Node(time)
+def test_a_key_is_invalidated_once_until_it_is_read_again(node: Node) -> None:
     node.start_feed("a", "b")
     client = node.client()
     key = node.key[0]
@@ -159,9 +162,8 @@ def _silence(node: Node, time: ManualTime) -> None:
     "event", [_link_breaks, _another_leader, _another_term, _message_dropped, _silence], ids=lambda f: f.__name__
 )
 def test_a_possible_gap_in_the_feed_invalidates_the_whole_shard(
-    time: ManualTime, event: Callable[[Node, ManualTime], None]
+    time: ManualTime, event: Callable[[Node, ManualTime], None], node: Node
 ) -> None:
-    node = Node(time)
     node.start_feed("a", "b")
     holds, other, everything = node.client(), node.client(), node.client(bcast=True, prefixes=[b""])
     node.tracking.remember(holds, [node.key[0]])
@@ -173,8 +175,7 @@ def test_a_possible_gap_in_the_feed_invalidates_the_whole_shard(
     assert (other.connection, invalidation(node.key[1])) in node.invalidations()
 
 
-def test_changes_from_a_deposed_leader_are_ignored(time: ManualTime) -> None:
-    node = Node(time)
+def test_changes_from_a_deposed_leader_are_ignored(node: Node) -> None:
     node.start_feed("a", "b")
     node.receive_changes("b", 0, 2)
     client = node.client()
@@ -261,8 +262,7 @@ def test_waiting_for_the_feed_times_out_without_a_leader(time: ManualTime) -> No
     assert ready == [1]
 
 
-def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(time: ManualTime) -> None:
-    node = Node(time)
+def test_a_node_without_tracking_clients_unsubscribes_after_a_delay(time: ManualTime, node: Node) -> None:
     wants = node.subscriptions
     node.start_feed("a", "b")
     client = node.client()
@@ -293,8 +293,7 @@ def test_a_malformed_message_breaks_the_link(time: ManualTime, message: list[Any
 # --- invalidations
 
 
-def test_noloop_skips_the_clients_own_writes_and_keeps_tracking_the_key(time: ManualTime) -> None:
-    node = Node(time)
+def test_noloop_skips_the_clients_own_writes_and_keeps_tracking_the_key(node: Node) -> None:
     node.start_feed("a", "b")
     quiet, other = node.client(noloop=True), node.client()
     key = node.key[0]
@@ -307,8 +306,7 @@ def test_noloop_skips_the_clients_own_writes_and_keeps_tracking_the_key(time: Ma
     assert node.tracking.items == 0
 
 
-def test_bcast_groups_keys_by_prefix_and_omits_own_writes(time: ManualTime) -> None:
-    node = Node(time)
+def test_bcast_groups_keys_by_prefix_and_omits_own_writes(node: Node) -> None:
     node.start_feed("a", "b")
     client = node.client(bcast=True, noloop=True, prefixes=[b"a:", b"bb"])
     mark = client.mark
@@ -324,8 +322,7 @@ def test_bcast_groups_keys_by_prefix_and_omits_own_writes(time: ManualTime) -> N
     assert node.tracking.prefixes_count() == 0
 
 
-def test_a_flush_of_all_shards_sends_one_invalidation(time: ManualTime) -> None:
-    node = Node(time)
+def test_a_flush_of_all_shards_sends_one_invalidation(node: Node) -> None:
     node.start_feed("a", "b")
     client, idle = node.client(), node.client()
     node.tracking.remember(client, node.key)
@@ -335,8 +332,7 @@ def test_a_flush_of_all_shards_sends_one_invalidation(time: ManualTime) -> None:
     assert (node.tracking.keys_count(), node.tracking.items) == (0, 0)
 
 
-def test_the_oldest_keys_are_invalidated_when_the_table_is_full(time: ManualTime) -> None:
-    node = Node(time)
+def test_the_oldest_keys_are_invalidated_when_the_table_is_full(node: Node) -> None:
     node.start_feed("a", "b")
     client = node.client()
     node.tracking.keys_max = 2
@@ -347,8 +343,7 @@ def test_the_oldest_keys_are_invalidated_when_the_table_is_full(time: ManualTime
     assert node.tracking.keys_count() == 2
 
 
-def test_optin_and_optout_follow_client_caching(time: ManualTime) -> None:
-    node = Node(time)
+def test_optin_and_optout_follow_client_caching(node: Node) -> None:
     opt_in, opt_out = node.client(optin=True), node.client(optout=True)
     for tracker in (opt_in, opt_out):
         node.tracking.remember(tracker, [node.key[0]])
@@ -363,8 +358,7 @@ def test_optin_and_optout_follow_client_caching(time: ManualTime) -> None:
     assert invalidations == [opt_out.connection, opt_in.connection]
 
 
-def test_redirect_sends_invalidations_to_another_connection(time: ManualTime) -> None:
-    node = Node(time)
+def test_redirect_sends_invalidations_to_another_connection(node: Node) -> None:
     target = node.client(protocol=2)
     node.tracking.turn_off(target.connection)
     client = node.client(protocol=2, redirect=target.connection.session.id)
@@ -385,9 +379,8 @@ def test_redirect_sends_invalidations_to_another_connection(time: ManualTime) ->
     assert client.broken
 
 
-def test_with_redirect_every_gap_sends_a_full_invalidation(time: ManualTime) -> None:
+def test_with_redirect_every_gap_sends_a_full_invalidation(node: Node) -> None:
     """With REDIRECT a reply may arrive after a full invalidation on the other connection, so it must be repeated."""
-    node = Node(time)
     node.start_feed("a", "b")
     target = node.client()
     client = node.client(redirect=target.connection.session.id)

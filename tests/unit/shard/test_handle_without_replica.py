@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from respkv.reply import RespError
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, READ_DONE
 from respkv.shard.protocol.runs import Ops, encode_runs
@@ -10,8 +12,12 @@ from tests.support.non_replica import Client, NonReplica, outcome
 APPLIED, REFUSED, FAILED = 0, 1, 2
 
 
-def test_one_batch_at_a_time_goes_to_the_presumed_leader() -> None:
-    outside = NonReplica()
+@pytest.fixture
+def outside() -> NonReplica:
+    return NonReplica()
+
+
+def test_one_batch_at_a_time_goes_to_the_presumed_leader(outside: NonReplica) -> None:
     first, second = outside.write(b"1"), outside.write(b"2")
     assert [(peer, message[:2], message[3]) for peer, message in outside.sent] == [("a", (FORWARD, 0), -1)]
     request = outside.sent[0][1][2]
@@ -26,8 +32,7 @@ def test_one_batch_at_a_time_goes_to_the_presumed_leader() -> None:
     assert outside.handle.pending_bytes == 0
 
 
-def test_a_response_to_a_finished_request_is_ignored() -> None:
-    outside = NonReplica()
+def test_a_response_to_a_finished_request_is_ignored(outside: NonReplica) -> None:
     client = outside.write(b"1")
     request = outside.sent[0][1][2]
     outside.run_iteration(6)
@@ -38,8 +43,7 @@ def test_a_response_to_a_finished_request_is_ignored() -> None:
     assert outside.handle.pending_bytes == 0
 
 
-def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
-    outside = NonReplica()
+def test_a_lost_link_times_out_the_batch_and_redirects_reads(outside: NonReplica) -> None:
     client = outside.write(b"1")
     read = Client()
     outside.handle.read(read, 0, [b"READ"])
@@ -53,8 +57,7 @@ def test_a_lost_link_times_out_the_batch_and_redirects_reads() -> None:
     assert read.answers == {0: 7}
 
 
-def test_a_write_and_a_read_refused_together_skip_no_replica() -> None:
-    outside = NonReplica()
+def test_a_write_and_a_read_refused_together_skip_no_replica(outside: NonReplica) -> None:
     outside.handle.read(Client(), 0, [b"READ"])
     outside.write(b"1")
     for kind, (_, message) in zip((FORWARDED, READ_DONE), outside.sent.copy(), strict=True):
@@ -95,8 +98,7 @@ def test_a_batch_survives_a_lost_link_to_another_presumed_leader() -> None:
     assert outcome(client) == "applied"
 
 
-def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> None:
-    outside = NonReplica()
+def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request(outside: NonReplica) -> None:
     old, new = Client(), Client()
     outside.handle.read(old, 0, [b"READ", b"1"])
     outside.run_iteration(outside.handle.timeout_s - 0.2)
@@ -111,8 +113,7 @@ def test_a_read_does_not_time_out_with_an_older_one_in_the_same_request() -> Non
     assert (old.ended, new.answers) == (1, {0: 7})
 
 
-def test_a_read_is_not_answered_before_one_that_is_retried() -> None:
-    outside = NonReplica()
+def test_a_read_is_not_answered_before_one_that_is_retried(outside: NonReplica) -> None:
     reads = [Client() for _ in range(4)]
     for number, read in enumerate(reads[:2]):
         outside.handle.read(read, 0, [b"READ", b"%d" % number])
@@ -133,8 +134,7 @@ def test_a_read_is_not_answered_before_one_that_is_retried() -> None:
     assert [read.answers for read in reads] == [{0: 0}, {0: 1}, {0: 2}, {0: 3}]
 
 
-def test_a_read_cut_from_a_response_does_not_see_the_following_write() -> None:
-    outside = NonReplica()
+def test_a_read_cut_from_a_response_does_not_see_the_following_write(outside: NonReplica) -> None:
     first, second = Client(), Client()
     for client in (first, second):
         outside.handle.read(client, 0, [b"READ"])
@@ -149,8 +149,7 @@ def test_a_read_cut_from_a_response_does_not_see_the_following_write() -> None:
     assert (second.answers, behind.answers) == ({0: 0}, {0: 1})
 
 
-def test_unanswered_reads_are_sent_to_the_next_leader() -> None:
-    outside = NonReplica()
+def test_unanswered_reads_are_sent_to_the_next_leader(outside: NonReplica) -> None:
     first, second = Client(), Client()
     outside.handle.read(first, 0, [b"READ", b"1"])
     outside.handle.pump()
@@ -163,8 +162,7 @@ def test_unanswered_reads_are_sent_to_the_next_leader() -> None:
     assert (first.answers, second.answers) == ({0: 1}, {0: 2})
 
 
-def test_an_unreachable_node_is_skipped() -> None:
-    outside = NonReplica()
+def test_an_unreachable_node_is_skipped(outside: NonReplica) -> None:
     outside.links = {"c"}
     client = outside.write(b"1")
     for _ in range(4):
@@ -180,8 +178,7 @@ def test_an_unreachable_node_is_skipped() -> None:
     assert outcome(client) == "applied"
 
 
-def test_a_write_fails_as_not_applied_if_no_replica_is_reachable() -> None:
-    outside = NonReplica()
+def test_a_write_fails_as_not_applied_if_no_replica_is_reachable(outside: NonReplica) -> None:
     outside.links = set()
     client = outside.write(b"1")
     for _ in range(60):
