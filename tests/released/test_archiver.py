@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Program, Version, cluster
 from tests.support.archiving import FaultyDirectory, archiving, backup_field, write
 from tests.support.cluster import wait_until
 
@@ -15,8 +15,7 @@ UPGRADE = "upgrade all nodes"
 
 
 @pytest.mark.parametrize("version", [VERSION_1_PEERS[-1], Version("c092177")], ids=str)
-def test_the_backup_begins_during_the_upgrade(version: Version, tmp_path: Path) -> None:
-    released = version.program(tmp_path / "program")
+def test_the_backup_begins_during_the_upgrade(released: Program, version: Version, tmp_path: Path) -> None:
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with (
         cluster(tmp_path / "data", released) as nodes,

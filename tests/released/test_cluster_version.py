@@ -10,7 +10,7 @@ import pytest
 
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released.load import wait_for_round, writing_collections
-from tests.released.version import CURRENT, VERSION_1_PEERS, Program, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Program, cluster
 from tests.support.cluster import STOP_S, NodeProcess, TestCluster, wait_until
 
 pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
@@ -24,8 +24,7 @@ def versions(node: NodeProcess) -> list[int | None]:
     return [each["version"] for each in status(node)["nodes"]]
 
 
-def test_the_version_is_raised_only_on_request_and_without_older_nodes(version: Version, tmp_path: Path) -> None:
-    released = version.program(tmp_path / "program")
+def test_the_version_is_raised_only_on_request_and_without_older_nodes(released: Program, tmp_path: Path) -> None:
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with cluster(tmp_path / "data", released) as nodes:
         first, second, old = nodes.nodes
@@ -63,8 +62,7 @@ def test_the_version_is_raised_only_on_request_and_without_older_nodes(version: 
         assert wait_until(lambda: nodes["n4"].call("GET", "key")) == b"value"
 
 
-def test_no_command_fails_during_an_upgrade_a_rollback_and_the_first_changes(version: Version, tmp_path: Path) -> None:
-    released = version.program(tmp_path / "program")
+def test_no_command_fails_during_an_upgrade_a_rollback_and_the_first_changes(released: Program, tmp_path: Path) -> None:
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with cluster(tmp_path / "data", released) as nodes:
         first, second, third = founders = list(nodes.nodes)

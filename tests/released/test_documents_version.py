@@ -18,11 +18,6 @@ pytestmark = pytest.mark.parametrize("version", VERSION_2_PEERS, ids=str)
 NEWER_FORMAT = "written by a newer version of respkv (format 4; this version reads up to 2)"
 
 
-@pytest.fixture
-def released(version: Version, tmp_path: Path) -> Program:
-    return version.program(tmp_path / "program")
-
-
 def assert_refuses_documents(node: NodeProcess) -> None:
     for command in ("JSON.SET document $ 1", "FT.CREATE index SCHEMA field TAG"):
         with pytest.raises(ClientError, match=r"need cluster version 3; .* run `respkv change upgrade`"):

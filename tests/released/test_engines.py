@@ -8,14 +8,13 @@ import pytest
 
 from respkv.cli import main
 from respkv.storage.opening import engine_of
-from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Program, cluster
 from tests.support.cluster import START_S
 
 pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 
 
-def test_an_empty_rocksdb_node_exits_when_it_meets_an_older_release(version: Version, tmp_path: Path) -> None:
-    released = version.program(tmp_path / "program")
+def test_an_empty_rocksdb_node_exits_when_it_meets_an_older_release(released: Program, tmp_path: Path) -> None:
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with cluster(tmp_path / "data", released, start=False) as nodes:
         old, _, new = nodes.nodes

@@ -21,11 +21,6 @@ from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, TestClus
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
 
 
-@pytest.fixture
-def released(version: Version, tmp_path: Path) -> Program:
-    return version.program(tmp_path / "program")
-
-
 def test_rolling_upgrade_and_rollback_under_load_lose_no_acknowledged_write(released: Program, tmp_path: Path) -> None:
     """Each node leads all shards after its restart, so each version leads with a minority and with a majority."""
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")

@@ -8,7 +8,7 @@ import pytest
 
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes
-from tests.released.version import CURRENT, VERSION_2_AND_3_PEERS, Version, cluster
+from tests.released.version import CURRENT, VERSION_2_AND_3_PEERS, Program, Version, cluster
 from tests.support.cluster import STABLE_LEADERS, START_S, wait_until
 
 pytestmark = pytest.mark.parametrize("version", VERSION_2_AND_3_PEERS, ids=str)
@@ -16,10 +16,9 @@ pytestmark = pytest.mark.parametrize("version", VERSION_2_AND_3_PEERS, ids=str)
 
 @pytest.mark.parametrize("upgraded", [("n1",), ("n2", "n3")], ids=" ".join)
 def test_shards_and_nodes_change_under_load_with_either_version_as_coordinator(
-    version: Version, upgraded: tuple[str, ...], tmp_path: Path
+    released: Program, version: Version, upgraded: tuple[str, ...], tmp_path: Path
 ) -> None:
     """Each node leads one shard, so slots move from either version to the other."""
-    released = version.program(tmp_path / "program")
     with cluster(version.unpack("cluster", tmp_path), released, start=False, **STABLE_LEADERS) as nodes:
         for name in upgraded:
             CURRENT.run(nodes[name])
@@ -46,9 +45,8 @@ def test_shards_and_nodes_change_under_load_with_either_version_as_coordinator(
 
 
 def test_a_released_leader_keeps_committing_while_a_current_node_refuses_writes(
-    version: Version, tmp_path: Path
+    released: Program, version: Version, tmp_path: Path
 ) -> None:
-    released = version.program(tmp_path / "program")
     with cluster(version.unpack("cluster", tmp_path), released, start=False, **STABLE_LEADERS) as nodes:
         full, old, _ = nodes.nodes
         CURRENT.run(full)

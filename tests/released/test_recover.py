@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Program, cluster
 from tests.support.cluster import wait_until
 from tests.support.recovery import KEYS, read_keys, recover, wait_fenced, write_keys
 
@@ -14,9 +14,8 @@ pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 
 
 def test_a_survivor_is_recovered_and_old_members_of_either_version_are_refused(
-    version: Version, tmp_path: Path
+    released: Program, tmp_path: Path
 ) -> None:
-    released = version.program(tmp_path / "program")
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with cluster(tmp_path / "data", released) as nodes:
         n1, n2, n3 = nodes.nodes

@@ -16,11 +16,6 @@ pytestmark = pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
 NEWER_FORMAT = "written by a newer version of respkv (format 4; this version reads up to 3)"
 
 
-@pytest.fixture
-def released(version: Version, tmp_path: Path) -> Program:
-    return version.program(tmp_path / "program")
-
-
 def test_a_cluster_can_roll_back_until_its_version_is_raised(
     version: Version, released: Program, tmp_path: Path
 ) -> None:

@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import CURRENT, VERSION_1_PEERS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Program, cluster
 from tests.support.cluster import STABLE_LEADERS, wait_until
 
 pytestmark = pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
 
 
-def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(version: Version, tmp_path: Path) -> None:
-    released = version.program(tmp_path / "program")
+def test_an_older_replica_is_reported_as_not_compared_and_keeps_its_links(released: Program, tmp_path: Path) -> None:
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with cluster(tmp_path / "data", released, **STABLE_LEADERS) as nodes:
         first, second, old = nodes.nodes

@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import CURRENT, VERSION_1_PEERS, VERSION_2_AND_3_PEERS, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, VERSION_2_AND_3_PEERS, Program, Version, cluster
 from tests.support.cluster import wait_until
 from tests.support.sentinel import agreed_master, enable_sentinel
 
 
 @pytest.mark.parametrize("version", VERSION_1_PEERS, ids=str)
-def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(version: Version, tmp_path: Path) -> None:
-    released = version.program(tmp_path / "program")
+def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(released: Program, tmp_path: Path) -> None:
     released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with cluster(tmp_path / "data", released, ELECTION_TIMEOUT_MS="1000") as nodes:
         old, *upgraded = nodes.nodes
@@ -32,8 +31,9 @@ def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(versio
 
 
 @pytest.mark.parametrize("version", VERSION_2_AND_3_PEERS, ids=str)
-def test_sentinels_of_both_versions_agree_on_the_master_after_each_failover(version: Version, tmp_path: Path) -> None:
-    released = version.program(tmp_path / "program")
+def test_sentinels_of_both_versions_agree_on_the_master_after_each_failover(
+    released: Program, version: Version, tmp_path: Path
+) -> None:
     with cluster(version.unpack("cluster", tmp_path), released, start=False, ELECTION_TIMEOUT_MS="1000") as nodes:
         enable_sentinel(nodes.nodes)
         CURRENT.run(nodes.nodes[1])
