@@ -44,10 +44,9 @@ def test_only_the_commands_of_a_batch_that_need_a_corrupt_record_fail(needs: lis
 
 
 @pytest.mark.parametrize("data", [b"y" * 6000, b"y"], ids=len)
-def test_a_write_to_a_record_corrupt_on_the_leader_is_executed_by_the_next_leader(data: bytes) -> None:
-    with Sim() as sim:
-        write_corrupt_record(sim)
-        clients = [sim.send(name, "INCR good", ["SETRANGE", "bad", 10, data]) for name in "abc"]
-        assert sorted(client.replies(2) for client in clients) == [[count, len(LONG)] for count in (1, 2, 3)]
-        assert sim.call("a", "GETDEL bad") == LONG[:10] + data + LONG[10 + len(data) :]
-        assert sim.events("replica_damaged", on="a")
+def test_a_write_to_a_record_corrupt_on_the_leader_is_executed_by_the_next_leader(sim: Sim, data: bytes) -> None:
+    write_corrupt_record(sim)
+    clients = [sim.send(name, "INCR good", ["SETRANGE", "bad", 10, data]) for name in "abc"]
+    assert sorted(client.replies(2) for client in clients) == [[count, len(LONG)] for count in (1, 2, 3)]
+    assert sim.call("a", "GETDEL bad") == LONG[:10] + data + LONG[10 + len(data) :]
+    assert sim.events("replica_damaged", on="a")

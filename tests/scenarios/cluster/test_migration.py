@@ -103,23 +103,22 @@ def test_a_gate_ignores_a_deposed_coordinator_and_opens_at_its_timeout() -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_committed", [False, True])
-def test_the_next_coordinator_opens_the_gates(is_committed: bool) -> None:
-    with Sim() as sim:
-        handovers, failed, gate = Handovers(sim), sim["a"].server, sim["c"].server.gate
-        [key] = handovers.keys(1)
-        handovers.close_gates()
-        failed.migrations._coordinator.advance = failed.changes.tick = failed.changes.publish = Mock()
-        client = sim.send("c", f"INCR {key}")
-        sim.run_until(lambda: gate._held)
-        if is_committed:
-            handovers.release()
-            sim.run_until(lambda: sim["b"].server.changes.is_map_pending)
-        sim.world.delays_handover = True
-        assert gate.is_closed
-        sim.transfer(0, "b")
-        sim.run_until(lambda: not gate.is_closed, seconds=1)  # long before its timeout
-        assert sim["c"].server.router.shard_of(key.encode()) == int(is_committed)
-        assert client.reply() == 1
+def test_the_next_coordinator_opens_the_gates(sim: Sim, is_committed: bool) -> None:
+    handovers, failed, gate = Handovers(sim), sim["a"].server, sim["c"].server.gate
+    [key] = handovers.keys(1)
+    handovers.close_gates()
+    failed.migrations._coordinator.advance = failed.changes.tick = failed.changes.publish = Mock()
+    client = sim.send("c", f"INCR {key}")
+    sim.run_until(lambda: gate._held)
+    if is_committed:
+        handovers.release()
+        sim.run_until(lambda: sim["b"].server.changes.is_map_pending)
+    sim.world.delays_handover = True
+    assert gate.is_closed
+    sim.transfer(0, "b")
+    sim.run_until(lambda: not gate.is_closed, seconds=1)  # long before its timeout
+    assert sim["c"].server.router.shard_of(key.encode()) == int(is_committed)
+    assert client.reply() == 1
 
 
 def test_cancel_opens_the_gate_and_drops_the_staged_keys() -> None:

@@ -111,13 +111,12 @@ def test_shard_0_does_not_move_between_a_degraded_node_and_one_that_is_cut_off()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("earlier", ["a", "b"])
-def test_one_end_of_a_link_is_enough_to_report_it(earlier):
-    with Sim() as sim:
-        report_no_links(sim, earlier)
-        sim.transfer(0, "c")
-        sim.disconnect("a", "b")
-        sim.run(2 * BACKOFF_S)
-        assert sim.leaders == "c"
+def test_one_end_of_a_link_is_enough_to_report_it(sim, earlier):
+    report_no_links(sim, earlier)
+    sim.transfer(0, "c")
+    sim.disconnect("a", "b")
+    sim.run(2 * BACKOFF_S)
+    assert sim.leaders == "c"
 
 
 @pytest.mark.slow

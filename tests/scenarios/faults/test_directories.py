@@ -73,19 +73,18 @@ def test_the_operator_can_accept_the_loss_of_an_only_replica():
             assert manifest.ACCEPT_DATA_LOSS not in files_of(sim, "b")
 
 
-def test_a_restore_that_leaves_a_node_empty_leads_to_the_working_recipe():
-    with Sim() as sim:
-        fill(sim)
-        sim.kill("abc")
-        replace_directory(sim, "b", files_of(sim, "a"))
-        replace_directory(sim, "c", {})
-        sim.start("c")
-        message = startup_error(sim, "b")
-        assert "c has an empty directory" in message
-        assert "stop all nodes and copy it to every node" in message
-        replace_directory(sim, "c", files_of(sim, "b"))
-        sim.rejoin("abc")
-        assert keys(sim, "c") == KEYS
+def test_a_restore_that_leaves_a_node_empty_leads_to_the_working_recipe(sim):
+    fill(sim)
+    sim.kill("abc")
+    replace_directory(sim, "b", files_of(sim, "a"))
+    replace_directory(sim, "c", {})
+    sim.start("c")
+    message = startup_error(sim, "b")
+    assert "c has an empty directory" in message
+    assert "stop all nodes and copy it to every node" in message
+    replace_directory(sim, "c", files_of(sim, "b"))
+    sim.rejoin("abc")
+    assert keys(sim, "c") == KEYS
 
 
 @pytest.mark.parametrize(
@@ -130,25 +129,24 @@ def test_a_backup_from_before_a_move_is_refused_despite_the_override():
 
 
 @pytest.mark.slow
-def test_a_snapshot_since_the_last_node_start_and_a_mixed_in_shard_are_refused():
-    with Sim() as sim:
-        fill(sim)
-        assert all(stamps.read_all(sim[name].disk.root) for name in "abc")
-        snapshot, last_index = files_of(sim, "c"), sim.replica("c").group.log.last_index
-        fill(sim)
-        sim.kill("c")  # a peer stores the last report when it loses the link
-        sim.run(IDENTIFY_S)
-        assert manifest.read(sim["a"].disk.root).seen["c"].acknowledged[0] > last_index
-        own = files_of(sim, "c")
-        replace_directory(sim, "c", snapshot)
-        assert "lacks entries of shard 0 that the node had synced" in startup_error(sim, "c")
+def test_a_snapshot_since_the_last_node_start_and_a_mixed_in_shard_are_refused(sim):
+    fill(sim)
+    assert all(stamps.read_all(sim[name].disk.root) for name in "abc")
+    snapshot, last_index = files_of(sim, "c"), sim.replica("c").group.log.last_index
+    fill(sim)
+    sim.kill("c")  # a peer stores the last report when it loses the link
+    sim.run(IDENTIFY_S)
+    assert manifest.read(sim["a"].disk.root).seen["c"].acknowledged[0] > last_index
+    own = files_of(sim, "c")
+    replace_directory(sim, "c", snapshot)
+    assert "lacks entries of shard 0 that the node had synced" in startup_error(sim, "c")
 
-        replace_directory(sim, "c", own)
-        with edited(sim, "c") as root:
-            shutil.rmtree(root / "shard-0")
-            shutil.copytree(sim["b"].disk.root / "shard-0", root / "shard-0")
-        assert "holds shard 0 of node b" in startup_error(sim, "c")
+    replace_directory(sim, "c", own)
+    with edited(sim, "c") as root:
+        shutil.rmtree(root / "shard-0")
+        shutil.copytree(sim["b"].disk.root / "shard-0", root / "shard-0")
+    assert "holds shard 0 of node b" in startup_error(sim, "c")
 
-        replace_directory(sim, "c", own)
-        sim.rejoin("c")
-        sim.assert_replicas_equal()
+    replace_directory(sim, "c", own)
+    sim.rejoin("c")
+    sim.assert_replicas_equal()

@@ -42,20 +42,19 @@ def test_power_loss_on_all_nodes_under_writes_loses_nothing_acknowledged():
                 wait_for_progress(sim, writers)
 
 
-def test_a_frozen_leader_serves_no_stale_read_when_it_resumes():
+def test_a_frozen_leader_serves_no_stale_read_when_it_resumes(sim):
     """Its lease expired while it was frozen, so it must confirm its leadership instead of reading local state."""
-    with Sim() as sim:
-        client = sim.connect("a")
-        assert client("SET key old") == b"OK"
-        news = sim.hold(targets="a")
-        sim["a"].pause()
-        sim.elect("b")
-        assert sim.call("b", "SET key new") == b"OK"
-        client.send("GET key")
-        sim["a"].resume()
-        sim.run(0.01)
-        news.release()
-        assert client.reply() == b"new"
+    client = sim.connect("a")
+    assert client("SET key old") == b"OK"
+    news = sim.hold(targets="a")
+    sim["a"].pause()
+    sim.elect("b")
+    assert sim.call("b", "SET key new") == b"OK"
+    client.send("GET key")
+    sim["a"].resume()
+    sim.run(0.01)
+    news.release()
+    assert client.reply() == b"new"
 
 
 @pytest.mark.slow
@@ -120,12 +119,11 @@ def test_scripts_of_a_killed_leader_run_once_or_are_reported_as_not_applied():
             wait_for_progress(sim, writers)
 
 
-def test_a_lock_keeps_a_single_holder_when_its_leader_is_killed():
-    with Sim() as sim:
-        mine, other = (sim.client(name).lock("lock", timeout=60, blocking=False) for name in "bc")
-        assert mine.acquire()
-        sim.kill("a")
-        assert not other.acquire()
-        assert mine.extend(60)
-        mine.release()
-        assert other.acquire()
+def test_a_lock_keeps_a_single_holder_when_its_leader_is_killed(sim):
+    mine, other = (sim.client(name).lock("lock", timeout=60, blocking=False) for name in "bc")
+    assert mine.acquire()
+    sim.kill("a")
+    assert not other.acquire()
+    assert mine.extend(60)
+    mine.release()
+    assert other.acquire()

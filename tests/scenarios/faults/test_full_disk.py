@@ -259,13 +259,12 @@ def test_deletes_and_elections_work_while_two_followers_are_nearly_full() -> Non
         assert sim.call("c", ["DEL", keys[2]]) == 1
 
 
-def test_a_halted_follower_resumes_if_the_leader_cannot_reach_the_other_one() -> None:
-    with Sim() as sim:
-        keys = write(sim, 1)
-        degrade(sim["c"], 0.1)
-        sim.run_until(lambda: is_halted(sim, "c"), "c halts")
-        sim.disconnect("a", "b")
-        assert sim.call("a", ["DEL", *keys]) == 1
+def test_a_halted_follower_resumes_if_the_leader_cannot_reach_the_other_one(sim: Sim) -> None:
+    keys = write(sim, 1)
+    degrade(sim["c"], 0.1)
+    sim.run_until(lambda: is_halted(sim, "c"), "c halts")
+    sim.disconnect("a", "b")
+    assert sim.call("a", ["DEL", *keys]) == 1
 
 
 @pytest.mark.slow

@@ -23,23 +23,22 @@ class Reader(Client):
         self.acks += 1
 
 
-def test_a_partitioned_leader_serves_no_stale_reads():
+def test_a_partitioned_leader_serves_no_stale_reads(sim):
     """It may serve its old value until another leader could have written, but never after the first new write."""
-    with Sim() as sim:
-        assert sim.call("a", "SET key old") == b"OK"
-        with running(sim, [reader := Reader(sim, "a")]):
-            reader.burst(10)
-            sim.isolate("a")
-            assert sim.call("b", "SET key new") == b"OK"
-            written_at, late = sim.world.now, sim.connect("a")
-            late.send("GET key")
-            sim.run(1)
-            assert sim.call("b", "GET key") == b"new"
-            sim.heal()
-            wait_for_progress(sim, [reader])
-        assert late.reply() == b"new"
-        assert {reply for _, reply in reader.replies} == {b"old", b"new"}
-        assert {reply for asked_at, reply in reader.replies if asked_at > written_at} == {b"new"}
+    assert sim.call("a", "SET key old") == b"OK"
+    with running(sim, [reader := Reader(sim, "a")]):
+        reader.burst(10)
+        sim.isolate("a")
+        assert sim.call("b", "SET key new") == b"OK"
+        written_at, late = sim.world.now, sim.connect("a")
+        late.send("GET key")
+        sim.run(1)
+        assert sim.call("b", "GET key") == b"new"
+        sim.heal()
+        wait_for_progress(sim, [reader])
+    assert late.reply() == b"new"
+    assert {reply for _, reply in reader.replies} == {b"old", b"new"}
+    assert {reply for asked_at, reply in reader.replies if asked_at > written_at} == {b"new"}
 
 
 @pytest.mark.slow
@@ -54,14 +53,13 @@ def test_majority_side_clients_only_wait_when_a_leader_is_partitioned(cuts):
         assert_no_errors(on_other_nodes(writers, "b"))
 
 
-def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_converge():
-    with Sim() as sim:
-        sim.isolate("a")
-        assert str(sim.call("a", "SET key lonely")).endswith("applied")
-        assert sim.call("b", "SET key majority") == b"OK"
-        sim.heal()
-        assert [sim.call(name, "GET key") for name in "abc"] == [b"majority"] * 3
-        sim.assert_replicas_equal()
+def test_a_write_to_a_partitioned_leader_is_never_acknowledged_and_replicas_converge(sim):
+    sim.isolate("a")
+    assert str(sim.call("a", "SET key lonely")).endswith("applied")
+    assert sim.call("b", "SET key majority") == b"OK"
+    sim.heal()
+    assert [sim.call(name, "GET key") for name in "abc"] == [b"majority"] * 3
+    sim.assert_replicas_equal()
 
 
 @pytest.mark.slow

@@ -33,30 +33,28 @@ def block(sim: Sim, name: str, command: str = "BLPOP jobs 0"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("command", "write", "_elements"), CONSUMERS)
-def test_an_element_goes_to_the_next_client_if_the_first_one_is_cut_off(command, write, _elements):
-    with Sim() as sim:
-        sim.call("a", "XGROUP CREATE stream g $ MKSTREAM")
-        block(sim, "b", command)
-        second = block(sim, "c", command)
-        sim.isolate("b")
-        sim.run(SILENT_S)
-        sim.call("a", write)
-        assert isinstance(second.reply(), list | bytes)
-        sim.run(DEAD_AFTER_S)
-        assert sim.events("undelivered_element") == []
+def test_an_element_goes_to_the_next_client_if_the_first_one_is_cut_off(sim, command, write, _elements):
+    sim.call("a", "XGROUP CREATE stream g $ MKSTREAM")
+    block(sim, "b", command)
+    second = block(sim, "c", command)
+    sim.isolate("b")
+    sim.run(SILENT_S)
+    sim.call("a", write)
+    assert isinstance(second.reply(), list | bytes)
+    sim.run(DEAD_AFTER_S)
+    assert sim.events("undelivered_element") == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("command", "write", "elements"), CONSUMERS)
-def test_an_element_that_is_consumed_right_after_the_cut_is_logged_unless_a_copy_remains(command, write, elements):
-    with Sim() as sim:
-        sim.call("a", "XGROUP CREATE stream g $ MKSTREAM")
-        block(sim, "b", command)
-        sim.isolate("b")
-        sim.call("a", write)
-        sim.run(DEAD_AFTER_S + 1)
-        logged = [(each["on"], each["keys"], each["elements"]) for each in sim.events("undelivered_element")]
-        assert logged == ([] if elements is None else [("a", [write.split()[1]], elements)])
+def test_an_element_that_is_consumed_right_after_the_cut_is_logged_unless_a_copy_remains(sim, command, write, elements):
+    sim.call("a", "XGROUP CREATE stream g $ MKSTREAM")
+    block(sim, "b", command)
+    sim.isolate("b")
+    sim.call("a", write)
+    sim.run(DEAD_AFTER_S + 1)
+    logged = [(each["on"], each["keys"], each["elements"]) for each in sim.events("undelivered_element")]
+    assert logged == ([] if elements is None else [("a", [write.split()[1]], elements)])
 
 
 @finds("silent_waiters_served")
@@ -90,14 +88,13 @@ def test_the_client_of_a_silent_node_is_served_when_that_node_responds_again(has
         assert (sim.call("a", "LRANGE jobs 0 -1"), sim.events("undelivered_element")) == ([b"second"], [])
 
 
-def test_a_client_keeps_its_place_in_the_queue_while_its_node_is_silent():
-    with Sim() as sim:
-        first, _second = block(sim, "b"), block(sim, "c")
-        sim["b"].pause(1.0)
-        sim.run(2)
-        assert sim.events("waiters_dropped", peer="b")
-        sim.call("a", "RPUSH jobs job")
-        assert first.reply() == [b"jobs", b"job"]
+def test_a_client_keeps_its_place_in_the_queue_while_its_node_is_silent(sim):
+    first, _second = block(sim, "b"), block(sim, "c")
+    sim["b"].pause(1.0)
+    sim.run(2)
+    assert sim.events("waiters_dropped", peer="b")
+    sim.call("a", "RPUSH jobs job")
+    assert first.reply() == [b"jobs", b"job"]
 
 
 def test_a_stall_of_the_leader_does_not_make_other_nodes_silent():
@@ -108,42 +105,38 @@ def test_a_stall_of_the_leader_does_not_make_other_nodes_silent():
         assert sim.events("waiters_dropped") == []
 
 
-def test_a_new_leader_watches_the_nodes_that_register_with_it():
-    with Sim() as sim:
-        block(sim, "b")
-        sim.transfer(0, "c")
-        sim.run(0.5)
-        sim.isolate("b")
-        sim.run(SILENT_S)
-        assert [sim.call("c", "RPUSH jobs job"), sim.call("c", "LLEN jobs")] == [1, 1]
+def test_a_new_leader_watches_the_nodes_that_register_with_it(sim):
+    block(sim, "b")
+    sim.transfer(0, "c")
+    sim.run(0.5)
+    sim.isolate("b")
+    sim.run(SILENT_S)
+    assert [sim.call("c", "RPUSH jobs job"), sim.call("c", "LLEN jobs")] == [1, 1]
 
 
-def test_a_former_leader_logs_the_element_that_it_has_popped():
-    with Sim() as sim:
-        block(sim, "b")
-        sim.isolate("b")
-        sim.call("a", "RPUSH jobs " + "x" * (LOGGED_BYTES_MAX + 1))
-        sim.transfer(0, "c")
-        assert sim.run_until("undelivered_element", on="a")["elements"] == ["x" * LOGGED_BYTES_MAX + "..."]
+def test_a_former_leader_logs_the_element_that_it_has_popped(sim):
+    block(sim, "b")
+    sim.isolate("b")
+    sim.call("a", "RPUSH jobs " + "x" * (LOGGED_BYTES_MAX + 1))
+    sim.transfer(0, "c")
+    assert sim.run_until("undelivered_element", on="a")["elements"] == ["x" * LOGGED_BYTES_MAX + "..."]
 
 
 @pytest.mark.parametrize("notice", [True, False])
-def test_a_pop_that_did_not_have_to_wait_is_logged_too(notice):
-    with Sim() as sim:
-        assert sim.connect("a").pipeline("SELECT 2", "RPUSH jobs job")[-1] == 1
-        sim.send("b", "SELECT 2", "BLPOP jobs 0")
-        sim.run_until(lambda: sim.handle("a").inflight.proposals)
-        sim.isolate("b", notice=notice)
-        logged = sim.run_until("undelivered_element", on="a")
-        assert (logged["database"], logged["keys"], logged["elements"]) == (2, ["jobs"], ["job"])
+def test_a_pop_that_did_not_have_to_wait_is_logged_too(sim, notice):
+    assert sim.connect("a").pipeline("SELECT 2", "RPUSH jobs job")[-1] == 1
+    sim.send("b", "SELECT 2", "BLPOP jobs 0")
+    sim.run_until(lambda: sim.handle("a").inflight.proposals)
+    sim.isolate("b", notice=notice)
+    logged = sim.run_until("undelivered_element", on="a")
+    assert (logged["database"], logged["keys"], logged["elements"]) == (2, ["jobs"], ["job"])
 
 
-def test_a_delivered_element_is_not_logged_when_its_node_fails():
-    with Sim() as sim:
-        worker = block(sim, "b")
-        sim.call("a", "RPUSH jobs job")
-        assert worker.reply() == [b"jobs", b"job"]
-        sim.run(0.02)
-        sim.kill("b")
-        sim.run(DEAD_AFTER_S + 1)
-        assert sim.events("undelivered_element") == []
+def test_a_delivered_element_is_not_logged_when_its_node_fails(sim):
+    worker = block(sim, "b")
+    sim.call("a", "RPUSH jobs job")
+    assert worker.reply() == [b"jobs", b"job"]
+    sim.run(0.02)
+    sim.kill("b")
+    sim.run(DEAD_AFTER_S + 1)
+    assert sim.events("undelivered_element") == []

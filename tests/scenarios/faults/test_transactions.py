@@ -81,10 +81,9 @@ def test_counters_lose_no_update_when_each_leader_is_killed():
 
 
 @pytest.mark.slow
-def test_counters_lose_no_update_when_all_nodes_are_killed():
-    with Sim() as sim:
-        with running(sim, clients_on(sim, "abc", TransactionClient, ["tag"]), acks=2) as clients:
-            for _ in range(2):
-                sim.restart("abc")
-                wait_for_progress(sim, clients, 2)
-        check(sim, ["tag"], clients)
+def test_counters_lose_no_update_when_all_nodes_are_killed(sim):
+    with running(sim, clients_on(sim, "abc", TransactionClient, ["tag"]), acks=2) as clients:
+        for _ in range(2):
+            sim.restart("abc")
+            wait_for_progress(sim, clients, 2)
+    check(sim, ["tag"], clients)

@@ -52,14 +52,13 @@ def test_only_the_leader_calls_a_page_complete() -> None:
         assert str(sim.call("d", "BACKUP LOG 0 1")).startswith("TRYAGAIN this node holds no replica of shard 0")
 
 
-def test_indexes_outside_the_log() -> None:
-    with Sim(nodes=1) as sim:
-        beyond, trimmed = page(sim, "a", INT_MAX), page(sim, "a", 0)
-        assert (beyond.entries, beyond.is_complete) == ([], True)
-        assert (trimmed.entries, trimmed.is_complete, trimmed.base_index) == ([], False, 1)
-        assert str(sim.call("a", f"BACKUP LOG {INT_MAX} 1")).startswith("TRYAGAIN")
-        for arguments in ("-1 1", "0 -1", "0 x", f"0 {INT_MAX + 1}"):
-            assert str(sim.call("a", f"BACKUP LOG {arguments}")).startswith("ERR"), arguments
+def test_indexes_outside_the_log(sim: Sim) -> None:
+    beyond, trimmed = page(sim, "a", INT_MAX), page(sim, "a", 0)
+    assert (beyond.entries, beyond.is_complete) == ([], True)
+    assert (trimmed.entries, trimmed.is_complete, trimmed.base_index) == ([], False, 1)
+    assert str(sim.call("a", f"BACKUP LOG {INT_MAX} 1")).startswith("TRYAGAIN")
+    for arguments in ("-1 1", "0 -1", "0 x", f"0 {INT_MAX + 1}"):
+        assert str(sim.call("a", f"BACKUP LOG {arguments}")).startswith("ERR"), arguments
 
 
 def test_polling_adds_no_entries_and_counts_no_reads() -> None:
@@ -97,14 +96,13 @@ def test_entries_that_are_not_committed_are_not_served() -> None:
         assert page(sim, "a", 1).entries == before
 
 
-def test_a_node_without_a_cluster_id_asks_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    with Sim(nodes=1) as sim:
-        pages = sim["a"].server.log_pages
-        monkeypatch.setattr(pages, "_maps", SimpleNamespace(current=SimpleNamespace(cluster="")))
-        monkeypatch.setattr(pages, "_cluster_id", str)
-        wire = sim.send("a", "BACKUP BEGIN 0", "BACKUP INFO", "BACKUP LOG 0 1")
-        assert isinstance(wire.reply(), list)
-        assert all(str(wire.reply()).startswith("TRYAGAIN the nodes have not agreed") for _ in range(2))
+def test_a_node_without_a_cluster_id_asks_to_retry(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
+    pages = sim["a"].server.log_pages
+    monkeypatch.setattr(pages, "_maps", SimpleNamespace(current=SimpleNamespace(cluster="")))
+    monkeypatch.setattr(pages, "_cluster_id", str)
+    wire = sim.send("a", "BACKUP BEGIN 0", "BACKUP INFO", "BACKUP LOG 0 1")
+    assert isinstance(wire.reply(), list)
+    assert all(str(wire.reply()).startswith("TRYAGAIN the nodes have not agreed") for _ in range(2))
 
 
 def test_a_deposed_leader_promptly_returns_an_incomplete_page() -> None:
