@@ -25,7 +25,6 @@ import itertools
 import json
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from typing import Any, Self, TypeVar
 
@@ -48,7 +47,6 @@ from tests.sim.node import SimNode
 from tests.sim.parameters import for_scenario
 from tests.sim.replica import SimReplica
 from tests.sim.sockets import RedisConnection, SimWire, Socket
-from tests.sim.workload import Workload
 from tests.sim.world import World
 from tests.support.engines import ENGINE
 
@@ -287,12 +285,10 @@ class Sim:
 
     # -- the history
 
-    def start_clients(self, count: int = 2, **workload: Any) -> None:
-        """Starts clients that send random commands to random nodes. `workload` are fields of `Parameters`."""
+    def start_clients(self) -> None:
+        """Starts two clients that send random commands to random nodes."""
         world = self.world
-        world.parameters = replace(world.parameters, **workload)
-        world.workload = Workload(world.parameters)
-        world.clients += [Client(world, len(world.clients) + number) for number in range(count)]
+        world.clients += [Client(world, len(world.clients) + number) for number in range(2)]
 
     def invoke(self, name: str, *commands: str) -> Operation:
         """Sends a pipeline from a new client, and returns its last operation. No time passes.

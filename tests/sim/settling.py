@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from tests.sim.invariants import Broken
 from tests.sim.world import World
 
@@ -12,14 +10,13 @@ QUIET_S = 15.0  # longer than any pause between two transfers of a loop, with th
 POLL_S = 0.5
 
 
-def check_leadership_settles(world: World, fault: str, load: Callable[[], object] = lambda: None) -> None:
+def check_leadership_settles(world: World, fault: str) -> None:
     """Checks that, within `SETTLE_S`, every shard gets a leader that then keeps its term for `QUIET_S`.
 
-    `fault` is a clause for the message, such as "the disk of a is full". `load` is called every `POLL_S`.
+    `fault` is a clause for the message, such as "the disk of a is full".
     """
     deadline, since, leaders = world.now + SETTLE_S, world.now, _leaders(world)
     while world.now - since < QUIET_S:
-        load()
         world.run(POLL_S)
         before, leaders = leaders, _leaders(world)
         if leaders != before or None in leaders.values():

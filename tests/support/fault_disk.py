@@ -78,17 +78,16 @@ class Hook:
 
 
 class FaultDisk(Disk):
-    """Skips syncs unless `real_syncs` is set; hooks see them either way.
+    """Skips syncs, but hooks see them.
 
     Attributes:
         free: what `free_bytes` reports: a number, a function of the directory, or None for the real free space.
         descriptors: those that were created or opened, and not yet closed.
     """
 
-    def __init__(self, *, real_syncs=False, free=None):
+    def __init__(self, *, free=None):
         self.free = free
         self.descriptors = set()
-        self._real_syncs = real_syncs
         self._hooks = []
 
     def before(self, methods, action, *, when=lambda _call: True, skip=0, times=None):
@@ -171,13 +170,9 @@ class FaultDisk(Disk):
 
     def sync(self, fd):
         self._intercept("sync", fd)
-        if self._real_syncs:
-            super().sync(fd)
 
     def sync_dir(self, path):
         self._intercept("sync_dir", path)
-        if self._real_syncs:
-            super().sync_dir(path)
 
     def rename(self, old, new):
         self._intercept("rename", old)
