@@ -6,7 +6,7 @@ import itertools
 
 from respkv.config import Config
 from respkv.keyspace.hash_slot import slot_of
-from tests.sim.clients import Client
+from tests.sim.clients import idle_client
 from tests.sim.disk import AMPLE_BYTES
 from tests.sim.invariants import Broken
 from tests.sim.model import Failure
@@ -28,9 +28,7 @@ def free_disk(node: SimNode) -> None:
 
 def is_written(world: World, through: str, command: bytes, shards: list[int]) -> bool:
     """Sets a new key of each shard with one `SET` or `MSET`, and returns whether that was acknowledged."""
-    client = Client(world, len(world.clients))
-    client.stopped = True
-    world.clients.append(client)
+    client = idle_client(world)
     if not client.connect(world.nodes[through]):
         return False
     slots, args = world.cluster_map.topology.slots, [command]
