@@ -19,8 +19,6 @@ from tests.support.certificates import Authority
 from tests.support.cluster import TLS_PORT_OFFSET, TestCluster, free_ports, running_redis, wait_until
 from tests.support.running import embedded_server, stable_cluster
 
-pytestmark = pytest.mark.slow
-
 ACCOUNTS = [f"account {number}" for number in range(30)]  # on all shards
 LIBRARY = "#!lua name=library\nredis.register_function('answer', function() return 42 end)"
 RULES = ["+sync", "+replconf", "+backup", "+info", "+cluster|nodes", "%R~*"]

@@ -297,13 +297,11 @@ def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
     run_isolated(scenario, tmp_path)
 
 
-@pytest.mark.slow
 def test_undo_a_flushall(tmp_path: Path) -> None:
     require("bash")
     run_isolated(undo_a_flushall, tmp_path)
 
 
-@pytest.mark.slow
 def test_restore_a_lost_key(tmp_path: Path) -> None:
     require("bash", "redis-cli")
     run_isolated(restore_a_lost_key, tmp_path)

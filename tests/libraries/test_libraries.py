@@ -27,8 +27,6 @@ from tests.libraries import jobs
 from tests.libraries.library import DEFAULT_TIMEOUT, HERE, Libraries, Library, wait_for_progress
 from tests.support.cluster import TestCluster, free_ports, running_cluster, wait_until
 
-pytestmark = pytest.mark.timeout(600)
-
 AWAY_S = 1.0
 PROGRAMS = {
     "../../.venv-libraries/bin/python jobs.py": " ".join(jobs.JOBS),

@@ -11,8 +11,6 @@ from tests.crash.sentinel import FAULTS, failed_master, sentinel_cluster
 from tests.libraries.library import DEFAULT_TIMEOUT, HERE, Library, wait_for_progress
 from tests.support.sentinel import sentinel_port
 
-pytestmark = pytest.mark.timeout(600)
-
 PROGRAMS = {"celery": "../../.venv-libraries/bin/python jobs.py", "sidekiq": "ruby jobs.rb"}
 
 

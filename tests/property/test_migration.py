@@ -246,7 +246,6 @@ def _reachable_pages(machine: Machine) -> Iterator[bytes]:
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize(("source", "target"), [(0, 1), (1, 0), (1, 2)])
-@pytest.mark.slow
 def test_slots_move_and_return_under_random_commands_and_faults(
     tmp_path: Path, source: int, target: int, seed: int
 ) -> None:
