@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from respkv import errors
 from respkv.errors import KnownError
+from respkv.reply import RespError
+from respkv.shard.protocol.cross_shard import asks_for_coordinator, unavailable_cause
+from respkv.shard.protocol.runs import QUERY_RUNNING
 
 # As 0.3.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
 RELEASED = {
@@ -35,3 +39,11 @@ def test_the_released_texts_are_still_sent_and_recognized() -> None:
     for name, text in RELEASED.items():
         assert KnownError[name].error("x", "x").text == f"ERR {text}"
         assert KnownError.of(f"ERR {text}") is KnownError[name]
+
+
+def test_the_replies_after_which_a_node_sends_a_command_again_are_unchanged() -> None:
+    assert QUERY_RUNNING.text == "TRYAGAIN the query is still running"
+    assert asks_for_coordinator(RespError("CROSSSHARD the transaction uses keys of another shard\n"))
+    assert unavailable_cause(RespError("CROSSSHARD a shard of the transaction is unavailable: x")) == "x"
+    for error in (errors.index_building("x", 0), errors.index_changed("x")):
+        assert (error.text.startswith("TRYAGAIN index x "), errors.is_index_not_ready(error)) == (True, True)

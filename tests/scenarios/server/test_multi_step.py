@@ -48,6 +48,7 @@ def test_its_error_is_counted_inside_and_outside_of_a_transaction(sim: Sim) -> N
     assert sim.info("a")["errorstat_ERR"] == "count=2"
 
 
+@pytest.mark.slow
 def test_it_starts_again_after_slots_have_moved(sim: Sim) -> None:
     wire = sim.send("c", "DEBUG TWICE 15")
     sim.operate("ADD-SHARD 2")

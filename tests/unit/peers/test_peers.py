@@ -178,7 +178,7 @@ async def test_garbage_on_the_port_gets_no_response_and_does_no_harm() -> None:
             with contextlib.suppress(ConnectionError):
                 assert len(await reader.read()) in {0, 64}
             writer.close()
-        await until(lambda: len(two.peers.links) == 1)
+        await until(lambda: len(one.peers.links) == len(two.peers.links) == 1)
         assert one.say("n2", (20, 0, b"x"))
         await until(lambda: len(two.got) == 1)
 
