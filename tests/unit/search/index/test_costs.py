@@ -51,7 +51,8 @@ def test_the_memory_estimate_is_close_and_falls_with_removals() -> None:
 
 @pytest.mark.slow
 def test_the_garbage_collector_does_not_visit_each_document(index: Index) -> None:
-    tracked = {id(each): each for each in gc.get_objects() if not isinstance(each, type)}
+    # `isinstance` would evaluate lazy proxies that other tests have left, such as Django's settings.
+    tracked = {id(each): each for each in gc.get_objects() if not issubclass(type(each), type)}
     pending, visited = [index], 0
     while pending:
         referents = gc.get_referents(pending.pop())
