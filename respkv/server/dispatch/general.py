@@ -353,6 +353,9 @@ class GeneralRoute:
             handle = common
         elif spec.fan_out is None:  # a script, a command such as FUNCTION LIST, or a wrong key count
             handle = router.handles[self._view.default_shard(session)]
+        elif spec.routing.is_polled:
+            call = MultiStepCall.of(call, router, self._gate)
+            return call.start(IndexQuery(call, spec.fan_out, self._timekeeper).run())
         else:
             self._view.check(session, call)
             return self._fan_out(call, *self._view.split(session, call))
@@ -409,10 +412,8 @@ class GeneralRoute:
         if spec.is_write:
             for shard, _ in parts:
                 check_admission(router.handles[shard], spec, call.args)
-        call = MultiStepCall.of(call, router, self._gate)
-        if spec.routing.is_polled:
-            return call.start(IndexQuery(call, strategy, self._timekeeper).run())
         self._timekeeper.is_remote = True
+        call = MultiStepCall.of(call, router, self._gate)
         return call.start(_merge_parts(call, strategy, parts))
 
 

@@ -23,6 +23,8 @@ POLL_S_MAX: Final = 0.05
 
 
 class IndexQuery:
+    """One read of an index. It splits the command itself, because each attempt may find other shards."""
+
     def __init__(self, call: MultiStepCall, strategy: FanOut, timekeeper: Timekeeper) -> None:
         self._call = call
         self._strategy = strategy
