@@ -22,6 +22,7 @@ class View:
         content: returns the content of the visible document with the given key. Do not modify it.
         check: suspends a slow command, and raises once it has exceeded its time limit.
         is_only_shard: whether the reply is built from this shard's result alone.
+        may_repeat: whether the client's node can send the request again, which it cannot in a transaction or script.
     """
 
     index: Index
@@ -29,6 +30,7 @@ class View:
     content: Callable[[bytes], Any]
     check: Check
     is_only_shard: bool = False
+    may_repeat: bool = False
 
 
 @dataclass(frozen=True, slots=True)

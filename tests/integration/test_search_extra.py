@@ -12,7 +12,7 @@ from tests.support.cluster import ROOT, running_cluster
 
 
 def test_the_base_install_searches_all_fields_but_vectors(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['numpy'] = sys.modules['usearch'] = None\n")
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['usearch'] = None\n")
     with running_cluster(tmp_path / "cluster", nodes=1, shards=2, start=False) as cluster:
         (node,) = cluster.nodes
         node.variables["PYTHONPATH"] = os.pathsep.join(map(str, [tmp_path, ROOT]))

@@ -39,7 +39,7 @@ class _Declaring(fanout.FanOut):
             from respkv.search.index import vectors
 
             if not vectors.is_available():
-                raise errors.generic("VECTOR fields need numpy and usearch on every node: pip install 'respkv[search]'")
+                raise errors.generic("VECTOR fields need usearch on every node: pip install 'respkv[search]'")
         return super().split(args, slot_of, shard_of_slot, shards)
 
 

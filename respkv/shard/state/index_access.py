@@ -123,7 +123,13 @@ class IndexAccess:
                 _catch_up(indexer, db, check, before_parsing)
             visible, limited = indexer.visible(db.hidden, check), self._limited(check, timeout_ms)
             contents = Contents(db.engine, before_parsing, db)
-            yield View(indexer.index, visible, partial(contents.whole, check=limited), limited)
+            yield View(
+                indexer.index,
+                visible,
+                partial(contents.whole, check=limited),
+                limited,
+                may_repeat=self._brief is not None,
+            )
         finally:
             indexer.queries -= 1
 
@@ -134,7 +140,7 @@ class IndexAccess:
             _catch_up(indexer, db, pin.check, pin.before_parsing)
             pin.is_ready = True
             visible, limited = indexer.visible(db.hidden, pin.check), self._limited(pin.check, timeout_ms)
-            yield View(indexer.index, visible, partial(pin.content, check=limited), limited)
+            yield View(indexer.index, visible, partial(pin.content, check=limited), limited, may_repeat=True)
         finally:
             indexer.unpin()
 

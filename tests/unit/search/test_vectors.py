@@ -161,7 +161,7 @@ print(len(os.listdir("/proc/self/task")), "OPENBLAS_NUM_THREADS" in os.environ)
 
 def test_without_the_extra_writes_succeed_and_queries_name_the_remedy() -> None:
     code = """
-sys.modules["numpy"] = sys.modules["usearch"] = None
+sys.modules["usearch"] = None
 vectors = open_vectors(field)
 vectors.put(0, [vectors.parse(b"ab")])
 print(is_available(), vectors.memory_bytes, vectors.has_upkeep)

@@ -131,7 +131,7 @@ class Vectors:
 
 
 def _not_installed() -> RespError:
-    return errors.generic("vector search needs numpy and usearch on every node: pip install 'respkv[search]'")
+    return errors.generic("vector search needs usearch on every node: pip install 'respkv[search]'")
 
 
 def _unpack_bfloat16(blob: bytes) -> tuple[float, ...]:

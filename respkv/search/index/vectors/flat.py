@@ -7,12 +7,12 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-import numpy as np
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
+from respkv.search.arrays import Array, np
 from respkv.search.index.vectors.base import Vector, Vectors
-from respkv.search.index.vectors.rows import Array, Rows, take
+from respkv.search.index.vectors.rows import Rows, take
 from respkv.search.schema import VectorField
 
 _NUMBERS_TOGETHER: Final = 1 << 16

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from typing import Final
 
-import numpy as np
 from pyroaring import BitMap
 from usearch.index import Index, MetricKind, ScalarKind  # type: ignore[attr-defined]  # documented, but re-exported
 
-from respkv.search.index.vectors.rows import Array, Rows
+from respkv.search.arrays import Array, np
+from respkv.search.index.vectors.rows import Rows
 from respkv.search.schema import VectorField
 
 _METRICS: Final = {"COSINE": MetricKind.Cos, "L2": MetricKind.L2sq, "IP": MetricKind.IP}

@@ -19,10 +19,10 @@ from typing import Final
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check, map_in_chunks
+from respkv.search.arrays import Array
 from respkv.search.index.vectors.base import Vector
 from respkv.search.index.vectors.flat import FlatVectors
 from respkv.search.index.vectors.graph import Graph
-from respkv.search.index.vectors.rows import Array
 from respkv.search.schema import VectorField
 
 ROWS_MIN: Final = 1000

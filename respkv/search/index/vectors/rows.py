@@ -11,14 +11,11 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any, Final
 
-import numpy as np
-from numpy.typing import NDArray
 from pyroaring import BitMap
 
+from respkv.search.arrays import Array, np
 from respkv.search.index.vectors.base import FORMATS, Vector
 from respkv.search.schema import VectorField
-
-Array = NDArray[Any]
 
 _BLOCK_COMPONENTS: Final = 1 << 17
 _BLOCK_ROWS_MAX: Final = 2048

@@ -1,0 +1,56 @@
+"""numpy, and the conversions between its arrays and bitmaps.
+
+Other modules import `np` from here, so that numpy is always loaded without threads.
+"""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Iterator
+from typing import Any, Final
+
+from pyroaring import BitMap
+
+from respkv.keyspace.suspension import Check
+
+# OpenBLAS starts a thread for each core when numpy loads it, although search never calls it.
+_was_set = "OPENBLAS_NUM_THREADS" in os.environ
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+try:
+    import numpy as np
+    from numpy.typing import NDArray
+finally:
+    if not _was_set:
+        del os.environ["OPENBLAS_NUM_THREADS"]
+
+__all__ = ["Array", "chunks", "np", "spans", "to_array", "to_bitmap"]
+
+Array = NDArray[Any]
+
+CHUNK_ITEMS: Final = 1 << 16
+
+
+def to_array(numbers: BitMap) -> Array:
+    """The numbers in ascending order, in the type that numpy indexes with."""
+    return np.asarray(numbers.to_array()).astype(np.intp)
+
+
+def to_bitmap(numbers: Array) -> BitMap:
+    return BitMap(array("I", numbers.astype(np.uint32).tobytes()), optimize=False)
+
+
+def chunks(items: Array, check: Check, size: int = CHUNK_ITEMS) -> Iterator[Array]:
+    """Yields consecutive views of `items`, and calls `check` after each."""
+    for start in range(0, len(items), size):
+        yield items[start : start + size]
+        check()
+
+
+def spans(starts: Array, ends: Array) -> Array | slice:
+    """An index that selects the range from each of `starts` up to the corresponding end."""
+    if len(starts) == 1:
+        return slice(starts[0], ends[0])
+    sizes = ends - starts
+    positions: Array = np.arange(sizes.sum()) + (ends - sizes.cumsum()).repeat(sizes)
+    return positions
