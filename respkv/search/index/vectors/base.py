@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from pyroaring import BitMap
@@ -124,6 +124,23 @@ class Vectors:
 
     def keep_up(self) -> None:
         """Does a few milliseconds of the work that makes queries faster."""
+
+    def export(self, check: Check) -> Iterator[bytes]:
+        """Yields the index in parts of at most a few megabytes, for `restore`.
+
+        The index may change meanwhile. The parts are right for each document whose vectors have not changed since the
+        first part was requested; the caller must put or remove the others again after `restore`.
+        """
+        return iter(())
+
+    def restore(self, parts: Iterable[bytes], numbers: BitMap, check: Check) -> None:
+        """Fills an empty index from all the parts of one export, and keeps only the documents of `numbers`.
+
+        Raises a ValueError if the parts are malformed, or were written with other libraries or for another field. The
+        index must then be discarded. Checksums are left to the caller.
+        """
+        if next(iter(parts), None) is not None:
+            raise ValueError("the vectors were saved with the extra 'search', which is not installed")
 
     def release(self) -> Iterator[None]:
         """Frees the memory in short steps. The index must not be used afterwards."""
