@@ -1,11 +1,12 @@
 """The limits of an aggregation, and the accounting that enforces them.
 
-The merging node cannot suspend a command, so it refuses one that needs too many operations. An *operation* is about a
+A merge has no time limit, so the merging node refuses one that needs too many operations. An *operation* is about a
 microsecond of work, such as evaluating one operator for one row.
 """
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Final
 
 from respkv import errors
@@ -39,26 +40,28 @@ def check_rows(count: int) -> None:
 
 
 class Budget:
-    """Accounts for the work and memory of one request on a shard, or without a `check` on the merging node."""
+    """Accounts for the work and memory of one request on one shard or on the merging node, and calls `check`."""
 
-    def __init__(self, check: Check | None = None) -> None:
-        self._check = check
-        self._operations_left = MERGE_OPERATIONS_MAX if check is None else _OPERATIONS_PER_CHECK
+    def __init__(self, check: Check, operations_max: int = sys.maxsize) -> None:
+        self.check = check
+        self._operations_max = operations_max
+        self._operations = 0
+        self._next_check = _OPERATIONS_PER_CHECK
         self._values = 0
         self._bytes = 0
 
     def spend(self, operations: int, size_bytes: int = 0) -> None:
         """Accounts for `operations`, and for processing `size_bytes`."""
-        self._operations_left -= operations + size_bytes // _BYTES_PER_OPERATION
-        if self._operations_left >= 0:
+        self._operations += operations + size_bytes // _BYTES_PER_OPERATION
+        if self._operations <= self._next_check:
             return
-        if self._check is None:
+        if self._operations > self._operations_max:
             raise exceeded(
-                f"{MERGE_OPERATIONS_MAX} operations to merge the results of the shards",
+                f"{self._operations_max} operations to merge the results of the shards",
                 "use fewer groups, reducers or steps after the first GROUPBY, SORTBY or LIMIT",
             )
-        self._operations_left = _OPERATIONS_PER_CHECK
-        self._check()
+        self._next_check = min(self._operations + _OPERATIONS_PER_CHECK, self._operations_max)
+        self.check()
 
     def hold(self, size_bytes: int, values: int = 0) -> None:
         """Accounts for memory and values that are kept. Negative amounts release them."""

@@ -6,9 +6,10 @@ from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
 
+from respkv.keyspace.suspension import Check
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.aggregate.groups import Groups
-from respkv.search.aggregate.limits import Budget, check_rows
+from respkv.search.aggregate.limits import MERGE_OPERATIONS_MAX, Budget, check_rows
 from respkv.search.aggregate.request import Request
 from respkv.search.aggregate.shard import ShardResult
 from respkv.search.aggregate.steps import SCORE, Apply, Arrange, Filter, GroupBy, Load, Row, Step, add_missing, rank_by
@@ -16,9 +17,9 @@ from respkv.search.aggregate.values import to_reply
 from respkv.search.index import scoring
 
 
-def reply(request: Request, results: list[ShardResult]) -> Reply:
+def reply(request: Request, results: list[ShardResult], check: Check = lambda: None) -> Reply:
     """Takes one result from each shard, and modifies them. Raises RespError like `run`."""
-    table = _Table()
+    table = _Table(check)
     step = request.shared_step
     if isinstance(step, GroupBy):
         table.merge_groups(step, results)
@@ -32,10 +33,10 @@ def reply(request: Request, results: list[ShardResult]) -> Reply:
 class _Table:
     """The rows between two steps. `_total` also counts those that a SORTBY or LIMIT has left out."""
 
-    def __init__(self) -> None:
+    def __init__(self, check: Check) -> None:
         self._rows: list[Row] = []
         self._total = 0
-        self._budget = Budget()
+        self._budget = Budget(check, MERGE_OPERATIONS_MAX)
 
     def merge_groups(self, step: GroupBy, results: list[ShardResult]) -> None:
         groups = Groups(step, self._budget)

@@ -13,7 +13,7 @@ ROW: Properties = {b"n": 4.0, b"digits": b"10", b"s": b"Hello", b"a b": b"x", b"
 
 
 def evaluate(text: str) -> Any:
-    return to_reply(ExpressionParser().parse(text.encode()).evaluate(ROW, Budget()))
+    return to_reply(ExpressionParser().parse(text.encode()).evaluate(ROW, Budget(lambda: None)))
 
 
 @pytest.mark.parametrize(
