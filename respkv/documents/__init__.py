@@ -10,5 +10,5 @@ the same way, but commands reply with all matches of a JSONPath, and with one ma
 | `codec` | Parsing, printing, and the limits on size and depth |
 | `paths` | `compile_path` and `Path`, the interface to the modules below |
 | `grammar` | The syntax of paths |
-| `selectors`, `filters`, `patterns` | Their evaluation |
+| `selectors`, `filters`, `patterns`, `matcher` | Their evaluation |
 """

@@ -1,26 +1,29 @@
-"""The regular expressions of the filter operator `=~`, with limits on the time to compile and to match them."""
+"""The regular expressions of the filter operator `=~`, with a limit on the CPU time to compile and to match them.
+
+The `regex` library cannot enforce that limit. Compiling cannot be interrupted, and is quadratic in the expanded
+repetitions. A search checks its timeout only every 256 operations, each of which may scan the whole text. So the node
+itself tries only searches that are certain to be short, and leaves all others to `respkv.documents.matcher`.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
+from time import thread_time_ns
 from typing import Any, Final
 
 from respkv import errors
-from respkv.reply import RespError
+from respkv.documents import matcher
 
 PATTERN_LENGTH_MAX: Final = 1024
-_UNROLLED_LENGTH_MAX: Final = 100_000
-# A search cannot be suspended or report its duration. So it is tried with growing limits, and each counts as used.
-_TIMEOUTS_US: Final = (20, 1000, 100_000)
-_COMPILE_WORK: Final = 1000
-_REPETITION: Final = re.compile(r"(\)?)(?:\+|\{(\d+))")
-_VERBOSE_FLAG: Final = re.compile(r"\(\?[a-zA-Z01]*x")
-
-
-def _too_complex() -> RespError:
-    return errors.generic("the regular expression in the path is too complex; simplify it")
+_EXPANDED_LENGTH_MAX: Final = 2000
+_SCAN_MAX: Final = 50_000  # the text's length times the pattern's, which bounds the cost of one operation
+_TIMEOUT_S: Final = 0.001
+_REPETITION: Final = re.compile(r"([)}]?)(?:\+|\{(\d+))")
+# Full case folding and group calls add copies, and the flag x hides repetitions.
+_UNCOMMON_GROUP: Final = re.compile(r"\(\?(?![:=!<>]|P[<=]|[ims]+[:)])")
 
 
 def contains_pattern(text: str, pattern: str, spend: Callable[[int], None]) -> bool:
@@ -28,39 +31,44 @@ def contains_pattern(text: str, pattern: str, spend: Callable[[int], None]) -> b
 
     `spend` accounts for work in microseconds. Raises RespError if the pattern exceeds a limit.
     """
-    compilations = _compile.cache_info().misses
-    compiled = _compile(pattern)
-    if _compile.cache_info().misses != compilations:
-        spend(_COMPILE_WORK + _unrolled_length(pattern))
-    if compiled is None:
-        return False
-    for timeout_us in _TIMEOUTS_US:
-        spend(timeout_us)
-        try:
-            return compiled.search(text, timeout=timeout_us / 1e6) is not None
-        except (TimeoutError, MemoryError):
-            pass
-    raise _too_complex()
+    found = None
+    if len(pattern) <= PATTERN_LENGTH_MAX:
+        began_ns = thread_time_ns()
+        found = _search_briefly(text, pattern)
+        spend(1 + (thread_time_ns() - began_ns) // 1000)
+        if found is None:
+            found = matcher.search(text, pattern, spend)
+    if found is None:
+        raise errors.generic("the regular expression in the path is too complex; simplify it")
+    return found
 
 
-@lru_cache(maxsize=16)
-def _compile(pattern: str) -> Any:
+def _search_briefly(text: str, pattern: str) -> bool | None:
+    """Returns None if the search is, or could be, slow."""
+    compiled = _compile_small(pattern) if len(text) * len(pattern) <= _SCAN_MAX else None
+    if compiled is not None:
+        with suppress(TimeoutError, MemoryError):
+            return compiled.search(text, timeout=_TIMEOUT_S) is not None
+    return None
+
+
+@lru_cache(maxsize=64)
+def _compile_small(pattern: str) -> Any:
+    """Returns None if the pattern is invalid, or could be slow to compile."""
     import regex  # not at start: few paths need it
 
-    if _VERBOSE_FLAG.search(pattern):  # its white space and comments would hide repetitions from _unrolled_length
-        raise errors.generic("the flag x in regular expressions is not supported by respkv")
-    if len(pattern) > PATTERN_LENGTH_MAX or _unrolled_length(pattern) > _UNROLLED_LENGTH_MAX:
-        raise _too_complex()
+    if _UNCOMMON_GROUP.search(pattern) or _expanded_length(pattern) > _EXPANDED_LENGTH_MAX:
+        return None
     try:
         return regex.compile(pattern, cache_pattern=False)
-    except RecursionError:
-        raise _too_complex() from None
     except Exception:  # noqa: BLE001 - besides regex.error, bad flags and counts raise several built-in exceptions
         return None
+    finally:
+        regex.purge()  # the library remembers the text of every pattern, even if it does not cache it
 
 
-def _unrolled_length(pattern: str) -> int:
-    """An upper bound on the compiled size. The engine copies what is repeated, so nested repetitions multiply."""
+def _expanded_length(pattern: str) -> int:
+    """An upper bound on the compiled size. The library copies what is repeated, so nested repetitions multiply."""
     group_copies = atom_copies = 1
     for is_group, count in _REPETITION.findall(pattern):
         copies = int(count or 1) + 1

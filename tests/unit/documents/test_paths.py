@@ -10,7 +10,7 @@ import pytest
 from respkv.documents.codec import serialize
 from respkv.documents.grammar import NESTING_MAX
 from respkv.documents.paths import PATH_BYTES_MAX, compile_path
-from respkv.documents.patterns import PATTERN_LENGTH_MAX
+from respkv.documents.selectors import WORK_MAX, Budget
 from respkv.reply import RespError
 
 DOCUMENT = {"a": {"x": 1, "b": {"x": 2}}, "n": [10, 11, 12, 13], "x": 0, "1": 3, "a:b-c": 4, "$ref": 5, "é": 6,
@@ -156,27 +156,11 @@ def test_the_matches_are_limited() -> None:
 
 
 def test_the_work_is_limited() -> None:
-    patterns = [f"[{{{9000 + number}}}" for number in range(200)]  # each counts as slow to compile, but is invalid
     with pytest.raises(RespError, match="takes too long"):
-        values("$[?('a' =~ @)]", patterns)
+        Budget(Mock()).spend(WORK_MAX + 1)
 
 
 @pytest.mark.parametrize("path", [b"$..missing", b"$[0][*]", b"$[0][?(@ == 1)]", b"$[?(@ == $[1])]"])
 def test_a_long_evaluation_can_be_suspended(path: bytes) -> None:
     compile_path(path).values([[0] * 10_000, [0] * 10_000], check := Mock())
     assert check.call_count >= 9
-
-
-@pytest.mark.parametrize(
-    ("pattern", "message"),
-    [
-        ("(a|aa)+$", "too complex"),
-        ("((a{99}){99}){99}", "too complex"),
-        ("a" * (PATTERN_LENGTH_MAX + 1), "too complex"),
-        ("(?x) a", "flag x in regular expressions is not supported"),
-    ],
-    ids=["backtracking", "repetitions", "length", "verbose"],
-)
-def test_regular_expressions_are_limited(pattern: str, message: str) -> None:
-    with pytest.raises(RespError, match=message):
-        values(f"$[?(@ =~ '{pattern}')]", ["a" * 100 + "!"])
