@@ -68,6 +68,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     forwarding_mutations,
     full_disk_mutations,
     gate_mutations,
+    index_leader_mutations,
     journal_mutations,
     membership_mutations,
     migration_mutations,

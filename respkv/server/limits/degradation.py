@@ -118,6 +118,8 @@ class Degradation:
             handle.waive(is_waived)
             if is_waived and self._node in short:
                 replica.transfers.leave_degraded_node(short[self._node].no_room)
+            is_building = replica.machine.indexes.is_building
+            replica.transfers.leave_unready_node(is_building=is_building, reporting=view.reports)
             # A degraded leader's own restrictions protect the majority, and end without waiting for any report.
             protects = bool(short) and group.leader and (is_waived or self._node not in degraded)
             handle.refuse("disk", _disk_restriction(group, view, short) if protects else None, "majority")

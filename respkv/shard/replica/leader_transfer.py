@@ -8,6 +8,7 @@ while that cause persists, so the next leader has to know the cause:
 | ------------------------------------- | ----------------------------- | ----------------------------------- |
 | the node is degraded                  | `Group.degraded`              | `respkv.server.limits.degradation`  |
 | shard 0's leader cannot reach a shard | `worse_connected`, `unready`  | `respkv.server.limits.connectivity` |
+| it was elected during an index build  | `unready`                     | `leave_unready_node`                |
 | the replica is corrupt                | `corrupt`                     | `respkv.shard.replica.repair`       |
 | the node is shutting down             | `Elections.stopping_peers`    | `prepare_shutdown`                  |
 | the replica is being removed          | the shard's target replicas   | `respkv.raft.reconfiguration`       |
@@ -35,6 +36,8 @@ log = structlog.get_logger()
 RETRY_S: Final = 1.0
 DEGRADED_RETRY_S: Final = 3.0  # a failed transfer pauses writes for one election timeout
 CUT_OFF_RETRY_S: Final = 10.0  # a successor that does not report its links may be no better
+UNREADY_GRACE_S: Final = 0.3  # a short build ends first, and the reports catch up with the new leader's first commit
+UNREADY_RETRY_S: Final = 10.0  # a failed transfer pauses writes, which matter more than queries
 PLACEMENT_LAG_ENTRIES: Final = 1000  # a follower that lags by this much is not made leader for placement
 
 
@@ -58,7 +61,8 @@ class LeaderTransfers:
         self._handle = handle
         self._role = role
         self._now = group.clock.now
-        self._elected_at = self._retry_at = self._cut_off_retry_at = self._now()
+        self._elected_at = self._retry_at = self._cut_off_retry_at = self._unready_retry_at = self._now()
+        self._built_in_term = -1  # the last term in which this replica has led with all indexes built
 
     def follow(self, shard: Shard) -> None:
         """Takes the shard's new list of replicas from `shard`, after the cluster topology has changed."""
@@ -122,6 +126,27 @@ class LeaderTransfers:
             log.info("coordinator_cannot_reach_shard", shard=unreachable, leadership_to=able[0])
             group.transfer(able[0])
 
+    def leave_unready_node(self, *, is_building: bool, reporting: Collection[str]) -> None:
+        """If this replica was elected during an index build, transfers leadership to one that can answer queries.
+
+        Elections ignore builds, because the building replica may be the only one that can win. A build that begins
+        later in the term, as for FT.CREATE, runs on all replicas and moves nothing. `reporting` are the nodes whose
+        reports have arrived.
+        """
+        group, now = self._group, self._now()
+        if not group.readable or self._built_in_term == group.term:
+            return
+        if not is_building:
+            self._built_in_term = group.term
+            return
+        is_due = now >= max(self._elected_at + UNREADY_GRACE_S, self._unready_retry_at)
+        if not is_due or group.transferring is not None or self._role.is_suspended:
+            return
+        if ready := [name for name in self._ready_replicas() if name in reporting]:
+            self._unready_retry_at = now + UNREADY_RETRY_S
+            log.info("leadership_follows_index", shard=self._shard.id, to=ready[0])
+            group.transfer(ready[0])
+
     def degraded_successor(self, to: str | None = None) -> str | None:
         """Returns the node to which `start(to)` would transfer leadership if only that one is degraded, else None."""
         target, degraded = self._successor(to), self._group.degraded
@@ -165,7 +190,13 @@ class LeaderTransfers:
     def _successor(self, to: str | None) -> str | None:
         if not self._group.leader:
             return None
-        return self._group.successor() if to is None else to if self._may_lead(to) else None
+        if to is not None:
+            return to if self._may_lead(to) else None
+        successor = self._group.successor()
+        return next(iter(self._ready_replicas()), successor) if successor in self.unready else successor
+
+    def _ready_replicas(self) -> list[str]:
+        return [name for name in self._fit_replicas() if name not in self.unready and name not in self.worse_connected]
 
     def _fit_replicas(self) -> list[str]:
         return [name for name in self._shard.replicas if self._is_fit(name) and self._group.is_responsive(name)]
