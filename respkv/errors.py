@@ -419,6 +419,18 @@ def index_changed(name: str) -> RespError:
     return RespError(f"{_INDEX_NOT_READY}{name} was changed during the query; try again")
 
 
+def query_disturbed() -> RespError:
+    """A slow query could not read one state of its index, although it started several times."""
+    return try_again(
+        "the query was interrupted repeatedly by writes to large documents, or by transactions that query the index"
+    )
+
+
+def indexing_behind() -> RespError:
+    """The error for a write that was held back until its deadline, because a search index did not catch up."""
+    return RespError("BUSY a search index is too far behind the writes to its keys; the command was not applied")
+
+
 def needs_second_pass() -> RespError:
     """The error for a search in a transaction or script whose ranking the shards' results do not decide."""
     return generic(

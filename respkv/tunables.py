@@ -79,7 +79,9 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     index_step_keys: int = 500
     """The keys that an index takes in one step of its background work, unless its time slice ends first."""
     index_pending_keys_max: int = 2000
-    """Writes wait while an index has more pending keys. A query finishes a build that has at most this many left."""
+    """Indexed writes wait while more keys are pending. A query finishes a build that has at most this many left."""
+    index_pending_bytes_max: int = 2 << 20
+    """Indexed writes also wait while the pending keys of an index are larger than this."""
     index_deleted_keys_max: int = 100_000
     """The most documents that FT.DROPINDEX DD deletes on one shard. They are deleted in one entry."""
     search_surplus_max: int = 1000

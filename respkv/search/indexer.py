@@ -1,7 +1,7 @@
 """Keeps one index in step with the keys of one replica.
 
 Applying an entry only marks the keys that it writes as *pending*. They are indexed in the background, and a query first
-indexes those that are left. A new index is *built* by scanning all keys.
+indexes those that are left. They are the index's *backlog*. A new index is *built* by scanning all keys.
 
 A query inside an execution also indexes what that execution has written, and what has expired by its time. Neither may
 ever be committed, so those keys stay pending.
@@ -10,8 +10,9 @@ ever be committed, so those keys stay pending.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterable, Iterator
-from itertools import compress, count, takewhile
+from collections.abc import Callable, Container, Iterable, Iterator
+from functools import partial
+from itertools import compress, count, repeat, takewhile
 from typing import Any, Final
 
 import structlog
@@ -23,12 +24,12 @@ from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.db import Db
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import SlotSet
-from respkv.keyspace.suspension import Check, in_chunks
+from respkv.keyspace.suspension import Check, map_in_chunks
 from respkv.keyspace.system import buckets_of, client_key
 from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
 from respkv.printable import printable
 from respkv.reply import RespError
-from respkv.search.contents import Contents
+from respkv.search.contents import Contents, Indexable
 from respkv.search.index import Entry, Index, NotIndexable
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
@@ -43,6 +44,7 @@ _DOCUMENT_BYTES: Final = 10  # its slot and its due time
 _DUE_BYTES: Final = 48
 _KEY_BYTES: Final = 120  # of a key that is pending or has failed
 _SCAN_STEP_KEYS: Final = 500
+_STEP_BYTES: Final = 256 << 10  # a slow query begins only between two steps
 _HIDDEN_STEP_DOCUMENTS: Final = 20_000
 
 
@@ -50,7 +52,7 @@ class Indexer:
     """The index of one definition on the shard of `db`. `is_empty` says that the shard has no documents to scan.
 
     Attributes:
-        pending: the keys that may differ from what the index holds.
+        pending: the keys that may differ from what the index holds, each with the size of its largest write.
         failures: why each document that cannot be indexed was left out, oldest first.
         is_broken: indexing has hit a bug, so the index cannot be trusted.
         queries: the number of queries that are using the index. It must not change while there are any.
@@ -60,7 +62,8 @@ class Indexer:
     def __init__(self, definition: Definition, db: Db, *, is_empty: bool = False) -> None:
         self.definition = definition
         self.index = Index(definition)
-        self.pending: dict[bytes, None] = {}
+        self.pending: dict[bytes, int] = {}
+        self.pending_bytes = 0
         self.failures: dict[bytes, str] = {}
         self.is_broken = False
         self.queries = 0
@@ -68,10 +71,9 @@ class Indexer:
         self._db = db
         self._parsed = ParsedDocuments()
         self._scan = None if is_empty else db.engine.scan(buckets_of(0))
-        self._scanned: dict[bytes, None] = {}  # found by the scan, and not indexed yet
+        self._scanned: dict[bytes, int] = {}  # found by the scan, and not indexed yet
         self._examined = 0  # by the scan
-        self._in_progress: bytes | None = None  # the key whose indexing is suspended
-        self._in_progress_bytes = 0
+        self._in_progress: tuple[bytes, int] | None = None  # the key whose indexing is suspended, and its size
         self._unreadable: set[bytes] = set()  # keys with a corrupt record
         self._staged: set[bytes] = set()  # large hashes of hidden slots, whose pages may be missing
         self._slots = array("H")  # by document number
@@ -81,11 +83,33 @@ class Indexer:
 
     # -- following the keyspace
 
-    def mark(self, keys: Iterable[bytes]) -> None:
+    def mark(self, keys: Iterable[bytes], sizes: Iterable[int] = repeat(0)) -> None:
         """Makes those of `keys`, which belong to database 0, pending that the definition covers."""
-        prefixes = self.definition.prefixes
-        if not self.is_broken:
-            self.pending.update((key, None) for key in keys if key.startswith(prefixes))
+        prefixes, pending = self.definition.prefixes, self.pending
+        for key, size_bytes in () if self.is_broken else zip(keys, sizes, strict=False):
+            if key.startswith(prefixes) and size_bytes > (earlier_bytes := pending.setdefault(key, 0)):
+                pending[key] = size_bytes
+                self.pending_bytes += size_bytes - earlier_bytes
+
+    def mark_overwritten(self, keys: Iterable[bytes]) -> None:
+        """Works like `mark` for keys that are strings now, which matters only if they were documents."""
+        prefixes, number_of = self.definition.prefixes, self.index.number_of
+        unindexed = self._in_progress and self._in_progress[0]
+        self.mark(
+            key
+            for key in keys
+            if key.startswith(prefixes) and (number_of(key) is not None or key in self.failures or key == unindexed)
+        )
+
+    def before_writes(self, keys: Iterable[bytes]) -> None:
+        """Lets the pin keep what its query needs of `keys`, which belong to database 0 and are about to be written."""
+        if (pin := self.pin) is not None:
+            prefixes = self.definition.prefixes
+            pin.keep((key for key in keys if key.startswith(prefixes)), partial(self._is_stale, now_ms=pin.now_ms))
+
+    def _is_stale(self, key: bytes, now_ms: int) -> bool:
+        number = self.index.number_of(key)
+        return key in self.pending or (number is not None and 0 < self._due_ms[number] <= now_ms)
 
     def on_slots_changed(self) -> None:
         """Call it after the hidden slots have changed. A staged large hash may be complete now."""
@@ -108,7 +132,7 @@ class Indexer:
     @property
     def is_within_large_document(self) -> bool:
         """Whether the indexing of a large document is suspended. `catch_up` would discard that work."""
-        return self._in_progress is not None and self._in_progress_bytes >= LARGE_BYTES
+        return self._in_progress is not None and self._in_progress[1] >= LARGE_BYTES
 
     @property
     def unbuilt_keys(self) -> int:
@@ -127,14 +151,17 @@ class Indexer:
         return not self.is_broken and (bool(self.pending) or self.is_building or self.index.has_upkeep)
 
     @property
-    def is_behind(self) -> bool:
-        """Whether writes must wait, because too many keys are pending or a slow query could never catch up.
+    def backlog(self) -> float:
+        """The size of the backlog as a multiple of its limit.
 
-        They do not wait for a pin that is ready: no pending key is indexed until its query ends.
+        It is 0 while a query reads the index under a pin: nothing is indexed then, so writes would wait for that query.
         """
-        if self.pin is not None:
-            return bool(self.pending) and not self.pin.is_ready
-        return len(self.pending) > self._db.tunables.index_pending_keys_max
+        if self.pin is not None and self.pin.is_ready:
+            return 0
+        limits = self._db.tunables
+        return max(
+            len(self.pending) / limits.index_pending_keys_max, self.pending_bytes / limits.index_pending_bytes_max
+        )
 
     @property
     def memory_bytes(self) -> int:
@@ -145,11 +172,10 @@ class Indexer:
 
     def advance(self, contents: Contents, check: Check) -> None:
         """Does a bounded amount of background work. Raises `Damaged` if the keys cannot be listed."""
-        keys_max = self._db.tunables.index_step_keys
-        self._index_applied(self.pending, contents, check, keys_max)
+        self._index_some(self.pending, contents, check)
         if not self._scanned:
             self._scan_further()
-        self._index_applied(self._scanned, contents, check, keys_max)
+        self._index_some(self._scanned, contents, check)
         if not (self.pending or self.is_building):
             self.index.keep_up()
 
@@ -159,7 +185,9 @@ class Indexer:
         engine, prefixes, until = self._db.engine, self.definition.prefixes, self._examined + _SCAN_STEP_KEYS
         try:
             for _, keys in self._scan:
-                self._scanned.update((key, None) for key in keys if key.startswith(prefixes))
+                for key in keys:
+                    if key.startswith(prefixes):
+                        self._scanned[key] = 0
                 self._examined += len(keys)
                 if self._examined >= until:
                     return
@@ -168,46 +196,55 @@ class Indexer:
             raise
         self._scan = None
 
-    def _index_applied(self, keys: dict[bytes, None], contents: Contents, check: Check, keys_max: int = -1) -> None:
-        """Takes up to `keys_max` of `keys`, or all, and indexes them as of the last applied entry."""
-        while keys and keys_max:
-            key, keys_max, hidden = keys.popitem()[0], keys_max - 1, self._db.hidden
-            self._unreadable.discard(key)
+    def _index_some(self, keys: dict[bytes, int], contents: Contents, check: Check) -> None:
+        """Takes one step's worth of `keys`, and indexes them as of the last applied entry."""
+        keys_left, bytes_left = self._db.tunables.index_step_keys, _STEP_BYTES
+        while keys and keys_left and bytes_left > 0:
+            key, size_bytes = keys.popitem()
+            self.pending_bytes -= size_bytes
+            keys_left -= 1
             try:
-                if hidden and hidden.covers(key) and self._db.engine.type_of(key) & TREE_FLAG:
-                    self._staged.add(key)
-                    self._remove(key)
-                else:
-                    self._index(key, contents, check)
+                bytes_left -= self._index_applied(key, contents, check)
             except Damaged:  # the engine has reported it to the replica
                 self._unreadable.add(key)
             except BaseException:
-                self.pending[key] = None
+                self.mark([key], [size_bytes])
                 raise
             check()
 
-    def _index(self, key: bytes, contents: Contents, check: Check) -> None:
+    def _index_applied(self, key: bytes, contents: Contents | Pin, check: Check) -> int:
+        """Indexes `key` as `contents` has it, and returns the size of what was indexed. Raises `Damaged`."""
+        hidden = self._db.hidden
+        if hidden and hidden.covers(key) and self._db.engine.type_of(key) & TREE_FLAG:
+            self._staged.add(key)
+            found = None
+        else:
+            found = contents.indexable(self.definition, key)
+        self._index(key, found, contents, check)
+        self._unreadable.discard(key)
+        return 0 if found is None else found.size_bytes
+
+    def _index(self, key: bytes, found: Indexable | None, contents: Contents | Pin, check: Check) -> None:
         """Replaces what the index holds for `key`. Whoever indexes during a `check` takes that over."""
-        found = contents.indexable(self.definition, key)
         if found is None:
             self._remove(key)
             return
-        self._in_progress, self._in_progress_bytes = key, found.size_bytes
+        work = self._in_progress = key, found.size_bytes
         try:
             entry = self._analyze(found.content, contents, check)
         except (NotIndexable, RespError) as reason:
-            if self._in_progress is key:
+            if self._in_progress is work:
                 self._remove(key)
                 self.failures[key] = str(reason)
         else:
-            if self._in_progress is key:
+            if self._in_progress is work:
                 self.failures.pop(key, None)
                 self._track(self.index.put(key, entry), key, found.due_ms)
         finally:
-            if self._in_progress is key:  # else it belongs to work that took over, and may be suspended too
+            if self._in_progress is work:  # else it belongs to work that took over, and may be suspended too
                 self._in_progress = None
 
-    def _analyze(self, content: Any, contents: Contents, check: Check) -> Entry:
+    def _analyze(self, content: Any, contents: Contents | Pin, check: Check) -> Entry:
         if not isinstance(content, Document):
             return self.index.analyze(content, check)
         with self._parsed.content(content, contents.before_parsing) as value:
@@ -259,32 +296,50 @@ class Indexer:
             ReadNeedsLog: a document has expired after the timestamp of the last applied entry.
             Damaged: a document is corrupt.
         """
-        if self._in_progress is not None:
-            self.pending[self._in_progress], self._in_progress = None, None
         applied = Contents(db.engine, before_parsing)
-        while self.is_building:
-            self._scan_further()
-            self._index_applied(self._scanned, applied, check)
-            check()
-        for keys in in_chunks(self._due_keys(db.engine.clock_ms), check):
-            self.mark(keys)
-        self.mark(self._unreadable)
-        self._index_applied(self.pending, applied, check)
-        for key in self._unreadable:
-            applied.indexable(self.definition, key)  # raises `Damaged` again
+        self._finish_build(applied, check)
+        self._index_stale(applied, check)
         if db.batch is not None:
-            uncommitted = [*self._due_keys(db.now_ms), *db.batch.changes]
+            uncommitted = [*map_in_chunks(bytes, self._due_keys(db.now_ms), check), *db.batch.changes]
             self._index_uncommitted(db, uncommitted, Contents(db.engine, before_parsing, db), check)
         elif next(self._due_keys(db.now_ms), None) is not None:
             raise ReadNeedsLog
+
+    def catch_up_pinned(self, pin: Pin) -> None:
+        """Makes the index equal to one applied state, however many writes follow it. Raises `Damaged` or `PinLost`."""
+        self._finish_build(Contents(self._db.engine, pin.before_parsing), pin.check)
+        pin.begin()
+        self._index_stale(pin, pin.check, pin.written)
+        pin.is_ready = True
+
+    def _finish_build(self, contents: Contents, check: Check) -> None:
+        if self._in_progress is not None:
+            (key, size_bytes), self._in_progress = self._in_progress, None
+            self.mark([key], [size_bytes])
+        while self.is_building:
+            self._scan_further()
+            self._index_some(self._scanned, contents, check)
+            check()
+
+    def _index_stale(self, contents: Contents | Pin, check: Check, written: Container[bytes] = ()) -> None:
+        """Indexes the keys that are pending or due now. Those that are `written` meanwhile stay pending."""
+        self.mark(self._unreadable)
+        for key in list(self.pending):
+            self._index_applied(key, contents, check)
+            if key not in written:
+                self.pending_bytes -= self.pending.pop(key)
+            check()
+        while (due := next(self._due_keys(contents.now_ms), None)) is not None:
+            self._index_applied(due, contents, check)
+            check()
 
     def _index_uncommitted(self, db: Db, keys: list[bytes], contents: Contents, check: Check) -> None:
         """Indexes `keys` as the execution sees them. They stay pending, because its entry may never be committed."""
         prefixes = self.definition.prefixes
         for key in keys:
             if key.startswith(prefixes) and client_key(key)[0] == 0 and not (db.hidden and db.hidden.covers(key)):
-                self.pending[key] = None
-                self._index(key, contents, check)
+                self.mark([key])
+                self._index(key, contents.indexable(self.definition, key), contents, check)
                 check()
 
     def visible(self, hidden: SlotSet, check: Check) -> BitMap:
@@ -306,6 +361,7 @@ class Indexer:
         self.is_broken = True
         self.unpin()
         self.pending.clear()
+        self.pending_bytes = 0
 
     def require_intact(self) -> None:
         if self.is_broken:

@@ -6,6 +6,7 @@ The handle creates these components and connects them. None of them calls the ha
 | ----------------- | ----------------------------------------------------------------- |
 | `Batcher`         | collects this node's writes into a batch                          |
 | `InFlightBatches` | tracks each batch until it is applied or fails                    |
+| `IndexThrottle`   | holds back the writes to a search index that is behind            |
 | `LeaderHint`      | knows which node leads, and whether this one holds the lease      |
 | `LeaderRole`      | on the leader: executes batches and proposes their writes         |
 | `ForwardClient`   | on other nodes: sends batches and reads to the leader             |
@@ -18,7 +19,7 @@ The handle creates these components and connects them. None of them calls the ha
 | `BlockedClients`  | holds this node's clients that wait in BLPOP and similar commands |
 | `LocalState`      | selects the state machine that serves reads                       |
 
-The batches of one node enter the Raft log in the order in which they were created.
+The batches of one node enter the Raft log in the order in which they were queued.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.throttle import IndexThrottle
 from respkv.shard.protocol.blocking import detach_blocks
 from respkv.shard.protocol.large_values import Offload
 from respkv.shard.protocol.messages import (
@@ -133,6 +135,8 @@ class ShardHandle:
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
+        self.throttle = IndexThrottle(batcher, inflight, leadership, state)
+        inflight.screen = self.throttle.screen
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
         self.reads = reads = Reads(
             batcher, inflight, leadership, state, backlog, send=send, wake=wake, has_intact_copy=self.has_intact_copy
@@ -401,6 +405,7 @@ class ShardHandle:
         if self.batcher.is_overdue(now):
             self.inflight.close(self.batcher)
         self._outcome_client.tick(now)
+        self.throttle.tick(now)
         self.inflight.fail_overdue(now, self._unavailable)
         self.reads.tick(now, self._unavailable)
         self.blocked.fail_unresolved(now)

@@ -24,6 +24,7 @@ Wait = Callable[[], object]
 
 
 SLICE_PAUSE_S = 0.002
+IDLE_S: Final = 0.0002  # two iterations of an idle event loop take less than this
 
 FAST_SYNC_S = 0.0005
 STALL_S = 0.01
@@ -119,6 +120,15 @@ class Worker:
         """
         async with self._pacing:
             await asyncio.sleep(SLICE_PAUSE_S)
+
+    async def pause_unless_idle(self, now: Callable[[], float]) -> None:
+        """Lets the event loop poll its sockets, and then works like `pause` only if the loop has found other work."""
+        async with self._pacing:
+            began_at = now()
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # the first may resume before the callbacks of that poll have run
+            if now() - began_at > IDLE_S:
+                await asyncio.sleep(SLICE_PAUSE_S)
 
     def stop(self) -> None:
         """Finishes the jobs submitted so far and ends the threads."""

@@ -176,6 +176,7 @@ class Batcher:
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.caller: Caller | None = None  # the caller that joined last
+        self.before_next_caller: Callable[[], None] | None = None  # if set, ends a batch that has a caller
         self.timeout_s = 5.0
         self.slot_epoch = 0  # of this shard, in the map by which this node routes commands
         self.size = 0  # of the open batch, in bytes
@@ -212,6 +213,8 @@ class Batcher:
 
     def join(self, caller: Caller) -> None:
         """Registers `caller` for the outcome of the open batch. Call it before adding plain SETs."""
+        if self.before_next_caller is not None:
+            self.before_next_caller()
         if not self.callers:
             self._since = self.now()
             self._on_first_write()

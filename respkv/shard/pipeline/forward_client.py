@@ -106,6 +106,8 @@ class ForwardClient:
     def _forward_batch(self, name: str, term: int, sent_after: int) -> bool:
         inflight = self._inflight
         inflight.close(self._batcher)
+        if not inflight.queue:  # the batch is held
+            return True
         batch = inflight.queue[0]
         self._limit_scripts(batch)
         self._reads.join_pending_reads(batch)

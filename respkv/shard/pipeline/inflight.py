@@ -7,12 +7,14 @@
 - Unknown at the deadline: its clients get `-TIMEOUT`. The batch is never retried. If a caller has `on_overdue`, it
   stays in flight as an *overdue* batch, until that caller can be told whether it was applied.
 
-A batch is queued, part of a `Proposal` on the leader, or a `ForwardedBatch` on any other node. A forwarded batch learns
-its outcome from the leader's response, from the local log, or by an outcome query
+A batch is held, queued, part of a `Proposal` on the leader, or a `ForwardedBatch` on any other node. A forwarded batch
+learns its outcome from the leader's response, from the local log, or by an outcome query
 (`respkv.shard.pipeline.outcome_client`). Its state (`Awaiting`) names the sources on which it can still rely.
 
 | state             | event                                             | next state                           |
 | ----------------- | ------------------------------------------------- | ------------------------------------ |
+| held              | its search indexes have caught up                 | queued                               |
+|                   | deadline                                          | not applied                          |
 | queued            | executed and proposed                             | proposed                             |
 |                   | sent by a node that follows its log               | RESPONSE_OR_LOG                      |
 |                   | sent with the leader's position                   | RESPONSE_OR_QUERY                    |
@@ -193,12 +195,16 @@ class InFlightBatches:
 
     Attributes:
         queue: the batches that wait to be proposed or forwarded, oldest first.
+        held: the batches that wait for search indexes, oldest first, with the names of those indexes.
+        screen: returns those names for a new batch, or None to queue it (`respkv.shard.pipeline.throttle`).
         proposals: the entries that this node has proposed and not yet applied, by log index.
         forwards: the batches sent to the leader, by request number.
     """
 
     def __init__(self, shard: Shard, leadership: LeaderHint, *, send: Send, wake: Callable[[], None]) -> None:
         self.queue: list[ClientBatch] = []
+        self.held: dict[ClientBatch, set[bytes]] = {}
+        self.screen: Callable[[ClientBatch], set[bytes] | None] = lambda _batch: None
         self.proposals: dict[int, Proposal] = {}
         self.forwards: dict[int, ForwardedBatch] = {}
         self.pending_bytes = 0
@@ -223,8 +229,13 @@ class InFlightBatches:
         return any(forward.awaiting in _WITH_LOG for forward in self.forwards.values())
 
     def queued_or_proposed(self) -> list[ClientBatch]:
-        """Returns the batches without an outcome that are in the queue or in one of this node's proposals."""
-        return self.queue + [batch for proposal in self.proposals.values() for batch in proposal.batches]
+        """Returns the batches without an outcome that are queued, held or in one of this node's proposals."""
+        return [*self.queue, *self.held, *(batch for proposal in self.proposals.values() for batch in proposal.batches)]
+
+    def is_under_way(self, batch: ClientBatch | None) -> bool:
+        """Whether `batch` is queued, proposed or forwarded."""
+        sent: list[Proposal | ForwardedBatch] = [*self.proposals.values(), *self.forwards.values()]
+        return batch in self.queue or any(batch in each.batches for each in sent)
 
     def has_capacity(self, term: int, in_flight: int, batched_bytes: int) -> bool:
         """Whether another batch may go to the leader of `term` while `in_flight` batches await their outcome.
@@ -254,10 +265,22 @@ class InFlightBatches:
     # -- queued batches
 
     def add(self, batch: ClientBatch) -> None:
-        """Appends a new batch to the queue."""
+        """Appends a new batch to the queue, or holds it."""
+        self.pending_bytes += batch.size
+        if (indexes := self.screen(batch)) is None:
+            self._enqueue(batch)
+        else:
+            self.held[batch] = indexes
+
+    def release(self, batch: ClientBatch) -> None:
+        """Appends a held batch to the queue."""
+        del self.held[batch]
+        self._enqueue(batch)
+        self._wake()
+
+    def _enqueue(self, batch: ClientBatch) -> None:
         self._sequence += 1
         batch.sequence = self._sequence
-        self.pending_bytes += batch.size
         self.queue.append(batch)
 
     def close(self, batcher: Batcher) -> None:
@@ -286,10 +309,11 @@ class InFlightBatches:
 
         `leads_in` is the term in which this node leads, or -1 if it does not.
         """
-        stale = [batch for batch in self.queue if batch.origin is not None and batch.origin.term != leads_in]
-        for batch in stale:
-            self.queue.remove(batch)
-            self._refuse(batch)
+        for batch in [*self.queue, *self.held]:
+            if batch.origin is not None and batch.origin.term != leads_in:
+                if self.held.pop(batch, None) is None:
+                    self.queue.remove(batch)
+                self._refuse(batch)
 
     def fail_queue(self, error: RespError) -> None:
         """Fails all queued batches."""

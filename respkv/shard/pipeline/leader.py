@@ -280,8 +280,6 @@ class LeaderRole:
         has_capacity = not group.appending and self._inflight.has_capacity(group.term, in_flight, self._batcher.size)
         if not has_capacity or self._holds_batch():
             return False
-        if (indexes := self._machine.indexes).indexers and indexes.is_behind:  # the indexing task wakes the shard
-            return False
         return self._may_run if self._has_commands or self._reads else self._knows_slot_epoch
 
     @property

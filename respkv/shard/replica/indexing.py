@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -17,6 +19,10 @@ if TYPE_CHECKING:
     from respkv.shard.state.machine import Machine
 
 log = structlog.get_logger()
+
+_SLICE_S_MIN: Final = 0.0005
+MODULES: Final = ("respkv.search.indexer", "respkv.search.searching", "respkv.search.aggregate")
+"""Importing these, with their libraries, blocks the event loop for hundreds of milliseconds."""
 
 
 def _has_work(machine: Machine) -> bool:
@@ -47,6 +53,8 @@ class IndexingTask:
         """Starts the task if there is work and it is not running."""
         machine = self._handle.state.writer
         if (self._task is None or self._task.done()) and machine is not None and _has_work(machine):
+            if not all(map(sys.modules.__contains__, MODULES)):  # at once, because a query may import them first
+                self._announce_stall()
             self._task = asyncio.get_running_loop().create_task(self._run())
 
     def stop(self) -> None:
@@ -61,19 +69,23 @@ class IndexingTask:
     async def _run(self) -> None:
         machine = self._handle.state.writer
         assert machine is not None
-        indexes = machine.indexes
+        indexes, now, slice_s = machine.indexes, self._handle.clock.now, 0.0
         try:
             with suppress(Damaged):  # the engine has reported it to the replica, which repairs it
-                while _has_work(machine):
+                while _has_work(machine) or self._handle.inflight.held:
                     self._log_build(indexes.is_building)
-                    await self._worker.pause()
+                    # A slice that took no time has only waited, and repeating it at once would spin.
+                    await (self._worker.pause_unless_idle(now) if slice_s > _SLICE_S_MIN else self._worker.pause())
+                    began_at = now()
+                    for name in MODULES:
+                        import_module(name)
                     if not indexes.is_in_use:
                         indexes.advance()
                         machine.slow_queries.advance(may_begin=not indexes.is_suspended)
                         if indexes.suspender.expects_stall or machine.slow_queries.suspender.expects_stall:
                             self._announce_stall()
-                    if self._handle.leader_role is not None and self._handle.leader_role.has_waiting_writes:
-                        self._handle.wake()
+                    slice_s = now() - began_at
+                    self._handle.throttle.on_indexed()
                 self._log_build(is_building=False)
         except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)

@@ -9,7 +9,7 @@ A query uses an index in one of three ways:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -107,7 +107,8 @@ class IndexAccess:
 
     def _use(self, indexer: Indexer, db: Db, timeout_ms: int | None) -> Iterator[View]:
         """Opens an index briefly or in place. If it must catch up, a slow query loses its pin to a query in place."""
-        suspender, is_current = self._brief or db.suspender, db.batch is None and indexer.is_current(db.now_ms)
+        suspender, has_written = self._brief or db.suspender, db.batch is not None and bool(db.batch.changes)
+        is_current = not has_written and indexer.is_current(db.now_ms)
         check, before_parsing = suspender.check, partial(db.before_parsing, suspender=suspender)
         if not is_current:
             if self._brief is not None and (
@@ -120,7 +121,9 @@ class IndexAccess:
         indexer.queries += 1
         try:
             if not is_current:
-                _catch_up(indexer, db, check, before_parsing)
+                with failing_on_bugs(indexer):
+                    indexer.catch_up(db, check, before_parsing)
+                indexer.require_intact()
             visible, limited = indexer.visible(db.hidden, check), self._limited(check, timeout_ms)
             contents = Contents(db.engine, before_parsing, db)
             yield View(
@@ -134,11 +137,12 @@ class IndexAccess:
             indexer.queries -= 1
 
     def _pin(self, indexer: Indexer, db: Db, timeout_ms: int | None, suspender: Suspender) -> Iterator[View]:
-        """Opens an index in the background. Writes wait only until it has caught up."""
-        pin = indexer.pin = Pin(indexer.index, indexer.pending, db, suspender)
+        """Opens an index in the background, where no write waits for the query."""
+        pin = indexer.pin = Pin(indexer.index, db, suspender)
         try:
-            _catch_up(indexer, db, pin.check, pin.before_parsing)
-            pin.is_ready = True
+            with failing_on_bugs(indexer):
+                indexer.catch_up_pinned(pin)
+            indexer.require_intact()
             visible, limited = indexer.visible(db.hidden, pin.check), self._limited(pin.check, timeout_ms)
             yield View(indexer.index, visible, partial(pin.content, check=limited), limited, may_repeat=True)
         finally:
@@ -163,12 +167,6 @@ class IndexAccess:
                 raise RespError(f"ERR Timeout limit was reached after {limit_ms} ms; narrow the query or raise TIMEOUT")
 
         return limited
-
-
-def _catch_up(indexer: Indexer, db: Db, check: Check, before_parsing: Callable[[int], None]) -> None:
-    with failing_on_bugs(indexer):
-        indexer.catch_up(db, check, before_parsing)
-    indexer.require_intact()
 
 
 def _is_far_from_built(indexer: Indexer, db: Db) -> bool:

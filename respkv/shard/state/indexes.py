@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import SLICE_S, Suspender
-from respkv.keyspace.system import buckets_of, client_key
-from respkv.keyspace.values import ReadNeedsLog
+from respkv.keyspace.system import PAGES_BUCKET, buckets_of, client_key
+from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
 from respkv.search import catalog
 from respkv.search.contents import Contents
 from respkv.search.schema import Definition
@@ -23,6 +23,10 @@ from respkv.storage.errors import Damaged, StorageError
 
 if TYPE_CHECKING:
     from respkv.search.indexer import Indexer
+
+
+def _in_database_0(columns: Columns) -> list[bool]:
+    return list(map(buckets_of(0).__contains__, columns.buckets))
 
 
 def new_indexer(definition: Definition, db: Db, *, is_empty: bool = False) -> Indexer:
@@ -70,7 +74,7 @@ class Indexes:
         for indexer in self.started:
             if indexer.pin is not None:
                 with suppress(StorageError, OSError), failing_on_bugs(indexer):  # the query then loses its pin
-                    indexer.pin.keep(columns.keys)
+                    indexer.before_writes(compress(columns.keys, _in_database_0(columns)))
 
     def after_apply(self, columns: Columns) -> None:
         """Marks the keys of the entry just applied as pending. A flush of database 0 discards all indexes."""
@@ -80,10 +84,23 @@ class Indexes:
                 self._release(self.started)
                 self.indexers = {}
                 self.load_definitions()
-        keys = list(compress(columns.keys, map(buckets_of(0).__contains__, columns.buckets)))
+        selected = _in_database_0(columns)
+        keys, sizes = list(compress(columns.keys, selected)), list(compress(columns.sizes, selected))
+        if PAGES_BUCKET in columns.buckets:
+            self._add_pages(keys, sizes, sum(compress(columns.sizes, map(PAGES_BUCKET.__eq__, columns.buckets))))
         for indexer in self.started:
-            indexer.mark(keys)
+            if columns.fields:
+                indexer.mark(keys, sizes)
+            else:
+                indexer.mark_overwritten(keys)
         self.on_work()
+
+    def _add_pages(self, keys: list[bytes], sizes: list[int], page_bytes: int) -> None:
+        """Divides the size of an entry's pages among the large collections that it writes."""
+        with suppress(Damaged):  # the engine has reported it to the replica
+            large = [at for at, key in enumerate(keys) if self._db.engine.type_of(key) & TREE_FLAG]
+            for at in large:
+                sizes[at] += page_bytes // len(large)
 
     def on_slots_changed(self) -> None:
         for indexer in self.started:
@@ -108,11 +125,6 @@ class Indexes:
     @property
     def is_building(self) -> bool:
         return any(each is None or (each.is_building and not each.is_broken) for each in self.indexers.values())
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether the leader must hold back further writes."""
-        return any(indexer.is_behind for indexer in self.started)
 
     @property
     def is_in_use(self) -> bool:

@@ -15,22 +15,27 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from respkv import errors
 from respkv.keyspace.suspension import Suspender
 from respkv.reply import Reply
+from respkv.search.pin import PinLost
 from respkv.shard.protocol.runs import QUERY_RUNNING
 
 ABANDONED_AFTER_S: Final = 5.0
 NAME_BYTES: Final = 16
+PINS_MAX: Final = 10
+"""A query fails once it has lost this many pins."""
 
 
 @dataclass(slots=True)
 class SlowQuery:
-    """`has_failed` means that the query must be repeated in an execution, which no write can disturb."""
+    """`has_failed` means that the query has hit corruption or a bug, which only an execution can handle."""
 
     ticket: bytes
     args: list[bytes]
     polled_at: float = 0.0
     reply: Reply = None
+    pins_lost: int = 0
     is_done: bool = False
     has_failed: bool = False
 
@@ -87,7 +92,12 @@ class SlowQueries:
     def _execute(self, query: SlowQuery) -> None:
         try:
             query.reply = self._run(query.args, self.suspender)
-        except Exception:  # noqa: BLE001 - an execution handles corruption and bugs, and needs no pin
+        except PinLost:
+            query.pins_lost += 1
+            if query.pins_lost < PINS_MAX:
+                return
+            query.reply = errors.query_disturbed()
+        except Exception:  # noqa: BLE001 - raised again in an execution
             query.has_failed = True
         query.is_done = True
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 from msgspec.structs import replace
 
+from respkv.shard.replica.indexing import MODULES
 from respkv.shard.state.indexes import Indexes
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
@@ -16,6 +18,9 @@ from tests.sim.replica import SimReplica
 CREATE = "FT.CREATE docs PREFIX 1 doc: SCHEMA color TAG size NUMERIC"
 RED = "FT.SEARCH docs @color:{red} NOCONTENT LIMIT 0 1000"
 SMALL_STEPS = replace(DEFAULT_TUNABLES, index_step_keys=2, index_pending_keys_max=10)
+
+for _name in MODULES:  # a node announces the first import, which would make a scenario depend on the earlier ones
+    import_module(_name)
 
 
 def found(reply: Any) -> list[str]:

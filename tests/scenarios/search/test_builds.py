@@ -63,19 +63,6 @@ def test_a_restarted_node_leads_again_only_after_its_build(sim: Sim) -> None:
     assert red(sim) == keys
 
 
-def test_writes_wait_while_too_many_keys_are_pending(sim: Sim) -> None:
-    sim.call("a", CREATE)
-    assert red(sim) == []
-    resume = stall_indexing(sim, "a")
-    add_red(sim, 11)
-    waiting = sim.send("b", "HSET doc:x color red")
-    sim.run(0.5)
-    assert sim.connect("a").pipeline("EXISTS doc:x", "EXISTS doc:0") == [0, 1]
-    assert sim.info("a", "search")["search_pending_keys"] == "11"
-    resume()
-    assert waiting.reply() == 1
-
-
 def test_a_corrupt_document_fails_the_query_until_it_is_replaced() -> None:
     with Sim(nodes=1, engine="bitcask", read_cache_bytes=0, **SMALL_FILES) as sim:
         keys = add_red(sim, 3)

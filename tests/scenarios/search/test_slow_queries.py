@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from respkv.search import pin
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.search.support import (
     CREATE,
@@ -95,11 +96,40 @@ def test_it_omits_what_had_expired_when_it_was_sent(sim: Sim) -> None:
 
 
 @pytest.mark.slow
-def test_it_starts_again_if_a_large_document_changes(sim: Sim) -> None:
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_it_starts_again_only_if_a_changed_hash_is_too_large_to_keep(sim: Sim, monkeypatch, is_kept: bool) -> None:
+    monkeypatch.setattr(pin, "KEPT_HASH_BYTES_MAX", 10_000 if is_kept else 10)
     sim.call("a", ["HSET", LAST, *range(100)])
     slow = begin(sim)
     assert sim.connect("c").pipeline(f"HSET {FIRST} color blue", f"HSET {LAST} color blue") == [0, 0]
-    assert colors(slow.reply()) == ALL_RED | {FIRST: "blue", LAST: "blue"}
+    if not is_kept:
+        (query,) = sim.replica("a").machine.slow_queries._queries.values()
+        sim.run_until(lambda: query.pins_lost and is_pinned(sim))
+        assert (sim.call("c", f"HSET {KEYS[1]} color blue"), is_pinned(sim)) == (0, True)
+    assert colors(slow.reply()) == (ALL_RED if is_kept else ALL_RED | {FIRST: "blue", LAST: "blue"})
+
+
+@pytest.mark.slow
+def test_it_fails_with_the_cause_if_it_keeps_losing_its_pin(sim: Sim, monkeypatch) -> None:
+    monkeypatch.setattr(pin, "KEPT_BYTES_MAX", 0)
+    slow = begin(sim)
+    while sim.replica("a").machine.slow_queries:
+        assert sim.call("c", f"HINCRBY {LAST} size 1") > 0
+    assert str(slow.reply()).startswith("TRYAGAIN the query was interrupted repeatedly")
+
+
+@pytest.mark.slow
+def test_it_catches_up_only_with_the_writes_before_it(sim: Sim) -> None:
+    stall_indexing(sim, "a")
+    wire, (indexer,) = sim.connect("c"), indexes_of(sim, "a").started
+    wire.pipeline(*(f"HSET {key} color green" for key in KEYS))
+    slow = sim.send("b", SLOW.replace("*", "@color:{green}"))
+    sim.run_until(lambda: indexer.pin is not None)
+    assert wire.pipeline(f"DEL {LAST}", *(f"HSET {key} color blue" for key in KEYS[:-1])) == [1] + [0] * 19
+    assert not indexer.pin.is_ready
+    while indexer.pin is not None:
+        assert wire(f"HSET doc:{{a}}new{sim.world.now} color green") == 1
+    assert colors(slow.reply()) == dict.fromkeys(KEYS, "green")
 
 
 @pytest.mark.slow

@@ -1,0 +1,133 @@
+"""Only indexed writes wait for an index that is behind, and no write waits for a query."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+from respkv.shard.replica import indexing
+from tests.scenarios.search.support import (
+    CREATE,
+    RED,
+    SMALL_STEPS,
+    add_red,
+    found,
+    indexes_of,
+    red,
+    slow_down_queries,
+    stall_indexing,
+)
+from tests.sim.cluster import Sim
+
+BEHIND = "BUSY a search index is too far behind"
+UNINDEXED = ["SET doc:s 1", "HSET other a 1", "LPUSH doc:l 1", "JSON.SET doc:j $ 1", "SELECT 1", "HSET doc:1 a 1"]
+
+
+@pytest.fixture
+def sim() -> Iterator[Sim]:
+    with Sim(tunables=replace(SMALL_STEPS, index_pending_bytes_max=5000)) as sim:
+        sim.call("a", CREATE)
+        sim.run(0.1)
+        yield sim
+
+
+@pytest.mark.parametrize("through", "ab")
+@pytest.mark.parametrize("load", [[10] * 11, [6000], [20_000, 20_000]], ids=["keys", "bytes", "pages"])
+def test_only_indexed_writes_and_their_clients_wait(sim: Sim, through: str, load: list[int]) -> None:
+    resume = stall_indexing(sim, through)
+    if len(load) == 2:
+        sim.call("c", ["HSET", "doc:0", "a", "x" * load[0], "b", "x" * load[1]])
+    else:
+        sim.connect("c").pipeline(*(["HSET", f"doc:{at}", "a", "x" * size] for at, size in enumerate(load)))
+    sim.run(0.1)
+    waiting = sim.send(through, "HSET doc:x color red")
+    transaction = sim.send(through, "MULTI", "HSET doc:y color red", "EXEC")
+    sim.run(0.1)
+    waiting.send("SET order 1")
+    assert sim.connect(through).pipeline(*UNINDEXED) == [b"OK", 1, 1, b"OK", b"OK", 1]
+    assert sim.call(through, "EXISTS doc:x doc:y order") == 0
+    resume()
+    assert (waiting.replies(2), transaction.replies(3)[-1]) == ([1, b"OK"], [1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("through", "ab")
+def test_a_write_that_times_out_names_the_cause(sim: Sim, through: str) -> None:
+    stall_indexing(sim, "a")
+    add_red(sim, 21)
+    assert str(sim.call(through, "HSET doc:x color red")).startswith(BEHIND)
+    assert sim.call(through, "EXISTS doc:x") == 0
+
+
+@pytest.mark.slow
+def test_a_write_does_not_time_out_while_indexing_makes_progress(sim: Sim) -> None:
+    indexes = indexes_of(sim, "a")
+    advance = indexes.advance
+    stall_indexing(sim, "a")
+    add_red(sim, 26)
+    waiting = sim.send("b", "HSET doc:x color red")
+    for _ in range(3):
+        sim.run(3)
+        sim.act("a", advance)
+    assert waiting.reply() == 1
+
+
+def test_a_follower_that_stays_behind_only_slows_its_own_clients(sim: Sim) -> None:
+    stall_indexing(sim, "b")
+    add_red(sim, 30)
+    assert [sim.call(name, f"HSET doc:{name} color red") for name in "abc"] == [1] * 3
+
+
+@pytest.mark.slow
+def test_held_writes_outlast_a_change_of_leader(sim: Sim) -> None:
+    stall_indexing(sim, "a")
+    add_red(sim, 21)
+    wires = [sim.send(name, f"HINCRBY doc:{name} size 1") for name in "ab"]
+    sim.run_until(lambda: len(sim.handle("a").inflight.held) == 2)
+    sim.transfer(0, "c")
+    assert [wire.reply() for wire in wires] == [1, 1]
+
+
+def test_strings_add_to_a_backlog_only_if_they_replace_documents(sim: Sim) -> None:
+    keys = add_red(sim, 2)
+    assert red(sim) == keys
+    stall_indexing(sim, "a")
+    sim.connect("a").pipeline(*(f"SET doc:{number} text" for number in range(1, 30)))
+    assert (sim.info("a", "search")["search_pending_keys"], red(sim)) == ("1", keys[:1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [RED, "FT.INFO docs", "FT.TAGVALS docs color"])
+@pytest.mark.parametrize("is_expiry", [False, True], ids=["load", "expiry"])
+def test_no_write_waits_while_a_query_catches_up(sim: Sim, command: str, is_expiry: bool) -> None:
+    wire, (indexer,) = sim.connect("a"), indexes_of(sim, "a").started
+    if is_expiry:
+        wire.pipeline("DEBUG SET-ACTIVE-EXPIRE 0", *(f"PEXPIRE {key} 1000" for key in add_red(sim, 30)))
+        sim.run(1.1)
+    stall_indexing(sim, "a")
+    keys = [] if is_expiry else add_red(sim, 9)
+    slow_down_queries(sim.replica("a"))
+    query = sim.send("b", command)
+    sim.run_until(lambda: indexer.pin is not None)
+    assert (wire.pipeline("SET other 1", "HSET doc:x color red"), indexer.pin.is_ready) == ([b"OK", 1], False)
+    reply = query.reply()
+    assert found(reply) == keys if command == RED else isinstance(reply, list)
+
+
+@pytest.mark.slow
+def test_the_first_import_of_the_search_libraries_deposes_no_leader(monkeypatch) -> None:
+    with Sim() as sim:
+        stalls = [2.0]
+
+        def import_module(_name: str) -> None:
+            if stalls and indexing.asyncio.get_running_loop() is sim["a"].loop:
+                sim["a"].pause(stalls.pop())
+
+        monkeypatch.setattr(indexing, "MODULES", ("not imported yet",))
+        monkeypatch.setattr(indexing, "import_module", import_module)
+        elections = len(sim.events("leader_elected"))
+        sim.call("b", CREATE)
+        sim.run(4)
+        assert (stalls, len(sim.events("leader_elected"))) == ([], elections)
