@@ -60,5 +60,9 @@ class Capabilities(Service):
         """Returns whether replicas may store markers for unreadable keys."""
         return self._maps.current.version >= REPAIR_VERSION
 
+    def has_query_options(self) -> bool:
+        """Returns whether all shards understand the fields that cluster version 4 adds to `IndexHeader`."""
+        return self._maps.current.version >= REPAIR_VERSION
+
     def _others(self) -> list[str]:
         return [node for node in self._maps.current.node_ids if node != self._messenger.node]

@@ -70,8 +70,9 @@ INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
 
 _BATCH_ITEMS: Final = 1000
 _MANY_ITEMS: Final = 16  # from this length on, an array of strings is encoded faster without a Python loop
-_LARGE_ITEMS: Final = 4000
+LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
+_NESTED: Final = {list, dict}
 
 
 def encode(reply: Reply, protocol: int) -> bytes:
@@ -97,11 +98,11 @@ class _CheckedList(list[bytes]):
 
     def __init__(self, check: Callable[[], None]) -> None:
         super().__init__()
-        self._check = check
+        self.check = check
 
     def append(self, part: bytes, /) -> None:
         super().append(part)
-        self._check()
+        self.check()
 
 
 def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) -> Reply:
@@ -110,11 +111,14 @@ def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) ->
     `check` lets the caller yield to the event loop. A large reply is returned as RESP bytes wrapped in `Encoded`. A
     small reply is returned unchanged.
     """
-    if not _is_large(reply, protocol):
-        return reply
+    return Encoded(encode_checked(reply, protocol, check)) if _is_large(reply, protocol) else reply
+
+
+def encode_checked(reply: Reply, protocol: int, check: Callable[[], None]) -> bytes:
+    """Works like `encode`, but calls `check` for each nested collection and each batch of items."""
     parts = _CheckedList(check)
     _write(parts, reply, protocol)
-    return Encoded(b"".join(parts))
+    return b"".join(parts)
 
 
 def _items_of(reply: Any) -> Any:
@@ -122,14 +126,14 @@ def _items_of(reply: Any) -> Any:
 
 
 def _is_large(reply: Any, protocol: int) -> bool:
-    """Whether the reply, or a collection nested in it, has at least `_LARGE_ITEMS` items."""
+    """Whether the reply, or a collection nested in it, has at least `LARGE_ITEMS` items."""
     if type(reply) is ByProtocol:
         return _is_large(reply.select(protocol), protocol)
     items = _items_of(reply)
     if type(items) not in (list, dict):
         return False
     nested = items.values() if type(items) is dict else items
-    return len(items) >= _LARGE_ITEMS or any(map(_is_large, nested, repeat(protocol)))
+    return len(items) >= LARGE_ITEMS or any(map(_is_large, nested, repeat(protocol)))
 
 
 def free_gradually(replies: list[Reply], check: Callable[[], None]) -> None:
@@ -150,7 +154,7 @@ def _batches_of(reply: Any, check: Callable[[], None]) -> Iterator[list[Any]]:
     if type(items) not in (list, dict):
         return
     remaining = chain(items, items.values()) if type(items) is dict else iter(items)
-    if len(items) < _LARGE_ITEMS:
+    if len(items) < LARGE_ITEMS:
         for item in remaining:
             yield from _batches_of(item, check)
         return
@@ -289,10 +293,12 @@ def _write_array(parts: list[bytes], items: Collection[Any], protocol: int) -> N
 
 
 def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
-    """Appends one part for each batch of items, so that `encode_collection` can yield between batches."""
+    """Appends one part for each batch of items, so that `encode_checked` can yield between batches."""
     items = iter(items)
     while batch := list(islice(items, _BATCH_ITEMS)):
         wire: list[bytes] = []
+        if isinstance(parts, _CheckedList) and not _NESTED.isdisjoint(map(type, batch)):
+            wire = _CheckedList(parts.check)  # each item may be long
         _write_array(wire, batch, protocol)
         parts.append(b"".join(wire))
 

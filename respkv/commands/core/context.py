@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
 from respkv.search.schema import Definition
 from respkv.search.view import Status, View
@@ -101,7 +102,9 @@ class Context:
     groups `json` and `search` that can create a document, such as RESTORE, needs to call it.
     """
 
-    __slots__ = ("indexes", "may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
+    __slots__ = ("encode", "indexes", "may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
+    encode: Callable[[Reply, int, Check], bytes]
+    """Encodes a reply in a RESP version."""
     indexes: Indexes
     scripts: Scripts
 

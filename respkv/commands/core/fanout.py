@@ -16,11 +16,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.args import integer, scan_cursor
 from respkv.keyspace.cursor import END, Cursor
+from respkv.keyspace.suspension import Check
 from respkv.reply import OK, Reply, RespError
 
 SlotOf = Callable[[bytes], int]
@@ -33,6 +35,11 @@ class NextPass(NamedTuple):
     """The parts to execute next, because the replies so far do not decide the result."""
 
     parts: list[Part]
+
+
+def last_pass(merged: Reply | NextPass) -> Reply:
+    """Returns the reply for a result of `merge_pass` where no further pass is possible."""
+    return errors.needs_second_pass() if isinstance(merged, NextPass) else merged
 
 
 class FanOut:
@@ -65,9 +72,9 @@ class FanOut:
         return errors.partly_applied(error) if self.is_write and len(failed) < len(replies) else error
 
     def merge_pass(
-        self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf
+        self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf, check: Check
     ) -> Reply | NextPass:
-        """Replaces `merge` for a polled command outside of transactions and scripts, where it may take more passes."""
+        """Replaces `merge` where `check` can suspend it. Only a polled command may ask for another pass."""
         return self.merge(args, parts, replies, slot_of)
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
@@ -178,7 +185,7 @@ class _Concat(FanOut):
     iterates_keyspace = True
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        return [key for reply in replies for key in reply]
+        return list(chain.from_iterable(replies))
 
 
 class _Flush(FanOut):

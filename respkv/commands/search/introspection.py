@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import EVERYWHERE, FanOut, Part, SlotOf
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import IndexHeader, IndexRead, definition_to_read
+from respkv.commands.search.reads import IndexHeader, IndexRead, definition_to_read, final_reply
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import OrderedSet, Reply
 from respkv.search import catalog, describing
 from respkv.search.schema import Definition
 
 TAG_VALUES_MAX: Final = 100_000
-"""The most tags that FT.TAGVALS returns. Merging the replies of the shards cannot be suspended."""
+"""The most tags that FT.TAGVALS returns."""
 
 
 def _check_tag_count(count: int) -> None:
@@ -43,25 +44,30 @@ class _Info(IndexRead):
     ) -> Reply:
         return describing.describe(definition, catalog.aliases_of(db, definition), ctx.indexes.status(db, definition))
 
-    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader, check: Check) -> Reply:
         return describing.merged(results)
 
 
 class _TagValues(IndexRead):
     """FT.TAGVALS."""
 
+    is_query = True
+
     def read(
         self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
     ) -> Reply:
         with ctx.indexes.open(db, definition) as view:
             tags = list(islice(view.index.tag_values(args[2], view.visible, view.check), TAG_VALUES_MAX + 1))
-        _check_tag_count(len(tags))
-        return OrderedSet(tags)
+            _check_tag_count(len(tags))
+            return final_reply(OrderedSet(tags), header, ctx, view.check)
 
-    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
-        tags = dict.fromkeys(chain.from_iterable(each.items for each in results))  # keeps sorted runs, unlike a set
-        _check_tag_count(len(tags))
-        return OrderedSet(sorted(tags))
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader, check: Check) -> Reply:
+        tags: set[bytes] = set()
+        for result in results:
+            tags.update(result.items)
+            _check_tag_count(len(tags))
+            check()
+        return OrderedSet(sorted_in_chunks(list(tags), check))
 
 
 _INFO: Final = _Info()

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from importlib import import_module
 from typing import Any, Final
 
 import msgspec
 
-from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import NextPass, Part, SlotOf
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import IndexHeader, IndexRead
+from respkv.commands.search.reads import IndexHeader, IndexRead, final_reply
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
 from respkv.search.schema import Definition
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
@@ -24,17 +24,20 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 class _QueryCommand(IndexRead):
     """A command that the module `name` implements with the functions `parse`, `run` and `reply`."""
 
+    is_query = True
+
     def __init__(self, name: str) -> None:
         self._name = name
 
-    @property
+    @cached_property
     def _module(self) -> Any:
         return import_module(self._name)
 
     def _parse(self, args: list[bytes], header: IndexHeader | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
         return self._module.parse(args)
 
-    def _decode(self, result: bytes) -> Any:
+    def _decode(self, result: bytes, check: Check) -> Any:
+        check()
         return msgspec.msgpack.decode(result, type=self._module.ShardResult)
 
     def read(
@@ -42,13 +45,17 @@ class _QueryCommand(IndexRead):
     ) -> Reply:
         module = self._module
         request = self._parse(args, header, db.tunables)
+        is_only_shard = header is None or header.protocol is not None
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
-            result = module.run(request, replace(view, is_only_shard=header is None))
-        reply: Reply = module.reply(request, [result]) if header is None else msgspec.msgpack.encode(result)
-        return reply
+            result = module.run(request, replace(view, is_only_shard=is_only_shard))
+            if not is_only_shard:
+                return msgspec.msgpack.encode(result)
+            return final_reply(module.reply(request, [result], view.check), header, ctx, view.check)
 
-    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
-        reply: Reply = self._module.reply(self._parse(args, header), list(map(self._decode, results)))
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader, check: Check) -> Reply:
+        reply: Reply = self._module.reply(
+            self._parse(args, header), [self._decode(result, check) for result in results], check
+        )
         return reply
 
 
@@ -58,15 +65,11 @@ class _SearchCommand(_QueryCommand):
     def _parse(self, args: list[bytes], header: IndexHeader | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
         return self._module.parse(args, None if header is None else header.statistics, tunables)
 
-    def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        merged = self.merge_pass(args, parts, replies, slot_of)
-        return errors.needs_second_pass() if isinstance(merged, NextPass) else merged
-
     def merge_pass(
-        self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf
+        self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf, check: Check
     ) -> Reply | NextPass:
         try:
-            return super().merge(args, parts, replies, slot_of)
+            return super().merge_pass(args, parts, replies, slot_of, check)
         except self._module.Undecided as undecided:
             header = IndexHeader(args[1], undecided.statistics, checksum=replies[0][0])
             return NextPass(header.parts(args, [shard for shard, _ in parts]))

@@ -16,10 +16,11 @@ import msgspec
 
 from respkv import errors
 from respkv.commands.core.context import Context
-from respkv.commands.core.fanout import FanOut, Part, SlotOf
+from respkv.commands.core.fanout import FanOut, NextPass, Part, SlotOf, last_pass
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import Check
 from respkv.printable import printable
-from respkv.reply import Reply, RespError
+from respkv.reply import Encoded, Reply, RespError
 from respkv.search import catalog
 from respkv.search.schema import Definition
 
@@ -32,14 +33,20 @@ class IndexHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     Attributes:
         statistics: in the second pass of FT.SEARCH, the encoded statistics of all shards.
         checksum: that of the definition to which `statistics` belong.
+        protocol: for the only shard, the RESP version in which to encode the final reply. The nodes then pass on one
+            string, however many elements the reply has. It needs cluster version 4.
     """
 
     index: bytes
     statistics: bytes | None = None
     checksum: int | None = None
+    protocol: int | None = None
 
     def parts(self, args: list[bytes], shards: Sequence[int]) -> list[Part]:
-        part = [args[0], _MARK + msgspec.msgpack.encode(self), *args[2:]]
+        fields = list(msgspec.structs.astuple(self))
+        while fields[-1] is None:  # older releases refuse fields that they do not know
+            fields.pop()
+        part = [args[0], _MARK + msgspec.msgpack.encode(fields), *args[2:]]
         return [(shard, part) for shard in shards]
 
 
@@ -60,26 +67,33 @@ def definition_to_read(db: Db, name: bytes, args: list[bytes], ctx: Context) -> 
     return definition
 
 
+def final_reply(reply: Reply, header: IndexHeader | None, ctx: Context, check: Check) -> Reply:
+    """Encodes `reply` if `header` asks for that."""
+    return reply if header is None or header.protocol is None else ctx.encode(reply, header.protocol, check)
+
+
 class IndexRead(FanOut, ABC):
     """A command whose first argument names an index. Its handler calls `execute`."""
 
     iterates_keyspace = True
+    is_query = False
+    """Whether the command reads documents. Only such a command supports all fields of `IndexHeader`."""
 
     @abstractmethod
     def read(
         self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
     ) -> Reply:
-        """Returns the shard result, or without a `header` the final reply."""
+        """Returns the shard result, or the final reply if `header` is None or has a protocol."""
 
     @abstractmethod
-    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader | None) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader, check: Check) -> Reply:
         """Returns the final reply, given the result of each shard. Raises RespError."""
 
     def execute(self, db: Db, args: list[bytes], ctx: Context) -> Reply:
         header = header_of(args)
         definition = definition_to_read(db, args[1] if header is None else header.index, args, ctx)
-        if header is None:
-            return self.read(db, definition, args, ctx, None)
+        if header is None or header.protocol is not None:
+            return self.read(db, definition, args, ctx, header)
         checksum = crc32(msgspec.msgpack.encode(definition))
         if header.checksum not in (None, checksum):
             raise errors.index_changed(printable(header.index))
@@ -90,12 +104,21 @@ class IndexRead(FanOut, ABC):
     ) -> list[Part]:
         return [(shards[0], args)] if len(shards) == 1 else IndexHeader(args[1]).parts(args, shards)
 
-    def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
-        if len(parts) == 1:
-            return super().join(args, parts, replies, slot_of)
+    def merge(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Reply], slot_of: SlotOf) -> Reply:
+        return last_pass(self.merge_pass(args, parts, replies, slot_of, lambda: None))
+
+    def merge_pass(
+        self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf, check: Check
+    ) -> Reply | NextPass:
+        part = parts[0][1]
+        header = None if part == args else header_of(part)
+        if header is None or RespError in map(type, replies):
+            return super().merge(args, parts, replies, slot_of)
+        if header.protocol is not None:
+            return Encoded(replies[0])
         if len({checksum for checksum, _ in replies}) > 1:
             return errors.index_changed(printable(args[1]))
         try:
-            return self.combine(args, [result for _, result in replies], header_of(parts[0][1]))
+            return self.combine(args, [result for _, result in replies], header, check)
         except RespError as error:
             return error.with_traceback(None)

@@ -1,4 +1,4 @@
-"""The limits of a search. They also bound the work of the client's node, which cannot suspend a command."""
+"""The limits of a search. They also bound the time for decoding a shard result, which cannot be suspended."""
 
 from __future__ import annotations
 

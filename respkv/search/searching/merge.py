@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from heapq import nlargest
 from operator import attrgetter
 from typing import Final
 
 import msgspec
 
+from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.index import scoring
 from respkv.search.query.tree import Nearest
@@ -26,23 +28,39 @@ class Undecided(Exception):
         self.statistics = msgspec.msgpack.encode(scoring.combined([result.statistics for result in results]))
 
 
-def reply(request: Request, results: list[ShardResult]) -> Reply:
+def reply(request: Request, results: list[ShardResult], check: Check = lambda: None) -> Reply:
     """Takes one result from each shard. Raises RespError if the page exceeds a limit, and Undecided."""
     total = sum(result.total for result in results)
     statistics = request.statistics or scoring.combined([result.statistics for result in results])
-    if _may_lack_hits(request, results, statistics):
+    hits = sorted_in_chunks([hit for result in results for hit in result.hits], check, attrgetter("key"))
+
+    def score(hit: Hit) -> float:
+        check()
+        return scoring.score(hit.evidence, statistics)
+
+    if _may_lack_hits(request, results, statistics, map(score, hits)):
         raise Undecided(results)
-    hits = sorted([hit for result in results for hit in result.hits], key=attrgetter("key"))
     if isinstance(request.query, Nearest):
         total = min(total, request.query.count)
-        hits = sorted(hits, key=attrgetter("distance"))[:total]
+        hits = sorted_in_chunks(hits, check, attrgetter("distance"))[:total]
     limits.check_position(min(total, request.end), request.tunables)
-    page = _ordered(request, hits, statistics)[request.offset : request.end]
+    if request.sort_by is not None:
+        present = [hit for hit in hits if hit.sort_value is not None]
+        present = sorted_in_chunks(present, check, attrgetter("sort_value"), descends=request.descending)
+        hits = present + [hit for hit in hits if hit.sort_value is None]
+    elif statistics.has_terms:
+        hits = nlargest(request.end, hits, key=score)  # like the sorts, this keeps the order of ties
+    page = hits[request.offset : request.end]
     if sum(hit.size_bytes for hit in page) > request.tunables.search_result_bytes_max:
         raise limits.too_large(request.tunables)
+    return _page_reply(request, total, page, statistics, check)
+
+
+def _page_reply(request: Request, total: int, page: list[Hit], statistics: scoring.Statistics, check: Check) -> Reply:
     resp2: list[Reply] = [total]
     resp3: list[Reply] = []
     for hit in page:
+        check()
         parts: dict[Reply, Reply] = {_ID: hit.key}
         if request.with_scores:
             parts[_SCORE] = scoring.score(hit.evidence, statistics)
@@ -65,26 +83,17 @@ def reply(request: Request, results: list[ShardResult]) -> Reply:
     )
 
 
-def _may_lack_hits(request: Request, results: list[ShardResult], statistics: scoring.Statistics) -> bool:
+def _may_lack_hits(
+    request: Request, results: list[ShardResult], statistics: scoring.Statistics, scores: Iterable[float]
+) -> bool:
     """Whether a contender that a shard has left out could come before the end of the page."""
     bounds = [
         each.cutoff * scoring.growth_max(each.statistics, statistics) for each in results if each.cutoff is not None
     ]
     if not bounds:
         return False
-    best = nlargest(request.end, (scoring.score(hit.evidence, statistics) for each in results for hit in each.hits))
+    best = nlargest(request.end, scores)
     return len(best) < request.end or not all(bound < best[-1] for bound in bounds)
-
-
-def _ordered(request: Request, hits: list[Hit], statistics: scoring.Statistics) -> list[Hit]:
-    """Sorts stably, so that ties stay in the order of `hits`."""
-    if request.sort_by is not None:
-        present = [hit for hit in hits if hit.sort_value is not None]
-        present.sort(key=attrgetter("sort_value"), reverse=request.descending)
-        return present + [hit for hit in hits if hit.sort_value is None]
-    if not statistics.has_terms:
-        return hits
-    return sorted(hits, key=lambda hit: scoring.score(hit.evidence, statistics), reverse=True)
 
 
 def _sort_key(value: SortValue) -> bytes | None:

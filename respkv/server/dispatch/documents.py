@@ -28,6 +28,7 @@ class DocumentsCheck:
 
     def __init__(self, capabilities: Capabilities, timeout_s: float, clock: Clock) -> None:
         self.is_allowed = capabilities.has_documents
+        self.has_query_options = capabilities.has_query_options
         self._capabilities = capabilities
         self._timeout_s = timeout_s
         self._now = clock.now

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -9,7 +11,7 @@ from respkv import errors
 from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Encoded, Reply, RespError
 from respkv.reply_limit import ALLOWANCE_BYTES, backlog_full, is_large, overflows, size_of
-from respkv.resp.encoder import encode
+from respkv.resp.encoder import encode, encode_checked
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
 from respkv.server.dispatch.exec_plan import ExecPlan
 from respkv.server.dispatch.handlers import Handlers
@@ -72,7 +74,9 @@ class ExecCall:
         tracker = call.session.tracker
         if plan.local and tracker is not None:  # otherwise the client's next commands may have run already
             tracker.caching = False
-        return self._encoded()
+        if is_large(self._reply_bytes):
+            return (yield from call.in_slices(lambda check: self._encoded(partial(encode_checked, check=check))))
+        return self._encoded(encode)
 
     def _submit(self, shards: list[int]) -> Step:
         operations = [self._operation(shard) for shard in shards]
@@ -166,7 +170,7 @@ class ExecCall:
         timekeeper.running = outer
         return reply
 
-    def _encoded(self) -> Encoded:
+    def _encoded(self, encode: Callable[[Reply, int], bytes]) -> Encoded:
         """Encodes EXEC's reply. Each element uses the RESP version in effect after its command, which may be HELLO."""
         protocol, parts = self._protocol, [b"*%d\r\n" % len(self._replies)]
         if not self._protocols:

@@ -7,12 +7,16 @@ or the shards' results are for different definitions, the query is repeated unti
 from __future__ import annotations
 
 import random
+from functools import partial
 from typing import Any, Final
 
 from respkv import errors
-from respkv.commands.core.fanout import FanOut, NextPass, Part
+from respkv.commands.core.fanout import NextPass, Part
+from respkv.commands.search.reads import IndexHeader, IndexRead
 from respkv.keyspace.hash_slot import slot_of
-from respkv.reply import Reply, RespError
+from respkv.keyspace.suspension import Check
+from respkv.reply import Encoded, Reply, RespError
+from respkv.resp.encoder import encode_checked
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.shard.protocol.runs import QUERY_RUNNING, query_args
@@ -23,11 +27,16 @@ POLL_S_MAX: Final = 0.05
 
 
 class IndexQuery:
-    """One read of an index. It splits the command itself, because each attempt may find other shards."""
+    """One read of an index. It splits the command itself, because each attempt may find other shards.
 
-    def __init__(self, call: MultiStepCall, strategy: FanOut, timekeeper: Timekeeper) -> None:
+    `has_options` says whether the shards understand all fields of `IndexHeader`.
+    """
+
+    def __init__(self, call: MultiStepCall, timekeeper: Timekeeper, has_options: bool) -> None:
+        assert call.spec.fan_out is not None
         self._call = call
-        self._strategy = strategy
+        self._strategy = strategy = call.spec.fan_out
+        self._has_options = has_options and isinstance(strategy, IndexRead) and strategy.is_query
         self._timekeeper = timekeeper
         self._began_at = timekeeper.clock.now()
         self._name, self._attempts = b"", 0  # the parts of a ticket
@@ -48,12 +57,21 @@ class IndexQuery:
     def _attempt(self) -> Steps[Reply]:
         call, strategy = self._call, self._strategy
         parts = call.router.split(strategy, call.args, call.router.owning_handles)
+        if len(parts) == 1 and self._has_options:
+            parts = IndexHeader(call.args[1], protocol=call.session.protocol).parts(call.args, [parts[0][0]])
         while True:
-            merged = strategy.merge_pass(call.args, parts, (yield from self._ask(parts)), slot_of)
+            replies = yield from self._ask(parts)
+            merged = yield from call.in_slices(partial(self._merge, parts, replies))
             if not isinstance(merged, NextPass):
                 return merged
             parts = merged.parts
             yield from self._pause(0)
+
+    def _merge(self, parts: list[Part], replies: list[Any], check: Check) -> Reply | NextPass:
+        merged = self._strategy.merge_pass(self._call.args, parts, replies, slot_of, check)
+        if isinstance(merged, (NextPass, RespError, Encoded)):
+            return merged
+        return Encoded(encode_checked(merged, self._call.session.protocol, check))
 
     def _ask(self, parts: list[Part]) -> Steps[list[Any]]:
         """Returns each shard's result, or only the errors as soon as there is one."""

@@ -17,8 +17,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from respkv.commands.core.fanout import Part
+from respkv.keyspace.suspension import Check, ReadTooSlow, Suspender
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
+from respkv.resp.encoder import LARGE_ITEMS
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
@@ -73,7 +75,7 @@ class MultiStepCall(Call, kw_only=True):
                 log_flush(reply)
             answer(reply)
 
-        self.run(steps, done)
+        self.run(self._encoding(steps), done)
         if self.is_holding:
             flow.pause(HELD)
         return LATER
@@ -117,6 +119,30 @@ class MultiStepCall(Call, kw_only=True):
             yield from self.begin()
             with suppress(SlotsMoved):
                 return (yield from attempt())
+
+    def in_slices(self, work: Callable[[Check], T]) -> Steps[T]:
+        """Returns `work(check)`, where `check` lets the event loop run. `work` must have no side effects.
+
+        Most work is short and needs no greenlet, so it is first tried like a read, and started again if it is slow.
+        """
+        suspender = Suspender(self.router.handles[0].clock.now)
+        suspender.begin_read()
+        with suppress(ReadTooSlow):
+            return work(suspender.check)
+        results: list[T] = []
+        yield self.sleep(0)
+        is_done = suspender.begin(lambda: results.append(work(suspender.check)))
+        while not is_done:
+            yield self.sleep(0)
+            is_done = suspender.resume()
+        return results.pop()
+
+    def _encoding(self, steps: Steps[Reply]) -> Steps[Reply]:
+        """Runs `steps`, and encodes a long array, such as that of KEYS or MGET, in time slices."""
+        reply = yield from steps
+        if type(reply) is list and len(reply) >= LARGE_ITEMS:
+            return (yield from self.in_slices(partial(self.batch.prepared, self.token, reply)))
+        return reply
 
     # -- steps, for `yield`
 

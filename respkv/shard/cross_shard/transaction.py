@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
-from respkv.commands.core.fanout import Part
+from respkv.commands.core.fanout import Part, last_pass
 from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.commands.keys.sort import indirect_key_option
 from respkv.keyspace.hash_slot import slot_of
@@ -236,7 +236,9 @@ class _ClientShards:
             if len(args) > CHUNK_ARGUMENTS:
                 suspender.check()
         check: Callable[[list[Reply]], list[Reply]] = commands.all_or_nothing if changes_data(spec) else list
-        return lambda: strategy.merge(args, parts, check([each() for each in submitted]), slot_of)
+        return lambda: last_pass(
+            strategy.merge_pass(args, parts, check([each() for each in submitted]), slot_of, suspender.check)
+        )
 
     def are_needed(self, args: list[bytes]) -> bool:
         spec, transaction = resolve(args), self.transaction

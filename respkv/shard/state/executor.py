@@ -25,6 +25,7 @@ from respkv.keyspace.system import SystemRecord, decision_key
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
+from respkv.resp.encoder import encode_checked
 from respkv.scripting import Ended
 from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
@@ -140,6 +141,7 @@ class Executor:
             may_split_slots=settings.may_split_slots,
             require_documents=settings.require_documents,
         )
+        self.context.encode = encode_checked
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
         self.index_access = self.context.indexes = IndexAccess(
             shared.indexes, self.scripts.host, settings.script_server

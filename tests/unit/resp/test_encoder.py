@@ -9,7 +9,7 @@ import pytest
 
 from respkv.reply import NULL_ARRAY, OK, ByProtocol, OrderedSet, Pairs, Push, RespError, Simple, Verbatim
 from respkv.resp import encoder
-from respkv.resp.encoder import encode, encode_collection, encode_commands, free_gradually
+from respkv.resp.encoder import encode, encode_checked, encode_collection, encode_commands, free_gradually
 
 REPLIES: list[tuple[Any, bytes, bytes]] = [
     (OK, b"+OK\r\n", b"+OK\r\n"),
@@ -167,6 +167,12 @@ def test_a_reply_with_many_items_is_encoded_in_pieces(make: Any, protocol: int) 
     assert len(checks) >= 5
     free_gradually([reply], lambda: None)
     assert reply == make()  # it may share its lists with cached pages
+
+
+def test_each_nested_collection_of_a_long_array_is_a_piece() -> None:
+    checks, page = [], [b"key", {b"field": b"value"}] * 600
+    assert encode_checked(page, 2, lambda: checks.append(None)) == encode(page, 2)
+    assert len(checks) >= 600
 
 
 def test_the_items_of_a_large_reply_are_freed_in_batches() -> None:
