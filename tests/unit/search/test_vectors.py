@@ -36,6 +36,11 @@ def test_a_json_array_and_a_blob_give_the_same_vector(component: str, expected: 
     assert vectors.parse([1, 3]) == vectors.parse(expected) == (expected, math.hypot(1, 3))
 
 
+@pytest.mark.parametrize("scale", [1e-300, 1e-160, 0, 1e300])
+def test_a_norm_neither_overflows_nor_vanishes(scale: float) -> None:
+    assert open_vectors(vector_field(component="FLOAT64")).parse([scale, 0]).norm == scale
+
+
 def test_bfloat16_rounds_to_nearest_with_ties_to_even() -> None:
     vectors = open_vectors(vector_field(component="BFLOAT16", dimensions=3))
     assert vectors.parse([1 + 2**-8, 1 + 3 * 2**-8, 1.005]) == vectors.parse([1, 1 + 2**-6, 1 + 2**-7])
@@ -46,6 +51,7 @@ def test_bfloat16_rounds_to_nearest_with_ties_to_even() -> None:
     [
         ("FLOAT32", b"1234", "expected a vector of 8 bytes, but got 4"),
         ("FLOAT32", struct.pack("<2f", 1, math.nan), "NaN or infinity"),
+        ("FLOAT32", b"\x01\x00\x80\x7f" * 2, "NaN or infinity"),
         ("FLOAT16", struct.pack("<2e", -math.inf, 1), "NaN or infinity"),
         ("BFLOAT16", b"\x00\x00\xc0\x7f", "NaN or infinity"),
         ("BFLOAT16", [3.4e38, 0], "NaN or infinity"),
@@ -147,7 +153,7 @@ field = VectorField(identifier=b"v", name=b"v", algorithm="HNSW", component="INT
 
 def test_the_extra_is_imported_on_first_use_and_starts_no_threads() -> None:
     code = """
-print(is_available(), "numpy" in sys.modules)
+print(is_available(), "usearch" in sys.modules)
 vectors = open_vectors(field)
 for number in range(1000):
     vectors.put(number, [vectors.parse([number % 100 + 1, number // 100])])

@@ -1,8 +1,8 @@
 """The index of one VECTOR field.
 
 `base` validates vectors, `rows` stores them, and `flat` searches them exactly. `hnsw` adds graphs (`graph`), which only
-narrow down the documents that are scanned, so both algorithms report the same distances. All but `base` need the extra
-`search`.
+narrow down the documents that are scanned, so both algorithms report the same distances. `saved` and `image` define
+the saved form. All but `base` need the extra `search`.
 
 A *vector row* is the place of one stored vector. A document may have several, and its distance is their smallest.
 """

@@ -1,7 +1,6 @@
 """The interface of a vector index, and the validation of vectors.
 
-Validation needs only the standard library, so that a node without the extra `search` indexes the same documents as its
-peers.
+Validation does not need the extra `search`, so that a node without it indexes the same documents as its peers.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from pyroaring import BitMap
 from respkv import errors
 from respkv.keyspace.suspension import Check
 from respkv.reply import RespError
+from respkv.search.arrays import Array, np
 from respkv.search.schema import Component, VectorField
 
 FORMATS: Final[dict[Component, str]] = {
@@ -27,6 +27,7 @@ FORMATS: Final[dict[Component, str]] = {
     "UINT8": "B",
 }
 """The format character of each component type, for both `struct` and numpy."""
+_SQUARES_MIN: Final = 1e-280  # a smaller sum of squares may have lost precision
 
 
 class Vector(NamedTuple):
@@ -46,14 +47,15 @@ class Vectors:
     def __init__(self, field: VectorField) -> None:
         self.field = field
         self._layout = struct.Struct(f"<{field.dimensions}{FORMATS[field.component]}")
+        self._type = np.dtype("<" + FORMATS[field.component])
 
     def parse(self, value: object) -> Vector:
         """Validates the value of a hash field, or a JSON array. Raises a ValueError that gives the reason."""
         blob = value if isinstance(value, bytes) else self._pack(value)
         if len(blob) != self._layout.size:
             raise ValueError(f"expected a vector of {self._layout.size} bytes, but got {len(blob)}")
-        components = _unpack_bfloat16(blob) if self.field.component == "BFLOAT16" else self._layout.unpack(blob)
-        norm = math.hypot(*components)
+        components = np.frombuffer(blob, self._type)
+        norm = _norm(widen_bfloat16(components) if self.field.component == "BFLOAT16" else components)
         if not math.isfinite(norm):
             raise ValueError("a vector must not contain NaN or infinity")
         return Vector(blob, norm)
@@ -62,7 +64,7 @@ class Vectors:
         if not isinstance(value, list) or len(value) != self.field.dimensions or set(map(type, value)) - {int, float}:
             raise ValueError(f"expected an array of {self.field.dimensions} numbers")
         try:
-            return self._layout.pack(*(_round_to_bfloat16(value) if self.field.component == "BFLOAT16" else value))
+            return _pack_bfloat16(value) if self.field.component == "BFLOAT16" else self._layout.pack(*value)
         except (OverflowError, struct.error):
             raise ValueError(f"a component of the vector is not a valid {self.field.component}") from None
 
@@ -129,7 +131,8 @@ class Vectors:
         """Yields the index in parts of at most a few megabytes, for `restore`.
 
         The index may change meanwhile. The parts are right for each document whose vectors have not changed since the
-        first part was requested; the caller must put or remove the others again after `restore`.
+        first part was requested; the caller must put or remove the others again after `restore`. Raises an
+        OSError if the system lacks the resources.
         """
         return iter(())
 
@@ -151,13 +154,19 @@ def _not_installed() -> RespError:
     return errors.generic("vector search needs usearch on every node: pip install 'respkv[search]'")
 
 
-def _unpack_bfloat16(blob: bytes) -> tuple[float, ...]:
-    wide = bytearray(2 * len(blob))
-    wide[2::4], wide[3::4] = blob[::2], blob[1::2]
-    return struct.unpack(f"<{len(blob) // 2}f", wide)
+@np.errstate(invalid="ignore")  # converting a signaling NaN
+def _norm(components: Array) -> float:
+    wide = components.astype(np.float64)
+    squares = float(np.einsum("i,i", wide, wide))
+    return math.sqrt(squares) if _SQUARES_MIN < squares < math.inf else math.hypot(*wide.tolist())
 
 
-def _round_to_bfloat16(numbers: list[float]) -> list[int]:
-    """The bits of the nearest BFLOAT16 values, with ties to even."""
-    words = struct.unpack(f"<{len(numbers)}I", struct.pack(f"<{len(numbers)}f", *numbers))
-    return [(word + 0x7FFF + (word >> 16 & 1)) >> 16 for word in words]
+def widen_bfloat16(bits: Array) -> Array:
+    return (bits.astype(np.uint32) << 16).view(np.float32)
+
+
+def _pack_bfloat16(numbers: list[float]) -> bytes:
+    """Rounds to the nearest BFLOAT16 values, with ties to even."""
+    words = np.frombuffer(struct.pack(f"<{len(numbers)}f", *numbers), "<u4")
+    rounded: Array = (words + 0x7FFF + (words >> 16 & 1)) >> 16
+    return rounded.astype("<u2").tobytes()

@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 import math
+import sys
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
+import msgspec
+import usearch
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
-from respkv.search.arrays import Array, np
+from respkv.search.arrays import CHUNK_ITEMS, Array, np, to_array, to_bitmap
+from respkv.search.index.vectors import saved
 from respkv.search.index.vectors.base import Vector, Vectors
 from respkv.search.index.vectors.rows import Rows, take
 from respkv.search.schema import VectorField
 
-_NUMBERS_TOGETHER: Final = 1 << 16
 _ROW_OVERHEAD_BYTES: Final = 16  # the owner, the norm, and the document's reference to the row
+
+
+class Mask:
+    """A set of document numbers that looks up a whole array at once."""
+
+    def __init__(self, numbers: BitMap) -> None:
+        self._flags = np.zeros(numbers.max() + 2 if numbers else 1, bool)
+        self._flags[to_array(numbers)] = True
+
+    def has(self, numbers: Array) -> Array:
+        return self._flags.take(numbers, mode="clip")
 
 
 class FlatVectors(Vectors):
@@ -44,13 +58,15 @@ class FlatVectors(Vectors):
     # --- writes
 
     def put(self, number: int, vectors: Sequence[Vector]) -> None:
-        old = {self._rows[row].tobytes(): row for row in self._rows_of(number)}
+        previous = self._rows_of(number)
+        old = {self._rows[row].tobytes(): row for row in previous}
         new = {vector.blob: vector for vector in vectors}
-        if old.keys() == new.keys():
+        # A document that changed during an export may have been restored with the same vector twice.
+        if old.keys() == new.keys() and len(old) == len(previous):
             return
-        rows = [old.pop(blob) if blob in old else self._rows.allocate(number, new[blob]) for blob in new]
+        rows = [old[blob] if blob in old else self._rows.allocate(number, new[blob]) for blob in new]
         self._assign(number, rows)
-        for row in old.values():
+        for row in set(previous).difference(rows):
             self._discard(row)
 
     def _rows_of(self, number: int) -> list[int]:
@@ -63,8 +79,7 @@ class FlatVectors(Vectors):
         if not rows:
             self._numbers.remove(number)
             return
-        if number >= len(self._first_row):
-            self._first_row.frombytes(bytes(self._first_row.itemsize * (number + 1 - len(self._first_row))))
+        self._reserve(number)
         self._numbers.add(number)
         self._first_row[number] = rows[0]
         if len(rows) > 1:
@@ -73,10 +88,91 @@ class FlatVectors(Vectors):
         for row in rows:
             self._live.add(row)
 
+    def _reserve(self, number: int) -> None:
+        if number >= len(self._first_row):
+            self._first_row.frombytes(bytes(self._first_row.itemsize * (number + 1 - len(self._first_row))))
+
     def _discard(self, row: int) -> None:
         """Handles a row that no longer belongs to a document."""
         self._live.remove(row)
         self._rows.free(row)
+
+    # --- saving and loading
+
+    def export(self, check: Check) -> Iterator[bytes]:
+        remaining = self._numbers.copy()
+        for section in ([self._header()], self._export_graphs(remaining, check), self._export_rows(remaining, check)):
+            yield from map(msgspec.msgpack.encode, section)
+        yield msgspec.msgpack.encode(saved.End())
+
+    def _header(self) -> saved.Header:
+        return saved.Header(self.field, usearch.__version__, sys.byteorder)
+
+    def _export_graphs(self, remaining: BitMap, check: Check) -> Iterator[saved.Part]:
+        """Exports the graphs, and removes the documents that they cover from `remaining`."""
+        return iter(())
+
+    def _export_rows(self, numbers: BitMap, check: Check) -> Iterator[saved.Part]:
+        wanted = Mask(numbers)
+        step = max(1, min(saved.PART_ROWS_MAX, saved.PART_BYTES // self._layout.size))
+        for start in range(0, len(self._rows.owners) if numbers else 0, step):
+            labels = self._label(np.arange(start, min(start + step, len(self._rows.owners))), wanted)
+            if len(labels):
+                matrix = self._rows.gather(start + labels["position"].astype(np.intp))
+                labels["position"] = np.arange(len(labels))
+                yield saved.Matrix(matrix.tobytes(), labels.tobytes())
+            check()
+
+    def _label(self, rows: Array, wanted: Mask) -> Array:
+        """The labels of those of `rows` that now belong to a wanted document, with their positions in `rows`."""
+        owners = take(self._rows.owners, rows)
+        is_live = np.isin(rows, to_array(self._live & to_bitmap(rows)))
+        positions = np.flatnonzero(is_live & wanted.has(owners))
+        labels = np.empty(len(positions), saved.LABEL)
+        labels["position"], labels["number"] = positions, owners[positions]
+        labels["norm"] = take(self._rows.norms, rows[positions])
+        return labels
+
+    def restore(self, parts: Iterable[bytes], numbers: BitMap, check: Check) -> None:
+        try:
+            reader = saved.Reader(parts)
+            if reader.take(saved.Header) != self._header():
+                raise ValueError("the vectors were saved for another field, or by another version of respkv or usearch")
+            wanted = Mask(numbers)
+            self._restore_graphs(reader, wanted, check)
+            while reader.has(saved.Matrix):
+                self._restore_rows(reader.take(saved.Matrix), wanted, check)
+            reader.finish()
+        except (msgspec.DecodeError, IndexError) as error:
+            raise ValueError(f"the saved vectors are malformed: {error}") from None
+
+    def _restore_graphs(self, reader: saved.Reader, wanted: Mask, check: Check) -> None:
+        pass
+
+    def _restore_rows(self, part: saved.Matrix, wanted: Mask, check: Check) -> None:
+        labels = np.frombuffer(part.labels, saved.LABEL)
+        labels = labels[wanted.has(labels["number"])]
+        matrix = np.frombuffer(part.data, self._type).reshape(-1, self.field.dimensions)[labels["position"]]
+        matrix.flags.writeable = False  # a block must not keep a whole part alive
+        first = self._rows.extend(len(matrix), lambda start, end: matrix[start:end], check)
+        self._adopt(first + np.arange(len(labels)), labels)
+
+    def _adopt(self, rows: Array, labels: Array) -> None:
+        """Gives restored rows to the documents of their labels."""
+        if not len(rows):
+            return
+        owners = labels["number"]
+        np.asarray(self._rows.owners)[rows], np.asarray(self._rows.norms)[rows] = owners, labels["norm"]
+        self._live |= to_bitmap(rows)
+        numbers, firsts = np.unique(owners, return_index=True)
+        firsts = firsts[~np.isin(numbers, to_array(self._numbers & to_bitmap(numbers)))]
+        self._reserve(int(numbers[-1]))
+        np.asarray(self._first_row)[owners[firsts]] = rows[firsts]
+        self._numbers |= to_bitmap(numbers)
+        others = np.delete(owners, firsts)
+        self._with_other_rows |= to_bitmap(others)
+        for number, row in zip(others.tolist(), np.delete(rows, firsts).tolist(), strict=True):
+            self._other_rows.setdefault(number, []).append(row)
 
     # --- queries
 
@@ -132,8 +228,8 @@ class FlatVectors(Vectors):
                 check()
 
     def _rows_in_chunks(self, numbers: BitMap, check: Check) -> Iterator[Array]:
-        for start in range(0, len(numbers), _NUMBERS_TOGETHER):
-            yield take(self._first_row, np.asarray(numbers[start : start + _NUMBERS_TOGETHER].to_array()))
+        for start in range(0, len(numbers), CHUNK_ITEMS):
+            yield take(self._first_row, to_array(numbers[start : start + CHUNK_ITEMS]))
         others = (row for number in numbers & self._with_other_rows for row in self._other_rows[number])
         yield from map(np.array, in_chunks(others, check))
 

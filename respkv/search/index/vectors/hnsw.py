@@ -8,27 +8,30 @@ The *width* of a graph search is the length of its candidate list, which Redis c
 
 A row that no longer belongs to a document is *dead*. It stays in its graph and guides searches, because usearch's
 removal loses recall when nodes are reused. A graph with too many dead rows is *retired*: it answers queries until
-`keep_up` has added its documents to the newest graph, and is then dropped.
+`keep_up` has added its documents to the newest graph, and is then dropped. A sealed graph is also retired once the
+newest graph has half its size, if both fit into one, so that restarts do not accumulate small graphs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from pyroaring import BitMap
 
-from respkv.keyspace.suspension import Check, map_in_chunks
-from respkv.search.arrays import Array
+from respkv.keyspace.suspension import Check
+from respkv.search.arrays import Array, np, to_array, to_bitmap
+from respkv.search.index.vectors import saved
 from respkv.search.index.vectors.base import Vector
-from respkv.search.index.vectors.flat import FlatVectors
+from respkv.search.index.vectors.flat import FlatVectors, Mask
 from respkv.search.index.vectors.graph import Graph
+from respkv.search.index.vectors.rows import take
 from respkv.search.schema import VectorField
 
 ROWS_MIN: Final = 1000
 """An index with fewer rows builds no graph."""
 GRAPH_ROWS_MAX: Final = 250_000
-"""Further rows go into a new graph, because usearch rehashes all nodes in one step when a graph grows."""
+"""Further rows go into a new graph, because usearch visits all nodes in one step when a graph grows or is restored."""
 
 _WIDTH_MIN: Final = 10
 _DEFAULT_WIDTH: Final = 128
@@ -99,9 +102,15 @@ class HnswVectors(FlatVectors):
         self._live.remove(row)
         for graph in holders:
             graph.dead += 1
-            if 3 * graph.dead > len(graph.rows) and graph in self._graphs:
-                self._graphs.remove(graph)
-                self._retired.append(graph)
+            self._retire_if_sparse(graph)
+
+    def _retire_if_sparse(self, graph: Graph) -> None:
+        if 3 * graph.dead > len(graph.rows) and graph in self._graphs:
+            self._retire(graph)
+
+    def _retire(self, graph: Graph) -> None:
+        self._graphs.remove(graph)
+        self._retired.append(graph)
 
     # --- upkeep
 
@@ -119,6 +128,14 @@ class HnswVectors(FlatVectors):
             self._link(self._retired[0].numbers)
         elif self.has_upkeep:
             self._link(self._waiting)
+            self._retire_outgrown()
+
+    def _retire_outgrown(self) -> None:
+        size = len(self._graphs[-1].rows)
+        for graph in self._graphs[:-1]:
+            if graph.is_sealed and len(graph.rows) <= min(2 * size, self._graph_rows_max - size):
+                self._retire(graph)
+                return
 
     def _link(self, numbers: BitMap) -> None:
         """Adds a few rows of the given documents to the newest graph, and moves each complete document there."""
@@ -138,7 +155,9 @@ class HnswVectors(FlatVectors):
 
     def _is_full(self, graph: Graph, number: int) -> bool:
         """Whether a document needs a new graph. One that is partly in `graph` is completed there."""
-        return len(graph.rows) >= self._graph_rows_max and not graph.rows.intersect(BitMap(self._rows_of(number)))
+        return graph.is_sealed or (
+            len(graph.rows) >= self._graph_rows_max and not graph.rows.intersect(BitMap(self._rows_of(number)))
+        )
 
     def _drop(self, graph: Graph) -> None:
         self._waiting |= graph.numbers
@@ -152,6 +171,48 @@ class HnswVectors(FlatVectors):
         self._unused -= rows
         for row in rows:
             self._rows.free(row)
+
+    # --- saving and loading
+
+    def _export_graphs(self, remaining: BitMap, check: Check) -> Iterator[saved.Part]:
+        graphs = self._all_graphs()
+        while graphs:
+            graph = graphs.pop(0)
+            numbers, count = remaining & graph.numbers, graph.node_count
+            if not numbers:
+                continue
+            yield from graph.export(check)
+            if graph not in self._all_graphs():  # its dead rows may have been reused while the image was written
+                continue
+            remaining -= numbers
+            wanted = Mask(numbers)
+            for nodes, rows in graph.rows_by_node(count, check):
+                labels = self._label(rows, wanted)
+                labels["position"] = nodes[labels["position"]]
+                yield saved.Labels(labels.tobytes())
+
+    def _restore_graphs(self, reader: saved.Reader, wanted: Mask, check: Check) -> None:
+        while reader.has(saved.GraphStart):
+            graph = Graph(self.field, self._rows, self._ef_construction)
+            graph.restore(reader, check)
+            while reader.has(saved.Labels):
+                labels = np.frombuffer(reader.take(saved.Labels).labels, saved.LABEL)
+                labels = labels[wanted.has(labels["number"])]
+                self._adopt(graph.claim(labels["position"], self._live, check), labels)
+                graph.numbers |= to_bitmap(labels["number"])
+                check()
+            graph.dead = len(graph.rows - self._live)
+            self._graphs.append(graph)
+            self._retire_if_sparse(graph)
+
+    def restore(self, parts: Iterable[bytes], numbers: BitMap, check: Check) -> None:
+        super().restore(parts, numbers, check)
+        norms = np.array(self._rows.norms)
+        extreme = to_bitmap(np.flatnonzero((norms <= _NORM_MIN) | (norms >= _NORM_MAX))) & self._live
+        self._waiting = self._numbers - to_bitmap(take(self._rows.owners, to_array(extreme)))
+        for graph in self._all_graphs():
+            graph.numbers &= self._waiting
+            self._waiting -= graph.numbers
 
     # --- queries
 
@@ -196,7 +257,7 @@ class HnswVectors(FlatVectors):
             check()
             if len(distances) < width:  # the search may have been trapped in a part of the graph
                 break
-            found = wanted & BitMap(map_in_chunks(self._rows.owners.__getitem__, rows & self._live, check))
+            found = wanted & to_bitmap(take(self._rows.owners, to_array(rows & self._live)))
             if suffices(found, distances):
                 return found
             width *= 3

@@ -7,14 +7,15 @@ released when all of its rows are free.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import Any, Final
 
 from pyroaring import BitMap
 
+from respkv.keyspace.suspension import Check
 from respkv.search.arrays import Array, np
-from respkv.search.index.vectors.base import FORMATS, Vector
+from respkv.search.index.vectors.base import FORMATS, Vector, widen_bfloat16
 from respkv.search.schema import VectorField
 
 _BLOCK_COMPONENTS: Final = 1 << 17
@@ -54,10 +55,32 @@ class Rows:
             self.owners.append(number)
             self.norms.append(vector.norm)
         block, offset = divmod(row, self._block_rows)
+        self._block(block)[offset] = self.components(vector)
+        return row
+
+    def extend(self, count: int, read: Callable[[int, int], Array], check: Check) -> int:
+        """Appends `count` rows without owners, and returns the first. `read(start, end)` returns their vectors.
+
+        A writable matrix that fills a block becomes that block, without a copy.
+        """
+        first, start = len(self.owners), 0
+        while start < count:
+            block, offset = divmod(first + start, self._block_rows)
+            matrix = read(start, min(count, start + self._block_rows - offset))
+            if len(matrix) == self._block_rows and matrix.flags.writeable:
+                self._blocks[block] = matrix
+            else:
+                self._block(block)[offset : offset + len(matrix)] = matrix
+            self.owners.frombytes(bytes(self.owners.itemsize * len(matrix)))
+            self.norms.frombytes(bytes(self.norms.itemsize * len(matrix)))
+            start += len(matrix)
+            check()
+        return first
+
+    def _block(self, block: int) -> Array:
         if block not in self._blocks:
             self._blocks[block] = np.empty((self._block_rows, self._field.dimensions), self._type)
-        self._blocks[block][offset] = np.frombuffer(vector.blob, self._type)
-        return row
+        return self._blocks[block]
 
     def free(self, row: int) -> None:
         self._free.add(row)
@@ -87,7 +110,7 @@ class Rows:
 
     def _distances(self, target: Array, rows: Array) -> Array:
         # Unlike BLAS, einsum starts no threads, and rounds a row in the same way wherever it is in the matrix.
-        matrix = self._widen(self._gather(rows))
+        matrix = self._widen(self.gather(rows))
         with np.errstate(all="ignore"):
             if self._field.metric == "L2":
                 differences = matrix - target
@@ -101,7 +124,7 @@ class Rows:
         # As doubles, because numpy would round a radius to the type of the array that it is compared with.
         return np.where(np.isnan(distances), np.inf, distances).astype(np.float64)
 
-    def _gather(self, rows: Array) -> Array:
+    def gather(self, rows: Array) -> Array:
         """The matrix of the given rows, which are ascending. It may be a view."""
         blocks, offsets = np.divmod(rows, self._block_rows)
         if blocks[0] == blocks[-1] and offsets[-1] - offsets[0] == len(rows) - 1:
@@ -112,7 +135,7 @@ class Rows:
     def _widen(self, stored: Array) -> Array:
         """Converts components to the type in which distances are computed: FLOAT64 or FLOAT32, as in Redis."""
         if self._field.component == "BFLOAT16":
-            return (stored.astype(np.uint32) << 16).view(np.float32)
+            return widen_bfloat16(stored)
         return stored if self._field.component == "FLOAT64" else stored.astype(np.float32, copy=False)
 
 
