@@ -88,6 +88,11 @@ class Parser:
         """The total size of the arguments parsed so far for the command that is still being received."""
         return self._strict.argument_bytes
 
+    @property
+    def argument_count(self) -> int:
+        """The number of arguments parsed so far for the command that is still being received."""
+        return self._strict.argument_count
+
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Consumes the next chunk of the stream and returns the commands that it completes, if any.
 

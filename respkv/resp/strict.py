@@ -35,6 +35,7 @@ _NO_BULK: Final = -1
 _LOGIN_COMMANDS: Final = frozenset((b"AUTH", b"HELLO"))
 _UNLIMITED: Final = 1 << 62
 LARGE_BYTES: Final = 1 << 20
+_MANY_ARGUMENTS: Final = 1000
 
 
 class StrictParser:
@@ -82,6 +83,11 @@ class StrictParser:
     def argument_bytes(self) -> int:
         """The total size of the arguments parsed so far for the command that is still being received."""
         return sum(map(len, self._arguments))
+
+    @property
+    def argument_count(self) -> int:
+        """The number of arguments parsed so far for the command that is still being received."""
+        return len(self._arguments)
 
     def feed(self, data: bytes, commands_max: int = _UNLIMITED) -> list[list[bytes]]:
         """Consumes `data` and returns up to `commands_max` commands that it completes. Raises ProtocolError."""
@@ -134,7 +140,7 @@ class StrictParser:
             if not self._missing:
                 self._command_bytes = 0
                 return []
-        arguments = self._arguments
+        arguments, may_split = self._arguments, self._missing > _MANY_ARGUMENTS
         while self._missing:
             if self._bulk_bytes == _NO_BULK and not self._bulk_header():
                 return None
@@ -145,9 +151,31 @@ class StrictParser:
             self._command_bytes += self._bulk_bytes + 2
             self._bulk_bytes = _NO_BULK
             self._missing -= 1
+            if may_split:
+                may_split = False
+                self._split_arguments()
         self._arguments = []
         self._command_bytes = 0
         return arguments
+
+    def _split_arguments(self) -> None:
+        """Consumes the complete arguments at the start of the buffer, up to the first that contains a CRLF.
+
+        This is ten times as fast as parsing them one by one, which is left to report errors and exceeded limits.
+        """
+        limits, size = self._limits, len(self._buffer) - self._at
+        if size > limits.max_bulk_bytes or self._command_bytes + size > limits.query_buffer_bytes:
+            return
+        lines = bytes(self._buffer[self._at :]).split(b"\r\n", 2 * self._missing)
+        found = lines[1:-1:2]
+        headers = [b"$%d" % len(argument) for argument in found]
+        if headers != lines[: 2 * len(found) : 2]:
+            del found[next(at for at, header in enumerate(headers) if header != lines[2 * at]) :]
+        size = sum(map(len, lines[: 2 * len(found)])) + 4 * len(found)
+        self._arguments += found
+        self._missing -= len(found)
+        self._command_bytes += size
+        self._at = self._searched = self._at + size
 
     def _argument(self) -> bytes | None:
         """Consumes the argument whose `$<bytes>` header was just read. Returns None if it or its CRLF is incomplete."""

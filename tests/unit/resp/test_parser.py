@@ -315,3 +315,25 @@ def test_a_large_argument_is_assembled_from_chunks_of_any_size(portion: int, ext
     assert got == commands
     assert all(type(argument) is bytes for command in got for argument in command)
     assert parser.pending_bytes == 0
+
+
+@pytest.mark.parametrize("odd", [b"", b"\r", b"\n", b"a\r\n", b"\r\n$1\r\n", b"a\r\n$1\r\nb"])
+@pytest.mark.parametrize("size", [1009, 7001, 1 << 20])
+def test_a_command_with_many_arguments_is_parsed_in_bulk_whatever_they_contain(odd: bytes, size: int) -> None:
+    command = [b"SADD", *[b"member"] * 1500, odd, b"last"]
+    data = encode_commands([command, SET])
+    chunks = [data[at : at + size] for at in range(0, len(data), size)]
+    assert parsed(StrictParser(Limits()), chunks) == ([command, SET], None)
+
+
+@pytest.mark.parametrize(
+    ("limits", "header", "text"),
+    [
+        (Limits(), b"$06", "invalid bulk length"),
+        (Limits(max_bulk_bytes=5), b"$6", "invalid bulk length"),
+        (Limits(query_buffer_bytes=10_000), b"$6", "command exceeds client-query-buffer-limit"),
+    ],
+)
+def test_the_last_of_many_arguments_is_checked(limits: Limits, header: bytes, text: str) -> None:
+    data = b"*1501\r\n" + b"$1\r\na\r\n" * 1500 + header + b"\r\nmember\r\n"
+    assert parsed(StrictParser(limits), [data]) == ([], f"Protocol error: {text}")
