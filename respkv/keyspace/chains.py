@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from respkv.keyspace.suspension import Check
 from respkv.storage.batch import Batch, State, Written
 from respkv.storage.engine import Reader
 from respkv.storage.record import Record
@@ -12,8 +13,8 @@ class ChainBatch(Batch):
 
     __slots__ = ("_chains",)
 
-    def __init__(self, engine: Reader) -> None:
-        super().__init__(engine)
+    def __init__(self, engine: Reader, check: Check = lambda: None) -> None:
+        super().__init__(engine, check)
         self._chains: dict[bytes, tuple[State, list[Record]]] = {}  # the first record, and the deltas after it
 
     def put_delta(self, key: bytes, delta: Record) -> None:

@@ -12,8 +12,9 @@ from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.pages import Fields, Items, Page
+from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.values import C, Collection
-from respkv.keyspace.suspension import Suspender
+from respkv.keyspace.suspension import CHUNK_ITEMS, CheckedList, Suspender
 from respkv.keyspace.values import HASH, TREE_FLAG
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.keyspace.write_txn import WriteTxn
@@ -104,9 +105,12 @@ class CollectionOps(WriteTxn):
         """Replaces `key` with a collection of type `kind` that holds `items`: a list's elements, a set's members, a
         dict of hash values or scores, a stream's content, or a JSON value. Without items the key is deleted, unless it
         is a stream or a document."""
-        page = kind.page_of(key, items)
+        is_large = type(items) is list and len(items) >= CHUNK_ITEMS and kind is SetValue
+        page = kind.page_of(key, CheckedList(items, self.suspender.check) if is_large else items)
         if len(page) or kind.may_be_empty:
             self._put_root(key, page, expire_at_ms)
+            if len(page) >= CHUNK_ITEMS:
+                self.suspender.check()
             self.retain(key, _item_bytes(page) if isinstance(page, Fields | Items | Document) else size_of(items))
         else:
             self.delete(key)

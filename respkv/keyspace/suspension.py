@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, TypeVar
 
 from greenlet import getcurrent, greenlet
@@ -22,7 +22,7 @@ from respkv.keyspace.values import ReadNeedsLog
 SLICE_S: Final = 0.005
 """An execution is suspended after this many seconds."""
 READ_S: Final = 0.01
-_TOGETHER: Final = 2000
+CHUNK_ITEMS: Final = 2000
 _NEVER: Final = float("inf")
 _START_AT_FIRST_CHECK: Final = float("-inf")
 
@@ -140,10 +140,36 @@ class Suspender:
             self._execution = None
 
 
+class CheckedList(list[T]):
+    """A list that calls `check` periodically while it or a slice of it is iterated or indexed.
+
+    It lets any loop over a command's arguments be suspended, at no cost to commands with few. Never store it.
+    """
+
+    __slots__ = ("_check", "_reads")
+
+    def __init__(self, items: Iterable[T], check: Check) -> None:
+        super().__init__(items)
+        self._check = check
+        self._reads = 0
+
+    def __iter__(self) -> Iterator[T]:
+        return chain.from_iterable(in_chunks(super().__iter__(), self._check))
+
+    def __getitem__(self, at: Any) -> Any:
+        found = list.__getitem__(self, at)
+        if type(at) is slice and len(found) >= CHUNK_ITEMS:
+            return CheckedList(found, self._check)
+        self._reads += 1
+        if not self._reads % CHUNK_ITEMS:
+            self._check()
+        return found
+
+
 def in_chunks(items: Iterable[T], check: Check) -> Iterator[list[T]]:
     """Yields `items` in chunks, and calls `check` after each chunk."""
     rest = iter(items)
-    while chunk := list(islice(rest, _TOGETHER)):
+    while chunk := list(islice(rest, CHUNK_ITEMS)):
         yield chunk
         check()
 
@@ -161,9 +187,9 @@ def sorted_in_chunks(
 ) -> list[Any]:
     """Like `sorted`, which cannot be suspended. A large input is partitioned into ranges that are sorted one by one,
     with a `check` after each."""
-    if len(items) <= 2 * _TOGETHER:
+    if len(items) <= 2 * CHUNK_ITEMS:
         return sorted(items, key=key, reverse=descends)
-    bounds = sorted(_keys(items[:: _TOGETHER // 8], key))[::8]
+    bounds = sorted(_keys(items[:: CHUNK_ITEMS // 8], key))[::8]
     ranges: list[list[Any]] = [[] for _ in range(len(bounds) + 1)]
     for chunk in in_chunks(items, check):
         for item, item_key in zip(chunk, _keys(chunk, key), strict=True):

@@ -59,7 +59,7 @@ class WriteTxn(ReadView):
         if self._changes is not None:
             raise RuntimeError("a write transaction is already open")
         self.pages.begin()
-        self._changes = Changes(ChainBatch(self.engine), self.tunables.entry_written_bytes_max)
+        self._changes = Changes(ChainBatch(self.engine, self.pages.check), self.tunables.entry_written_bytes_max)
         self.batch = self._source = self._changes.batch
 
     def end(self) -> Changes:

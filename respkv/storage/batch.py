@@ -16,7 +16,7 @@ buckets, keys and sizes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -44,6 +44,8 @@ EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # equal to GONE, but distingu
 """The state of a deleted key that had already expired, so that no reader can observe the deletion."""
 
 _CLEAR: Final = Record(record.CLEAR, 0, b"")
+
+_ENCODED_TOGETHER: Final = 2000
 
 
 class Patch:
@@ -87,9 +89,10 @@ class Batch:
         put_bytes: the total size of the values that were put or that `whole` has built, even if overwritten since.
     """
 
-    __slots__ = ("_clears", "_engine", "changes", "cleared", "forgot", "put_bytes")
+    __slots__ = ("_check", "_clears", "_engine", "changes", "cleared", "forgot", "put_bytes")
 
-    def __init__(self, cask: Reader) -> None:
+    def __init__(self, cask: Reader, check: Callable[[], None] = lambda: None) -> None:
+        self._check = check  # called while many changes are encoded, and may yield to the event loop
         self._engine = cask
         self.changes: dict[bytes, State] = {}
         self.cleared: list[range] = []
@@ -315,6 +318,17 @@ class Batch:
     def columns(self) -> Columns:
         """Encodes the batch as `Columns`, the form in which a storage engine appends it."""
         keys, states = self._resolved_states()
+        if len(keys) <= _ENCODED_TOGETHER:
+            return self._columns(keys, states)
+        return _joined([self._columns(*chunk) for chunk in self._chunks(keys, states)])
+
+    def _chunks(self, keys: list[bytes], states: list[Written]) -> Iterator[tuple[list[bytes], list[Written]]]:
+        for start in range(0, len(keys), _ENCODED_TOGETHER):
+            if start:
+                self._check()
+            yield keys[start : start + _ENCODED_TOGETHER], states[start : start + _ENCODED_TOGETHER]
+
+    def _columns(self, keys: list[bytes], states: list[Written]) -> Columns:
         buckets = list(map(self._engine.bucket_of, keys))
         kinds = set(map(type, states))
         if kinds <= {bytes}:
@@ -327,7 +341,10 @@ class Batch:
 
     def in_parts(self) -> tuple[Columns, list[bytes | LargeRecord]]:
         """Encodes the batch like `columns`, but returns the records as a separate list, with large ones not joined."""
-        keys, states = self._resolved_states()
+        chunks = [self._parts(*chunk) for chunk in self._chunks(*self._resolved_states())]
+        return _joined([columns for columns, _ in chunks]), [part for _, parts in chunks for part in parts]
+
+    def _parts(self, keys: list[bytes], states: list[Written]) -> tuple[Columns, list[bytes | LargeRecord]]:
         buckets = list(map(self._engine.bucket_of, keys))
         heads = [state[:2] if isinstance(state, Record) else (record.STRING, 0) for state in states]
         parts = [
@@ -392,6 +409,17 @@ class Batch:
                         value = delta.encode(patch.length, pieces)
                         return Record(record.STRING, delta.flagged(patch.expire_ms, joined=True), value)
         return Record(record.STRING, patch.expire_ms, bytes(self.whole(key, patch)))
+
+
+def _joined(chunks: list[Columns]) -> Columns:
+    buckets, keys, sizes, fields = list[int](), list[bytes](), list[int](), list[int]()
+    for chunk in chunks:
+        buckets += chunk.buckets
+        keys += chunk.keys
+        sizes += chunk.sizes
+        fields += chunk.fields or [0] * len(chunk.keys)
+    records = b"".join([chunk.records for chunk in chunks])
+    return Columns(buckets, keys, sizes, records, fields if any(chunk.fields for chunk in chunks) else ())
 
 
 def is_expiry(state: State) -> bool:

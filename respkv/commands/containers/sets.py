@@ -15,7 +15,7 @@ from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
-from respkv.keyspace.suspension import in_chunks
+from respkv.keyspace.suspension import CheckedList, in_chunks
 from respkv.reply import OrderedSet, Reply
 from respkv.reply_limit import Meter
 
@@ -216,7 +216,7 @@ def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     for value in _sets(db, dict.fromkeys(keys)):
         if value is not None:
             members.update(meter.each(filterfalse(members.__contains__, value.fields())))
-    return members
+    return CheckedList(members, db.suspender.check)
 
 
 def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
@@ -227,7 +227,7 @@ def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
         if value is not None:
             smaller = len(value) < len(members)
             members.difference_update(value.fields() if smaller else [each for each in members if each in value])
-    return members
+    return CheckedList(members, db.suspender.check)
 
 
 def _set_reply(db: Db, members: Iterable[bytes]) -> OrderedSet:

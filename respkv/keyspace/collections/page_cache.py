@@ -26,7 +26,7 @@ from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
 from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items, items_in
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import CHUNK_ITEMS, Check, CheckedList
 from respkv.keyspace.system import COLLECTION_ID_BYTES, TYPE, page_key, timer_key
 from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
 from respkv.storage.batch import GONE, Batch, is_expiry
@@ -372,7 +372,8 @@ class PageCache:
         `batch` holds the transaction's writes by key. For each changed collection that still exists, it has a
         placeholder record with the type and expiry. A collection without one was deleted or overwritten.
         """
-        for key, root in self.changed.items():
+        changed = self.changed.items()
+        for key, root in changed if len(changed) < CHUNK_ITEMS else CheckedList(changed, self.check):
             self.finishing = key
             state = batch.changes.get(key)
             if isinstance(state, Record) and state.type == root.type:

@@ -369,8 +369,9 @@ class Fields(Page):
                 parts[(checksum - least) * count // width][field] = value
         bounds = [least - (-number * width // count) for number in range(count)]
         expiries: list[dict[bytes, int]] = [{} for _ in range(count)]
-        if self.expiries:
-            expiries = [{field: self.expiries[field] for field in part if field in self.expiries} for part in parts]
+        for timed in in_chunks((self.expiries or {}).items(), check):
+            for field, at_ms in timed:
+                expiries[(crc32(field) - least) * count // width][field] = at_ms
         pages = zip(bounds, parts, expiries, strict=True)
         return [(bound, Fields(self.type, b"", part, times)) for bound, part, times in pages if part]
 

@@ -15,13 +15,14 @@ strings above `_COMPRESS_BYTES_MAX` are not compressed, so that DUMP does not bl
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain
 from mmap import mmap
 from typing import Final
 
 import lzf
 
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import CHUNK_ITEMS, Check, in_chunks
 
 _INTEGERS: Final = {0xC0: struct.Struct("<b"), 0xC1: struct.Struct("<h"), 0xC2: struct.Struct("<i")}
 _LZF: Final = 0xC3
@@ -122,6 +123,11 @@ class Reader:
         if self.at > self._end:
             raise BadFormat
         return self._data[start : self.at]
+
+    def items(self, per_item: int = 1) -> Iterable[int]:
+        """Reads a count of items, and iterates `per_item` times for each. Calls `check` periodically."""
+        times = range(per_item * self.length())
+        return times if times.stop < CHUNK_ITEMS else chain.from_iterable(in_chunks(times, self.check))
 
     def length(self) -> int:
         length = self._length_or_code()

@@ -33,7 +33,7 @@ little endian.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from math import isnan
 from struct import Struct
@@ -43,6 +43,7 @@ from respkv.keyspace.rdb import modules, streams
 from respkv.keyspace.rdb.documents import decode_document, encode_document
 from respkv.keyspace.rdb.packed import intset, listpack, reserve, unpack, ziplist, zipmap
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
+from respkv.keyspace.suspension import CheckedList
 from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING
 
 _CODES: Final = {STRING: 0, LIST: 1, SET: 2, HASH: 4, SORTED_SET: 5}
@@ -138,11 +139,11 @@ def skip_value(code: int, source: Reader) -> None:
 
 
 def _strings(source: Reader) -> list[bytes]:
-    return [source.string() for _ in range(source.length())]
+    return [source.string() for _ in source.items()]
 
 
-def _members(members: list[bytes]) -> list[bytes]:
-    if len(set(members)) != len(members):
+def _members(members: list[bytes], source: Reader) -> list[bytes]:
+    if len(set(CheckedList(members, source.check))) != len(members):
         raise BadFormat
     return members
 
@@ -155,9 +156,9 @@ def _pairs(words: list[bytes]) -> dict[bytes, bytes]:
     return found
 
 
-def _scores(pairs: Iterable[tuple[bytes, float]], count: int) -> dict[bytes, float]:
+def _scores(pairs: list[tuple[bytes, float]]) -> dict[bytes, float]:
     found = dict(pairs)
-    if len(found) != count or any(map(isnan, found.values())):
+    if len(found) != len(pairs) or any(map(isnan, found.values())):
         raise BadFormat
     return found
 
@@ -175,7 +176,7 @@ def _text_score(source: Reader) -> float:
 
 
 def _hash(source: Reader) -> dict[bytes, bytes]:
-    return _pairs([source.string() for _ in range(2 * source.length())])
+    return _pairs([source.string() for _ in source.items(2)])
 
 
 def _with_expiries(rows: list[tuple[bytes, bytes, int]]) -> Value:
@@ -193,12 +194,12 @@ def _time(source: Reader) -> int:
 
 
 def _hash_of_valkey(source: Reader) -> list[tuple[bytes, bytes, int]]:
-    return [(source.string(), source.string(), _time(source)) for _ in range(source.length())]
+    return [(source.string(), source.string(), _time(source)) for _ in source.items()]
 
 
 def _hash_with_delays(source: Reader) -> list[tuple[bytes, bytes, int]]:
-    base, count, rows = _time(source), source.length(), []
-    for _ in range(count):
+    base, rows = _time(source), []
+    for _ in source.items():
         delay = source.length()
         rows.append((source.string(), source.string(), base + delay - 1 if delay else 0))
     return rows
@@ -214,18 +215,15 @@ def _packed_hash_with_expiries(source: Reader) -> list[tuple[bytes, bytes, int]]
 
 
 def _old_sorted_set(source: Reader) -> dict[bytes, float]:
-    count = source.length()
-    return _scores(((source.string(), _text_score(source)) for _ in range(count)), count)
+    return _scores([(source.string(), _text_score(source)) for _ in source.items()])
 
 
 def _sorted_set(source: Reader) -> dict[bytes, float]:
-    count = source.length()
-    return _scores(((source.string(), _SCORE.unpack(source.take(_SCORE.size))[0]) for _ in range(count)), count)
+    return _scores([(source.string(), _SCORE.unpack(source.take(_SCORE.size))[0]) for _ in source.items()])
 
 
 def _packed_scores(words: list[bytes]) -> dict[bytes, float]:
-    pairs = _pairs(words)
-    return _scores(((member, _score(text)) for member, text in pairs.items()), len(pairs))
+    return _scores([(member, _score(text)) for member, text in _pairs(words).items()])
 
 
 def _ziplists(source: Reader) -> list[bytes]:
@@ -251,7 +249,7 @@ def _node(source: Reader) -> Callable[[], list[bytes]]:
 _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     0: (STRING, Reader.string),
     1: (LIST, _strings),
-    2: (SET, lambda source: _members(_strings(source))),
+    2: (SET, lambda source: _members(_strings(source), source)),
     3: (SORTED_SET, _old_sorted_set),
     4: (HASH, _hash),
     5: (SORTED_SET, _sorted_set),
@@ -265,7 +263,7 @@ _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     16: (HASH, lambda source: _pairs(unpack(source, listpack))),
     17: (SORTED_SET, lambda source: _packed_scores(unpack(source, listpack))),
     18: (LIST, _nodes),
-    20: (SET, lambda source: _members(unpack(source, listpack))),
+    20: (SET, lambda source: _members(unpack(source, listpack), source)),
     **{code: (STREAM, partial(streams.decode_stream, version=version)) for code, version in streams.CODES.items()},
 }
 _EXPIRING_HASHES: Final = (  # for Redis and for Valkey, whose codes differ from 22 on

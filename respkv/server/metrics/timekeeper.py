@@ -25,7 +25,7 @@ from respkv.keyspace.system import client_key
 from respkv.reply import RespError
 from respkv.server.clients.connection import Connection
 from respkv.server.metrics.latency import LatencyMonitor
-from respkv.server.metrics.slowlog import Slowlog, with_original_name
+from respkv.server.metrics.slowlog import ARGUMENTS_MAX, Slowlog, with_original_name
 from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import command_name
 from respkv.shard.protocol.cross_shard import CROSS_OP
@@ -166,7 +166,7 @@ class Timekeeper:
             address = (
                 session.address if session is not None else _SCRIPT_ADDRESS if client is None else f"node {client}"
             )
-            args = [client_key(word)[1] for word in args]
+            args = [*(client_key(word)[1] for word in args[:ARGUMENTS_MAX]), *args[ARGUMENTS_MAX:]]
             self.slowlog.add(args, seconds, address, session.name if session is not None else b"")
             if seconds >= LOG_THRESHOLD_S:
                 self._log_slow_command(args, seconds, address)

@@ -97,6 +97,7 @@ class ExclusiveRound:
         now_ms = machine.next_timestamp_ms()
         try:
             result = machine.run_alone(now_ms, job.body)
+            columns = result.changes.batch.columns()
         except Ended as ended:
             self._finish(job, ended.reply)
         except Damaged as corruption:
@@ -107,7 +108,7 @@ class ExclusiveRound:
         else:
             result.changes.after.append(partial(self._on_applied, job))
             job.is_proposed = True
-            role.propose_records(now_ms, [], result.changes.batch.columns(), result)
+            role.propose_records(now_ms, [], columns, result)
 
     def _on_applied(self, job: _Job) -> None:
         job.is_applied = True  # `done` waits for `review`, because the state machine has yet to process the entry

@@ -76,6 +76,9 @@ def in_chunks(columns: Columns, records: list[bytes | LargeRecord]) -> tuple[Col
     `columns` has the records' keys, sizes and other metadata as parallel lists. Both results are reordered so that the
     small records precede the large ones.
     """
+    if LargeRecord not in set(map(type, records)):
+        short = b"".join(records)  # type: ignore[arg-type]  # all are bytes
+        return columns, Body([len(short)], [short])
     order = sorted(range(len(records)), key=lambda at: isinstance(records[at], LargeRecord))
     buckets, keys = [columns.buckets[at] for at in order], [columns.keys[at] for at in order]
     sizes, fields = [columns.sizes[at] for at in order], [columns.fields[at] for at in order if columns.fields]
