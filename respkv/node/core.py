@@ -42,7 +42,7 @@ from respkv.raft import validation as raft_messages
 from respkv.raft.follower import LogDivergence
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.raft.messages import INTRODUCE
+from respkv.raft.messages import EXTEND_TIMEOUT, INTRODUCE, ExtendTimeout
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.connection import Connection
 from respkv.server.components import NodeParts
@@ -341,7 +341,8 @@ class NodeCore:
         return Server(self.live, parts)
 
     def _register_handlers(self) -> None:
-        self._handlers.register(raft_messages.SHAPES, self._to_replica)
+        self._handlers.register(raft_messages.SHAPES.keys() - {EXTEND_TIMEOUT}, self._to_replica)
+        self._handlers.register([EXTEND_TIMEOUT], self._on_stall_announced)
         self._handlers.register(shard_messages.SHAPES, self._to_shard_handle)
         for service in self.server.services:
             self._handlers.add(service)
@@ -370,6 +371,12 @@ class NodeCore:
             self.replica_set.receive(peer, message)
         except LogDivergence:
             self.vetting.diverged(peer, shard)
+
+    def _on_stall_announced(self, peer: str, message: Any) -> None:
+        extension = raft_messages.check(message)
+        assert isinstance(extension, ExtendTimeout)
+        self.peers.expect_stall(peer, extension.seconds)
+        self._to_replica(peer, message)
 
     def _to_shard_handle(self, peer: str, message: Any) -> None:
         self.handles[message[1]].receive(peer, message)

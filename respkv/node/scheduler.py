@@ -104,6 +104,8 @@ class Scheduler:
                 batched += replica.handle.batched
                 if replica.leader_role.is_suspended:
                     server.send_queued()  # the next slice of the suspended command takes several milliseconds
+                    if replica.leader_role.is_slow:  # it may have steps that cannot be split
+                        server.stalls.renew()
             self._pace.poll(batched)
             for replica in dirty:
                 replica.pump()

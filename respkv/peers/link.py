@@ -147,6 +147,7 @@ class Link(asyncio.Protocol):
         self._write_blocked = False
         self._drained_bytes = -1
         self._drained_at = 0.0
+        self._stalled_until = 0.0
 
     # -- asyncio.Protocol
 
@@ -359,12 +360,18 @@ class Link(asyncio.Protocol):
         """The number of bytes buffered for the peer."""
         return self._bulk_bytes + (self._transport.get_write_buffer_size() if self._transport is not None else 0)
 
+    def expect_stall(self, seconds: float) -> None:
+        """Keeps `check` from closing the link for `seconds`, because the peer has announced a stall."""
+        self._stalled_until = self._now() + seconds
+
     def check(self, dead_after_s: float) -> None:
         """Closes the link if the peer has sent nothing, or read nothing, for `dead_after_s`."""
         now = self._now()
         waiting = self._transport.get_write_buffer_size() if self._transport is not None else 0
         if not waiting or self.sent_bytes - waiting != self._drained_bytes:
             self._drained_bytes, self._drained_at = self.sent_bytes - waiting, now
+        if now < self._stalled_until:
+            return
         if now - self._received_at > dead_after_s:
             self._refuse(f"the peer has sent nothing for {dead_after_s} s")
         elif now - self._drained_at > dead_after_s:

@@ -234,6 +234,11 @@ class Peers:
         link = self.links.get(name)
         return [] if link is None else link.out
 
+    def expect_stall(self, name: str, seconds: float) -> None:
+        """Keeps the link to a peer open while it is silent for `seconds`, as it has announced."""
+        if link := self.links.get(name):
+            link.expect_stall(seconds)
+
     def flush(self) -> None:
         """Sends the messages queued in this loop iteration, one frame per peer."""
         if self._waiting:
@@ -395,9 +400,12 @@ class Peers:
     async def _watch(self) -> None:
         """Pings every link so that idle ones stay alive, and closes those that are dead."""
         while True:
+            began_at = self.clock.now()
             await asyncio.sleep(self._tunables.link_ping_interval_s)
+            late_s = self.clock.now() - began_at - self._tunables.link_ping_interval_s
             for link in (*self.links.values(), *self._blocked.values()):
-                link.check(self._tunables.link_dead_after_s)
+                if late_s < self._tunables.link_dead_after_s / 2:  # after a stall, the peer's messages are still unread
+                    link.check(self._tunables.link_dead_after_s)
                 self._ping(link)
 
     def _ping(self, link: Link) -> None:

@@ -68,6 +68,7 @@ from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.fairness import TimeSlices
 from respkv.server.limits.pause import Pause
+from respkv.server.limits.stalls import Stalls
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.sources import MetricSources
@@ -315,6 +316,7 @@ class ServerComponents:
         )
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
         self.shares = TimeSlices(wake)
+        self.stalls = Stalls(self.handles, self.peers.flush, self.shares, self.clock, self._tunables)
         self.cross_shard_route = CrossShardRoute(
             self.router, self.cross_shard, self.gate, self.capabilities.has_transactions, self.clock
         )

@@ -19,7 +19,6 @@ from respkv.server.components import NodeParts, ServerComponents
 from respkv.server.dispatch.blocking import route_restore
 from respkv.server.dispatch.scripts import ScriptBridge
 from respkv.server.events.flushes import log_script_flush
-from respkv.shard.handle import announce_stall
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.replica import Replica
 
@@ -124,7 +123,7 @@ class Server(ServerComponents):
             on_deliveries=self.waiter_nodes.on_deliveries,
             participant=self.cross_shard.participant_of(shard),
             step_down_recipients=self._step_down_recipients,
-            announce_stall=partial(announce_stall, self.handles),
+            announce_stall=self.stalls.announce,
             needed_by_archivers=partial(self._needed_by_archivers, shard),
             script_server=script_server,
             cross_shard=self.cross_shard.hooks[shard],
@@ -179,6 +178,7 @@ class Server(ServerComponents):
             access=self.access,
             limits=self.limits,
             cluster_view=cluster_view,
+            on_incomplete=self.stalls.on_incomplete,
         )
         if cluster_view:
             self.cluster_view.connected(connection.session)

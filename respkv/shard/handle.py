@@ -33,6 +33,7 @@ from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.keyspace.system import timed_key
 from respkv.raft.group import Group
+from respkv.raft.messages import EXTEND_TIMEOUT, ExtendTimeout
 from respkv.reply import Reply, RespError
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
@@ -46,7 +47,7 @@ from respkv.shard.pipeline.forward_server import ForwardServer, Responder
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
 from respkv.shard.pipeline.leader import LeaderRole
-from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderHint
 from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.pipeline.pace import BatchPacer
@@ -398,7 +399,7 @@ class ShardHandle:
         self.leadership.review()
         if self.leader_role is not None:
             self.leader_role.tick()
-        if self.leadership.is_election_deferred:  # the timeout must leave time for the election
+        if self.leadership.is_election_deferred and not self.leads:  # the timeout must leave time for the election
             self.batcher.restart_timeout()
             self.inflight.postpone(now + self.timeout_s)
             self.reads.postpone(now + self.timeout_s)
@@ -455,6 +456,7 @@ class ShardHandle:
         """
         match message := parse(wire):
             case Forward() | ForwardLarge():
+                self.before_decoding(len(message.runs))
                 self.requests.on_forward(peer, message)
                 self.wake()
             case ForwardResponse():
@@ -480,6 +482,20 @@ class ShardHandle:
                 self.blocked.confirm_unserved(message.numbers, message.applied)
                 if not self.leadership.follows_log:
                     self.blocked.register_again()
+
+    def before_decoding(self, size_bytes: int) -> None:
+        """Announces a stall if a forwarded batch or a log entry of this size may cause one."""
+        if size_bytes >= self.tunables.slow_request_bytes and self.machine is not None:
+            self.machine.settings.announce_stall()
+
+    def announce_stall(self, seconds: int) -> None:
+        """Asks the followers not to campaign, or the leader not to step down, while this node is silent."""
+        if (group := self.group) is None:
+            return
+        if group.leader:
+            group.elections.extend_election_timeout(seconds)
+        elif (leader := group.core.leader_id) is not None:
+            self._send(leader, ExtendTimeout(EXTEND_TIMEOUT, self.shard, group.term, seconds))
 
     def link_down(self, peer: str) -> None:
         self.forwarding.link_down(peer)
@@ -529,7 +545,7 @@ class ShardHandle:
         return self._commands_taken + sum(self.command_counts) + self.requests.counts.total()
 
 
-def announce_stall(handles: Iterable[ShardHandle]) -> None:
-    """Extends the election timeout of every shard that this node leads, because its event loop may block."""
+def announce_stall(handles: Iterable[ShardHandle], seconds: int = ELECTION_EXTENSION_S) -> None:
+    """Tells the other replicas of all of this node's shards that its event loop may block."""
     for handle in handles:
-        handle.leadership.extend_election_timeout()
+        handle.announce_stall(seconds)

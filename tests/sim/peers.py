@@ -61,6 +61,9 @@ class SimPeers:
     def latest_failures(self) -> dict[str, Any]:
         return {}
 
+    def expect_stall(self, peer: str, seconds: float) -> None:
+        """Does nothing, because a simulated link never times out."""
+
     def waiting_bytes(self, peer: str) -> int:
         return 0
 

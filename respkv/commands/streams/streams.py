@@ -191,7 +191,7 @@ def xadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     entry_id = new_id.following(last_id, db.now_ms - db.ahead_ms)
     if entry_id is None:
         raise errors.generic("The ID specified in XADD is equal or smaller than the target stream top item")
-    stream.add(entry_id, fields)
+    stream.add(entry_id, [*fields])
     db.notify(STREAM, b"xadd", args[1])
     if trim is not None and trim.run(stream, db.encodings.stream_entries):
         db.notify(STREAM, b"xtrim", args[1])

@@ -26,6 +26,7 @@ from respkv.shard.protocol.transaction import EXEC_OP
 from respkv.storage.batch import CLEAR_FIELD, Columns
 
 CommandCheck = Callable[[list[bytes]], bool]
+_HEAD_COST = 8  # a head holds only keys and numbers, which take longer to decode than records of the same size
 
 
 def check_commands(commands: list[list[bytes]], is_allowed: CommandCheck) -> None:
@@ -36,13 +37,18 @@ def check_commands(commands: list[list[bytes]], is_allowed: CommandCheck) -> Non
 
 
 def check_append(
-    log: ShardLog, message: Sequence[Any], is_allowed: CommandCheck, decoded: Callable[[int, bytes, Entry], None]
+    log: ShardLog,
+    message: Sequence[Any],
+    is_allowed: CommandCheck,
+    decoded: Callable[[int, bytes, Entry], None],
+    before_decoding: Callable[[int], None] = lambda _size: None,
 ) -> None:
     """Raises BadMessage if an `APPEND` (Raft AppendEntries) message holds an entry that could not be applied here.
 
     `is_allowed` checks the commands in entries written by respkv 0.1.0. For an entry in the current format,
     `decoded` is called with its index, its bytes and the decoded entry, unless it is so large that it is replicated in
     chunks. A message that does not continue the local log is not checked, because the Raft group rejects it.
+    `before_decoding` is called for a chunked entry, with its size or an equivalent for its head.
     """
     _, _, _, _, prev, prev_term, _, entries = message
     if prev > log.last_index or log.term_at(prev) not in {None, prev_term} or (log.missing and log.lacks_any_to(prev)):
@@ -62,7 +68,9 @@ def check_append(
                 pieces = chunks_before(log, entries, position, new_from)
                 if pieces is None:
                     raise BadMessage(f"Append: entry {index} ends a chunked command whose chunks are missing")
-                _check_large(command[LAST_HEAD_BYTES:], pieces, is_allowed)
+                head = command[LAST_HEAD_BYTES:]
+                before_decoding(_HEAD_COST * len(head) or sum(map(len, pieces)))
+                _check_large(head, pieces, is_allowed)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise BadMessage(f"Append: entry {index}: {error}") from None
 

@@ -32,7 +32,7 @@ from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.hooks import ServerHooks
-from respkv.shard.pipeline.leader_hint import LeaderChangeLog
+from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderChangeLog
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import GarbageCollector
@@ -188,6 +188,7 @@ class Replica:
             on_lock_change=handle.state.refresh,
             on_slot_epoch=handle.state.follow_slot_epoch,
             on_index_work=self.indexing.start,
+            announce_stall=hooks.announce_stall,
             restriction=lambda: handle.resource_restriction,
             script_server=hooks.script_server,
             cross_shard=hooks.cross_shard,
@@ -305,6 +306,8 @@ class Replica:
         self.installer.tick()
         self.machine.tick()
         self.indexing.start()
+        if self.group.leader and self.group.elections.is_deferred:  # a follower has announced a stall
+            self.group.core.discount_stall(ELECTION_EXTENSION_S)
         self.group.tick()
         self.voter_recovery.tick()
         self.membership.tick()
@@ -321,7 +324,13 @@ class Replica:
         message = check(fields)
         if isinstance(message, GroupMessage):
             if message.kind == APPEND and message.entries:
-                check_append(self.group.log, message, self.machine.can_run, self.handle.applier.keep_decoded)
+                check_append(
+                    self.group.log,
+                    message,
+                    self.machine.can_run,
+                    self.handle.applier.keep_decoded,
+                    self.handle.before_decoding,
+                )
             self.group.receive(peer, message)
         elif isinstance(message, Introduce | Introduced):
             self.voter_recovery.receive(peer, message)

@@ -20,7 +20,7 @@ from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.orphans import remove_orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MISS, Observed
-from respkv.keyspace.suspension import ReadTooSlow
+from respkv.keyspace.suspension import CheckedList, ReadTooSlow
 from respkv.keyspace.system import SystemRecord, decision_key
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import NULL_ARRAY, Reply, RespError
@@ -53,6 +53,7 @@ from respkv.shard.protocol.runs import (
     Ops,
     Puts,
     Run,
+    command_of,
     database_of,
 )
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
@@ -297,6 +298,9 @@ class Executor:
         After the time `until`, it stops as soon as `may_stop` allows, and may be suspended until then.
         """
         db, context, replies = self._db, self.context, result.replies
+        if max(map(len, commands), default=0) >= db.tunables.slow_arguments:
+            db.suspender.before_slow_step()
+            commands = list(map(self._with_checks, commands))
         if db.usage is not None and db.usage.lfu:
             db.when_applied(
                 partial(db.usage.note_all, [key for args in commands for key in keys_of(args, accessed=True)])
@@ -327,6 +331,12 @@ class Executor:
                     return True
                 db.suspender.check()
         return False
+
+    def _with_checks(self, args: list[bytes]) -> list[bytes]:
+        """Returns `args` in a form that lets the command be suspended, if there are many."""
+        if len(args) >= self._db.tunables.slow_arguments and may_check_arguments(args):
+            return CheckedList(args, self._db.suspender.check)
+        return args
 
     # -- executing one command
 
@@ -466,8 +476,11 @@ class Executor:
             return NULL_ARRAY
         replies: list[Reply] = []
         meter = Meter(self._db.tunables)
+        commands: Iterable[list[bytes]] = transaction.commands
+        if len(args[1]) >= self._db.tunables.slow_arguments:  # otherwise it has fewer commands and arguments too
+            commands = map(self._with_checks, CheckedList(commands, self._db.suspender.check))
         try:
-            for command in transaction.commands:
+            for command in commands:
                 reply = self.run_command(command)
                 if type(reply) is RespError and reply.is_oversize:
                     return reply
@@ -504,6 +517,15 @@ class Executor:
             return [record.version, record.content]
         self._db.set_system_record(name, SystemRecord(int(version), content))
         return int(version)
+
+
+def may_check_arguments(args: list[bytes]) -> bool:
+    """Whether the command may get its arguments as a `CheckedList`.
+
+    Internal operations may keep theirs, a script's are read by the Lua runtime, and a query has its own time limit.
+    """
+    spec = COMMANDS.get(command_of(args[:3])[1][0])
+    return spec is not None and spec.group not in ("scripting", "search")
 
 
 @cache

@@ -18,7 +18,7 @@ from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.page_cache import SLICE_BYTES
 from respkv.keyspace.db import Db
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
-from respkv.keyspace.suspension import Suspender
+from respkv.keyspace.suspension import ReadTooSlow, Suspender
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY, index_key, name_of, prefix_of
 from respkv.keyspace.values import STRING, ReadNeedsLog
 from respkv.reply import Pairs, Reply, RespError
@@ -30,7 +30,7 @@ from respkv.shard.protocol.operations import is_access, keys_of
 from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
 from respkv.shard.state.clock import ShardTime
-from respkv.shard.state.executor import Executor, Result, SharedState
+from respkv.shard.state.executor import Executor, Result, SharedState, may_check_arguments
 from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.recent_writes import RecentWrites
@@ -77,6 +77,8 @@ class Machine:
         self.settings = settings or MachineSettings.offline()
         self.lookups = lookups or LookupCounts()
         self.engine = engine
+        self._slow_arguments = engine.tunables.slow_arguments
+        self._slow_entry_records = engine.tunables.slow_entry_records
         self._unix_ms = unix_ms or clock.unix_ms
         self.time = time or ShardTime(engine, self._unix_ms, clock)
         self.db = Db(engine, clock.now) if shared is None else shared.db.reader()
@@ -208,7 +210,10 @@ class Machine:
         self.orphans = Orphans(self.engine, new_names)
 
     def _announce(self, now_ms: int, columns: Columns, result: Result | None) -> None:
-        """Notifies the search indexes and the observer of the changes that are about to be applied."""
+        """Notifies the search indexes and the observer of the changes that are about to be applied, and the other
+        replicas if there are many. They must become visible together, so applying them cannot be split."""
+        if len(columns.keys) >= self._slow_entry_records:
+            self.settings.announce_stall()
         if self.indexes.indexers:
             self.indexes.before_apply(columns)
         observer = self.db.observer
@@ -306,6 +311,8 @@ class Machine:
                 time, but not yet by the last applied entry's timestamp. With `stale`, an expired key does not cause
                 this, but a false `serves_stale_reads` does.
         """
+        if len(args) >= self._slow_arguments and may_check_arguments(args):
+            raise ReadTooSlow
         db = self.db
         db.now_ms = self.time.now_ms()
         if not stale:
@@ -341,8 +348,12 @@ class Machine:
             ReadNeedsLog: the command must go through the Raft log.
             RespError: the command failed.
         """
+        if len(args) >= self._slow_arguments and may_check_arguments(args):
+            raise ReadTooSlow
         db = self.db
-        self._read_as_of(now)
+        if now != self._read_at:  # inlined, to save a call per read
+            self._read_at = now
+            db.now_ms = self.time.now_ms()
         if self.locks.are_held:
             self.locks.check_keys(keys)
         if self.engine.expiring_count:

@@ -30,6 +30,8 @@ class MachineSettings:
     """Called after a log entry has changed the slot epoch."""
     on_index_work: Callable[[], None]
     """Called when the search indexes may have background work."""
+    announce_stall: Callable[[], None]
+    """That of `ServerHooks`."""
     restriction: Callable[[], Restriction | None]
     """Returns the rule that rejects the writes of scripts while memory or disk space is short, or None."""
     script_server: ScriptServer
@@ -58,6 +60,7 @@ class MachineSettings:
             on_lock_change=lambda: None,
             on_slot_epoch=lambda: None,
             on_index_work=lambda: None,
+            announce_stall=lambda: None,
             restriction=lambda: None,
             script_server=NoServer(),
             cross_shard=None,

@@ -392,6 +392,22 @@ async def test_a_peer_that_does_not_read_is_disconnected_and_its_buffer_is_bound
 
 
 @in_a_loop
+async def test_a_link_outlasts_the_stall_that_its_peer_has_announced() -> None:
+    two = End(topology(peer_ports(2)), "n2")
+    async with started(two):
+        _peer = await (await RawPeer().dial(two.port)).hello(two, "n1")
+        link = two.peers.links["n1"]
+        two.peers.expect_stall("n1", 10)
+        two.time.advance(9)
+        link.check(dead_after_s=4)
+        link.data_received(frame([(20, 0)]))
+        assert len(two.got) == 1
+        two.time.advance(5)
+        link.check(dead_after_s=4)
+        await until(lambda: "n1" not in two.peers.links)
+
+
+@in_a_loop
 async def test_more_than_the_send_buffer_holds_breaks_the_link() -> None:
     cluster = topology(peer_ports(2))
     two = End(cluster, "n2")

@@ -1,0 +1,62 @@
+"""Keeps large requests and slow commands from causing elections.
+
+A *stall* is a step of the event loop that cannot be split and may outlast the election timeout. A node *announces* one
+by asking the other replicas of all its shards to wait (`ShardHandle.announce_stall`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from respkv.server.clients.connection import Connection
+from respkv.server.clients.flow_control import YIELDED
+from respkv.server.limits.fairness import TimeSlices
+from respkv.shard.handle import ShardHandle, announce_stall
+from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
+from respkv.system.clock import Clock
+from respkv.tunables import Tunables
+
+STALL_S: Final = 10
+"""How long the other replicas wait. Applying a million records takes a few seconds, and more on a loaded machine."""
+RENEW_AFTER_S: Final = 1.0
+
+
+class Stalls:
+    """Announces the stalls of one node. `flush` sends the queued peer messages."""
+
+    def __init__(
+        self,
+        handles: Sequence[ShardHandle],
+        flush: Callable[[], None],
+        shares: TimeSlices,
+        clock: Clock,
+        tunables: Tunables,
+    ) -> None:
+        self._handles = handles
+        self._flush = flush
+        self._shares = shares
+        self._now = clock.now
+        self._tunables = tunables
+        self._renew_at = float("-inf")
+
+    def announce(self, seconds: int = STALL_S) -> None:
+        """Announces a stall immediately, so that the caller may go on to block the event loop."""
+        self._renew_at = self._now() + RENEW_AFTER_S
+        announce_stall(self._handles, seconds)
+        self._flush()
+
+    def renew(self) -> None:
+        """Announces a shorter stall, at most once a second, for a slow command whose next step is unknown."""
+        if self._now() >= self._renew_at:
+            self.announce(ELECTION_EXTENSION_S)
+
+    def on_incomplete(self, connection: Connection) -> None:
+        """Called after a read that completed no command. A large request is announced once it is complete."""
+        parser, tunables = connection.parser, self._tunables
+        has_many_arguments = parser.argument_count >= tunables.slow_arguments
+        if has_many_arguments or parser.pending_bytes >= tunables.slow_request_bytes:
+            connection.before_executing = self.announce
+        if has_many_arguments and not connection.flow.reasons:  # or the loop would parse megabytes in one iteration
+            connection.flow.pause(YIELDED)
+            self._shares.defer_commands(connection)

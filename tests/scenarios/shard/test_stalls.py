@@ -1,0 +1,88 @@
+"""A node announces the stalls that large requests cause, and they then cause no election."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.raft.messages import EXTEND_TIMEOUT
+from respkv.resp.encoder import encode_commands
+from respkv.server.limits import stalls
+from respkv.tunables import Tunables
+from tests.sim.cluster import Sim
+from tests.sim.executions import ENDLESS, slow_scripts
+
+STALL_S = 2.0
+WORDS = [b"%d" % number for number in range(100)]
+
+
+@pytest.fixture
+def sim():
+    with Sim(shards=2, tunables=Tunables(slow_arguments=50, slow_request_bytes=5000, slow_entry_records=10)) as sim:
+        yield sim
+
+
+def assert_leaders_survive_a_stall_of(sim, names):
+    terms = [sim.replica("c", shard).group.term for shard in (0, 1)]
+    for name in names:
+        sim[name].pause(STALL_S)
+    sim.run(STALL_S + 1)
+    assert (sim.leaders, [sim.replica("c", shard).group.term for shard in (0, 1)]) == ("ab", terms)
+
+
+@pytest.mark.parametrize("words", [WORDS, [bytes(10_000)]], ids=["arguments", "bytes"])
+def test_the_node_that_receives_a_large_request_keeps_its_shards(sim, words):
+    client, request = sim.connect("b"), encode_commands([[b"SADD", sim.keys_of_shard(0)[0].encode(), *words]])
+    announced = sim.record(EXTEND_TIMEOUT, sources="b", targets="c")
+    client.socket.sendall(request[:-1])
+    sim.run(0.05)
+    assert not announced
+    client.socket.sendall(request[-1:])
+    sim.run(0.05)
+    assert_leaders_survive_a_stall_of(sim, "b")
+
+
+@pytest.mark.parametrize("words", [WORDS, [bytes(10_000)]], ids=["arguments", "bytes"])
+def test_the_leader_announces_a_large_request_that_was_forwarded(sim, words):
+    assert sim.call("c", [b"SADD", sim.keys_of_shard(0)[0].encode(), *words]) == len(words)
+    assert_leaders_survive_a_stall_of(sim, "a")
+
+
+@pytest.mark.parametrize("names", ["bc", "ac", "abc"])
+def test_a_majority_may_stall_while_it_applies_many_records(sim, names):
+    sim.call("a", ["MSET", *(word for key in sim.keys_of_shard(0, 10) for word in (key, "v"))])
+    sim.wait_caught_up()
+    assert_leaders_survive_a_stall_of(sim, names)
+
+
+def test_a_slow_command_protects_the_other_shards_of_its_node(sim):
+    sim.transfer(1, "a")
+    slow_scripts(sim)
+    announced = sim.record(EXTEND_TIMEOUT, sources="a", targets="c")
+    sim.send("a", ["EVAL", ENDLESS, 1, sim.keys_of_shard(0)[0]])
+    sim.run(0.3)
+    assert [message[1] for message in announced].count(1) == 1
+    sim.call("b", "SCRIPT KILL")
+
+
+def test_a_leader_steps_down_if_its_followers_stay_silent_after_their_announcement(sim):
+    sim.act("c", sim["c"].server.stalls.announce)
+    sim.run(0.05)
+    sim.isolate("a")
+    sim.run(stalls.STALL_S + 1)
+    assert not sim.replica("a").group.leader
+
+
+def test_ordinary_requests_announce_nothing(sim):
+    announced = sim.record(EXTEND_TIMEOUT)
+    client = sim.send("c", *(["SADD", "key", *WORDS[:40]] for _ in range(5)))
+    assert client.outcomes() == [40, 0, 0, 0, 0]
+    assert not announced
+
+
+def test_a_command_with_many_arguments_is_parsed_one_read_per_loop_iteration(sim):
+    client, request = sim.connect("a"), encode_commands([[b"SADD", b"key", *WORDS]])
+    sim.run(0.01)
+    (connection,) = sim["a"].server.clients.values()
+    sim.act("a", lambda: [connection.transport.arrive(part) for part in (request[:-20], request[-20:])])
+    assert connection.parser.pending_bytes == len(request) - 20
+    assert client.reply() == len(WORDS)
