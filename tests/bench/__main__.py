@@ -21,7 +21,7 @@ from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import application_report, catchup, collections, documents, engines, machine, maintenance
+from tests.bench import application_report, catchup, collections, documents, engines, machine, maintenance, steps
 from tests.bench import large as large_values
 from tests.bench.applications import (
     COMPARED_PROFILES,
@@ -587,6 +587,40 @@ def large(*, mib: int = 512) -> int:
     with _scratch() as directory:
         large_values.measure(directory / "large", mib << 20, report)
     return 1 if failed else 0
+
+
+@app.command(name="steps")
+def measure_steps(
+    *, only: str = "", nodes: Literal[1, 3] = 3, direct: bool = False, scale: PositiveFloat = 1.0, port: int = 0
+) -> int:
+    """Measure the longest step of each node's event loop for requests at the limits: about 5 minutes.
+
+    Parameters
+    ----------
+    only
+        Names of families or cases, separated by commas, such as sets,zadd.
+    nodes
+        Number of nodes, and of shards.
+    direct
+        Send the requests to the leader instead of follower 1.
+    scale
+        Factor for the sizes of the requests.
+    port
+        Client port of the first node; by default a free one.
+    """
+    try:
+        families = steps.choose(only)
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+    problems, via = set(), 0 if direct or nodes == 1 else 1
+    print(steps.header(nodes))
+    with _scratch() as directory:
+        facts = machine.describe(directory)
+        for result in steps.measure(directory / "steps", families, nodes=nodes, via=via, scale=scale, port=port):
+            print(result.row(), flush=True)
+            if result.has_new_term or result.error:
+                problems.add(f"{result.name} failed or caused an election")
+    return _print_tables([""], facts, problems)
 
 
 @app.command(name="collections")

@@ -11,7 +11,7 @@ from pathlib import Path
 import hiredis
 import pytest
 
-from tests.bench import documents, etcd
+from tests.bench import documents, etcd, steps
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
@@ -239,3 +239,13 @@ def test_each_part_of_the_documents_benchmark_reports_its_figures(part: str, lin
     report = list(documents.PARTS[part](tmp_path, 0.002))
     assert len(report) == lines
     assert all("recall 1.000" in line for line in report if "KNN" in line)  # so small an index is scanned
+
+
+# ---- the benchmark of the longest step ----
+
+
+def test_every_case_of_the_steps_benchmark_succeeds(tmp_path: Path) -> None:
+    results = steps.measure(tmp_path / "cluster", steps.choose(""), nodes=3, via=1, scale=0.001)
+    errors = {result.name: result.error for result in results}
+    assert errors == {name: "" for cases in steps.FAMILIES.values() for name in cases}
+    assert [list(cases) for cases in steps.choose("srem")] == [["sadd", "srem"]]
