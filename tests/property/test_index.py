@@ -1,4 +1,4 @@
-"""An index answers like a scan of its documents, while it grows, changes and shrinks.
+"""An index answers like a scan of its documents, while it grows, changes, shrinks, and is exported and restored.
 
 There are enough documents and values for leaves to split and merge, and for postings to take each of their forms.
 """
@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import math
 import random
+from collections import Counter
 from functools import cache
+from itertools import islice
 from typing import Any
 
 import pytest
 from pyroaring import BitMap
 from Stemmer import Stemmer
 
-from respkv.search.index import Index, scoring
+from respkv.search.index import Index
 from respkv.search.index.postings import no_check
 from respkv.search.query import tree
-from tests.support.indexes import keys_of, new_index, put
+from tests.support.indexes import first_keys, keys_of, new_index, put, scores_of, select
 
 Document = dict[str, Any]
 
@@ -118,12 +120,28 @@ def check_order(index: Index, documents: dict[str, Document], numbers: BitMap, r
         present = [key for key in keys if documents[key].get(name)]
         present.sort(key=lambda key: documents[key][name][0], reverse=descending)
         expected = present + [key for key in keys if not documents[key].get(name)]
-        assert keys_of(index, index.first(numbers, field, count, descending, no_check)) == expected[:count]
+        assert first_keys(index, numbers, field, count, descending) == set(expected[:count])
+
+
+def check_scores(index: Index, documents: dict[str, Document], rng: random.Random) -> None:
+    """Compares with BM25, computed from the documents."""
+    texts = {key: " ".join(document.get("text", ())).split() for key, document in documents.items()}
+    words, expected = {random_word(rng) for _ in range(4)}, Counter()
+    mean_length = sum(map(len, texts.values())) / max(1, len(texts))
+    for word in words:
+        having = [key for key, text in texts.items() if word in text]
+        rarity = math.log(1 + (len(texts) - len(having) + 0.5) / (len(having) + 0.5))
+        for key in having:
+            frequency, length = texts[key].count(word), len(texts[key]) / mean_length
+            expected[key] += rarity * frequency * 2.2 / (frequency + 1.2 * (0.25 + 0.75 * length))
+    selection = select(index, " | ".join(words), scorer="BM25", verbatim=True)
+    assert scores_of(index, selection, len(KEYS)) == pytest.approx(dict(expected))
 
 
 def check(index: Index, documents: dict[str, Document], rng: random.Random) -> None:
     assert sorted(keys_of(index, index.numbers)) == sorted(documents)
     check_order(index, documents, index.numbers, rng)
+    check_scores(index, documents, rng)
     for query in [*WIDE_QUERIES, *(random_query(rng) for _ in range(12))]:
         share = 1 if query in WIDE_QUERIES else rng.choice([1, 1, 0.8, 0.02])
         visible = [key for key in documents if rng.random() < share]
@@ -134,12 +152,19 @@ def check(index: Index, documents: dict[str, Document], rng: random.Random) -> N
         assert sorted(keys_of(index, selection.numbers)) == expected, query
         check_order(index, documents, selection.numbers, rng)
 
-        evidence = {key: selection.evidence(index.number_of(key.encode())) for key in expected}
-        expected.sort(key=lambda key: -scoring.score(evidence[key], selection.statistics))
-        assert keys_of(index, selection.best(10, no_check)) == expected[:10], query
+        scores = scores_of(index, selection, len(KEYS))  # all of them, so the arrays' scores play no part
+        assert list(scores_of(index, selection, 10)) == list(scores)[:10], query
 
         tags = {tag.lower().encode() for key in expected for tag in documents[key].get("tag", ())}
         assert list(index.tag_values(b"tag", selection.numbers, no_check)) == sorted(tags)
+
+
+def restored(parts: list[bytes], written: list[str], documents: dict[str, Document]) -> Index:
+    index = new_index(DECLARATION)
+    index.restore(parts, no_check)
+    for key in written:
+        put(index, key, documents[key]) if key in documents else index.remove(key.encode())
+    return index
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(2, 6))])
@@ -147,11 +172,16 @@ def test_an_index_agrees_with_a_scan(seed: int) -> None:
     rng, index = random.Random(seed), new_index(DECLARATION)
     documents: dict[str, Document] = {}
     for changes, put_share in ((100, 0.9), (3500, 1), (2000, 0.7), (3500, 0.05), (1500, 0.8), (3500, 0)):
-        for key in rng.sample(KEYS, changes):
+        keys, export = rng.sample(KEYS, changes), index.export(no_check)
+        parts = list(islice(export, 1))
+        for key in keys:
             if rng.random() < put_share:
                 documents[key] = documents.get(key, {}) | random_document(rng)
                 put(index, key, documents[key])
             else:
                 assert (index.remove(key.encode()) is None) == (documents.pop(key, None) is None)
+        if rng.random() < 0.5:
+            before, index = index, restored([*parts, *export], keys, documents)
+            assert index.counts().records == before.counts().records
         check(index, documents, rng)
     assert (index.memory_bytes, index.counts()) == (0, new_index(DECLARATION).counts())

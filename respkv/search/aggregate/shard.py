@@ -100,9 +100,9 @@ class _Aggregation:
         result = ShardResult(total, list(map(self._whole_row, first.items, first.ranks)))
         if self._request.scorer is not None:
             result.statistics = self._selection.statistics
-            for number in first.items:
-                result.evidence.append(self._selection.evidence(number))
-                self._budget.hold(len(msgspec.msgpack.encode(result.evidence[-1])))
+            result.evidence = self._selection.evidence(first.items, self._view.check)
+            for evidence in result.evidence:
+                self._budget.hold(len(msgspec.msgpack.encode(evidence)))
                 self._view.check()
         return result
 

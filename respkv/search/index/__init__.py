@@ -2,12 +2,14 @@
 
 - A *value* is what a field is searched by: a tag, a number or a term. A *term* is a word of a TEXT field in lower case.
 - A *posting* is the set of the documents that have one value in one field. An *index record* is one of them.
-- A *field column* holds what each document has in one field, by document number. It lets an index remove a document
-  whose content is gone, and serves sorting, phrases and scores.
+- A *code* is the number of a term in the dictionary of its field.
+- A *field column* is an array with what each document has in one field, by document number. It lets an index remove a
+  document whose content is gone, and serves ranges, sorting, grouping, phrases and scores.
 - An *index entry* is a document's content, analyzed and ready to be added.
 - A *selection* is the result of a query on one index.
 
-`Index` (`core`) has one field index per field (`fields`, `text`, `vectors`), and `evaluation` runs queries on these.
+`Index` (`core`) has one field index per field (`fields`, `numeric`, `text`, `vectors`). `evaluation` finds the
+documents of a query as bitmaps, and `selection` and `ordering` score and order them as arrays.
 """
 
 from __future__ import annotations

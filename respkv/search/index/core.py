@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from msgspec.structs import replace
 from pyroaring import BitMap
@@ -12,21 +13,22 @@ from pyroaring import BitMap
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import Check
 from respkv.printable import printable
-from respkv.search.index import scoring
+from respkv.search.arrays import Array, np, to_array
+from respkv.search.index import exporting, ordering, scoring
+from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.evaluation import QueryEvaluation, find_field
 from respkv.search.index.extraction import NotIndexable, check_count
-from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex, NumericIndex, TagIndex, VectorIndex
-from respkv.search.index.keys import Keys
+from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex, TagIndex, VectorIndex
 from respkv.search.index.language import Language
-from respkv.search.index.selection import Selection
+from respkv.search.index.numeric import NumericIndex
+from respkv.search.index.ordering import Order
+from respkv.search.index.selection import QueryTerms, Selection
 from respkv.search.index.text import TextIndex
 from respkv.search.query.tree import Query
-from respkv.search.schema import AnyField, Definition, NumericField, TagField, TextField
+from respkv.search.schema import AnyField, Definition, NumericField, TagField, TextField, VectorField
 
 Entry = list[Analyzed | None]
 """One element for each field of the definition; None if the document lacks the field."""
-
-_SORTED_DIRECTLY_MAX: Final = 2000
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,7 @@ class Counts:
 
 
 class Index:
-    """An index. It must not change while a method that takes a check is suspended, except for `analyze`.
+    """An index. It must not change while a method that takes a check is suspended, but for `analyze` and `export`.
 
     Attributes:
         numbers: the numbers of all documents. Do not modify it.
@@ -49,11 +51,12 @@ class Index:
     def __init__(self, definition: Definition) -> None:
         self.definition = definition
         self._language = Language(definition)
-        self._keys = Keys()
+        self._keys = Dictionary(summarized=True)
         self.numbers = self._keys.numbers
         self._fields = {field.name: self._open(field) for field in definition.fields}
         self._texts = [index for index in self._fields.values() if isinstance(index, TextIndex)]
         self._vectors = [index.vectors for index in self._fields.values() if isinstance(index, VectorIndex)]
+        self._column_bytes = sum(each.items.itemsize for index in self._fields.values() for each in index.columns)
         self._paths = [compile_path(field.identifier) if definition.on_json else None for field in definition.fields]
 
     def _open(self, field: AnyField) -> FieldIndex:
@@ -68,15 +71,14 @@ class Index:
 
     @property
     def memory_bytes(self) -> int:
-        return self._keys.memory_bytes + sum(index.memory_bytes for index in self._fields.values())
+        own_bytes = self._keys.memory_bytes + len(self) * self._column_bytes
+        return own_bytes + sum(index.memory_bytes for index in self._fields.values())
 
     def counts(self) -> Counts:
         indexes = self._fields.values()
         return Counts(
-            terms=sum(index.postings.values for index in self._texts),
-            records=sum(
-                each.postings.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)
-            ),
+            terms=sum(index.terms for index in self._texts),
+            records=sum(each.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)),
             key_bytes=self._keys.memory_bytes,
             vector_bytes=sum(vectors.memory_bytes for vectors in self._vectors),
         )
@@ -85,7 +87,7 @@ class Index:
         return self._keys.number_of(key)
 
     def key_of(self, number: int) -> bytes:
-        return self._keys.by_number[number]
+        return self._keys.string_of(number)
 
     # --- changes
 
@@ -101,7 +103,7 @@ class Index:
                     found = [] if (value := content.get(index.field.identifier)) is None else [value]
                 analyzed = index.analyze(found, check) if found else None
                 if analyzed is not None:
-                    values += len(analyzed[1])
+                    values += index.count_values(analyzed)
                     check_count(values)
             except NotIndexable as error:
                 raise NotIndexable(f"{error} (field `{printable(index.field.name)}`)") from None
@@ -147,6 +149,17 @@ class Index:
             yield from index.release()
         yield from self._keys.release()
 
+    # --- saving
+
+    def export(self, check: Check) -> Iterator[bytes]:
+        """Yields the index in parts. It may change meanwhile; a restored index is then wrong only for the keys that
+        were put or removed."""
+        return exporting.export(self._keys, list(self._fields.values()), check)
+
+    def restore(self, parts: Iterable[bytes], check: Check) -> None:
+        """Fills an empty index from an export, with the same document numbers. Raises ValueError if it is invalid."""
+        exporting.restore(parts, self._keys, list(self._fields.values()), self.remove, check)
+
     # --- queries
 
     def select(
@@ -168,42 +181,52 @@ class Index:
         rules = self._language if language is None else Language(replace(self.definition, language=language))
         evaluation = QueryEvaluation(self._fields, self._keys, rules, check, verbatim=verbatim, is_scored=is_scored)
         numbers = BitMap(evaluation.matches(query, among) or (), optimize=False)
+        terms = QueryTerms(evaluation.names, self._texts, self._keys.end, check)
         statistics = scoring.Statistics(
             self.definition.score,
             bool(evaluation.clauses),
             len(self),
             tuple((index.field.weight, index.length) for index in self._texts),
-            evaluation.frequencies,
+            terms.frequencies(check),
         )
-        return Selection(numbers, evaluation.distances, statistics, self._keys, self._texts, evaluation.clauses)
+        return Selection(numbers, evaluation.distances, statistics, terms, evaluation.clauses)
+
+    def column(self, field: AnyField) -> Array | None:
+        """By document number, the first value in a NUMERIC, TAG or SORTABLE TEXT field, or else NaN or None.
+
+        Returns None for any other field. Do not modify the array.
+        """
+        if isinstance(field, VectorField) or (isinstance(field, TextField) and not field.sortable):
+            return None
+        return self._fields[field.name].sort_values.items
 
     def sort_value(self, field: AnyField, number: int) -> float | bytes | None:
-        """A document's first value in a NUMERIC, TAG or SORTABLE TEXT field, or None if it has none."""
-        return self._fields[field.name].sort_value(number)
+        """A document's item in the `column` of a field, or None if it has no value."""
+        value: float | bytes | None = self._fields[field.name].sort_values.items.item(number)
+        return None if isinstance(value, float) and math.isnan(value) else value
 
-    def first(self, numbers: BitMap, field: AnyField, count: int, descending: bool, check: Check) -> list[int]:
-        """The first `count` of `numbers` by `sort_value`, ties by key. Documents without a value come last."""
+    def order_by(self, field: AnyField, descending: bool) -> Order:
+        """The order of a field's `column`, or for another TEXT field that of its heads."""
+        return Order(self._fields[field.name].sort_values.items.take, descending)
+
+    def orders_by_text(self, field: TextField, descending: bool, load: Callable[[int], Any]) -> list[Order]:
+        """The order of a field that is not SORTABLE. `load` returns the text of a document whose head is tied."""
+        index = find_field(self._fields, field.name, TextIndex)
+
+        def texts_of(tied: Array) -> Array:
+            return np.zeros(len(tied)) if index.is_short(tied[0]) else np.fromiter(map(load, tied.tolist()), object)
+
+        return [self.order_by(field, descending), Order(texts_of, descending)]
+
+    def first(self, numbers: BitMap, orders: Sequence[Order], count: int, check: Check) -> list[int]:
+        """The first `count` of `numbers` by `orders` and then by key. The list is in no particular order."""
         if count <= 0:
             return []
-        index = self._fields[field.name]
-        if isinstance(index, NumericIndex) and len(numbers) > max(_SORTED_DIRECTLY_MAX, 2 * count):
-            numbers = self._candidates(numbers, index, count, descending, check)
-        return self._keys.first_by(numbers, index.sort_value, count, check, descending=descending)
-
-    def _candidates(self, numbers: BitMap, index: NumericIndex, count: int, descending: bool, check: Check) -> BitMap:
-        """A small subset of `numbers` that includes the first `count`, found by reading the postings in order."""
-        # A document with several numbers is in several postings, but sorts by only one of them.
-        rest = numbers - index.multivalued
-        found = BitMap()
-        for _, tied in index.postings.in_order(rest, check, descending=descending):
-            wanted = count - len(found)
-            found.update(tied if len(tied) <= wanted else self._keys.first(tied, wanted, check))
-            if len(found) == count:
-                break
-        else:
-            found.update(self._keys.first(rest - found, count - len(found), check))
-        return found | (numbers & index.multivalued)
+        if not orders:
+            return self._keys.first(numbers, count, check)
+        found: list[int] = ordering.first(to_array(numbers), orders, count, self._keys, check).tolist()
+        return found
 
     def tag_values(self, name: bytes, among: BitMap, check: Check) -> Iterator[bytes]:
         """The distinct tags of the documents of `among`, in order. Raises RespError unless `name` is a TAG field."""
-        return (tag for tag, _ in find_field(self._fields, name, TagIndex).postings.in_order(among, check))
+        return find_field(self._fields, name, TagIndex).postings.values_of(among, check)

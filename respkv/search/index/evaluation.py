@@ -16,11 +16,12 @@ from respkv import errors
 from respkv.keyspace.suspension import Check
 from respkv.printable import printable
 from respkv.reply import RespError
+from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.extraction import encode, fold
-from respkv.search.index.fields import FieldIndex, NumericIndex, TagIndex, VectorIndex, expand
-from respkv.search.index.keys import Keys
+from respkv.search.index.fields import FieldIndex, TagIndex, VectorIndex
 from respkv.search.index.language import Language
-from respkv.search.index.selection import Clause
+from respkv.search.index.numeric import NumericIndex
+from respkv.search.index.selection import Clause, Names
 from respkv.search.index.text import EMPTY, TextIndex
 from respkv.search.query import tree
 
@@ -64,12 +65,12 @@ def _empty_not_indexed() -> RespError:
 
 
 class QueryEvaluation:
-    """The evaluation of one query. It collects `distances`, and if `is_scored`, `clauses` and `frequencies`."""
+    """The evaluation of one query. It collects `distances`, and if `is_scored`, `clauses` and `names`."""
 
     def __init__(
         self,
         fields: dict[bytes, FieldIndex],
-        keys: Keys,
+        keys: Dictionary,
         language: Language,
         check: Check,
         *,
@@ -78,9 +79,9 @@ class QueryEvaluation:
     ) -> None:
         self.distances: dict[bytes, dict[int, float]] = {}
         self.clauses: list[Clause] = []
-        self.frequencies: dict[bytes, int] = {}
+        self.names: Names = {}
         self._fields = fields
-        self._key_of = keys.by_number.__getitem__
+        self._key_of = keys.string_of
         self._language = language
         self._check = check
         self._verbatim = verbatim
@@ -197,7 +198,7 @@ class QueryEvaluation:
     def _affix(self, fields: list[TextIndex], text: bytes, kind: str, among: BitMap) -> BitMap:
         names: dict[bytes, bytes] = {}
         for index in fields:
-            for term, _ in islice(expand(index.postings, text, kind, self._check), EXPANSIONS_MAX + 1):
+            for term in islice(index.expand(text, kind, self._check), EXPANSIONS_MAX + 1):
                 names[term] = b"=" + term
             if self._expansions + len(names) > EXPANSIONS_MAX:
                 raise errors.generic(
@@ -207,7 +208,7 @@ class QueryEvaluation:
         return self._any(fields, names, among)
 
     def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> BitMap:
-        found = self._with_any(fields, list(names)) & among
+        found = _union(index.with_any(names, among, self._check) for index in fields) or BitMap()
         self._add_clause(fields, names, found)
         return found
 
@@ -216,21 +217,16 @@ class QueryEvaluation:
         self._add_clause(fields, {term: b"=" + term for term in terms}, found)
         return found
 
-    def _with_any(self, fields: list[TextIndex], terms: list[bytes]) -> BitMap:
-        return _union(index.with_any(terms, self._check) for index in fields) or BitMap()
-
     def _add_clause(self, fields: list[TextIndex], names: dict[bytes, bytes], numbers: BitMap) -> None:
         if not self._is_scored:
             return
         # A term is counted in the searched fields only, so its name includes them.
         scope = b"%x" % sum(1 << at for at, index in enumerate(self._fields.values()) if index in fields)
-        names = {term: scope + name for term, name in names.items()}
-        terms_by_name: dict[bytes, list[bytes]] = {}
+        own: Names = {}
         for term, name in names.items():
-            terms_by_name.setdefault(name, []).append(term)
-        for name, terms in terms_by_name.items():
-            self.frequencies[name] = len(self._with_any(fields, terms))
-        self.clauses.append(Clause(fields, names, 1.0, numbers))
+            own.setdefault(scope + name, (fields, []))[1].append(term)
+        self.names.update(own)
+        self.clauses.append(Clause(list(own), 1.0, numbers))
 
 
 def _union(parts: Iterable[BitMap | None]) -> BitMap | None:

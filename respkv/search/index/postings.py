@@ -1,26 +1,22 @@
-"""The two containers of an index: an ordered map from values to postings, and a column.
+"""An ordered map from strings to sets of numbers, for tags and for dictionaries.
 
-Both change in small steps and create no object per document that the garbage collector tracks for long. Their
-`memory_bytes` are estimates for 64-bit CPython. They leave out free space that new documents fill first, so that
+It changes in small steps and creates no object per document that the garbage collector tracks for long. Its
+`memory_bytes` is an estimate for 64-bit CPython. It leaves out free space that new documents fill first, so that
 eviction sees its effect.
 """
 
 from __future__ import annotations
 
-import ctypes
 from array import array
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
-from itertools import islice
+from itertools import compress, islice, repeat
 from struct import Struct
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-
-V = TypeVar("V", bytes, float)
-T = TypeVar("T")
 
 Posting = int | bytes | BitMap
 """One document number, a few packed ones, or many. A sparse bitmap would take up to 80 bytes for each number."""
@@ -29,24 +25,22 @@ _LEAF_VALUES_MAX: Final = 680  # CPython doubles a dict's table at 683 entries
 _LEAF_VALUES_MIN: Final = 100
 _PACKED_BYTES_MAX: Final = 4 * 128
 _UNITED_TOGETHER: Final = 128
-_RELEASED_TOGETHER: Final = 20_000
+_MATCHES: Final[dict[str, Any]] = {"prefix": bytes.startswith, "suffix": bytes.endswith, "infix": bytes.__contains__}
 _pack: Final = Struct("I").pack
-_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
 
 _DICT_ENTRY_BYTES: Final = 38
-_SLOT_BYTES: Final = 9
 _RECORD_BYTES: Final = 3
 _SUMMARY_RECORD_BYTES: Final = 4
 _OVERHEAD_BYTES: Final[dict[type, int]] = {int: 0, bytes: 48, BitMap: 900}
 
 
 def size_of(item: object) -> int:
-    """The memory of a value or a tuple of values, with the allocator's average padding."""
+    """The memory of a string or a tuple of strings, with the allocator's average padding."""
     if type(item) is bytes:
         return 41 + len(item)
     if type(item) is tuple:
         return 48 + 8 * len(item) + sum(map(size_of, item))
-    return 0 if item is None else 32
+    return 0
 
 
 def as_bitmap(posting: Posting) -> BitMap:
@@ -71,7 +65,7 @@ def no_check() -> None:
     """The check for work that must not be suspended."""
 
 
-class Postings(Generic[V]):
+class Postings:
     """The postings of one field, ordered by value.
 
     The values are divided into ranges, each in a small dict called a *leaf*. A look-up is a bisection and a hash probe,
@@ -83,8 +77,8 @@ class Postings(Generic[V]):
     def __init__(self, *, summarized: bool) -> None:
         self.values = 0
         self.records = 0
-        self._bounds: list[V] = []  # the lowest value that each leaf but the first may hold
-        self._leaves: list[dict[V, Posting]] = [{}]
+        self._bounds: list[bytes] = []  # the lowest value that each leaf but the first may hold
+        self._leaves: list[dict[bytes, Posting]] = [{}]
         self._summaries: list[BitMap] = [BitMap()] if summarized else []
         self._object_bytes = 0
 
@@ -93,20 +87,23 @@ class Postings(Generic[V]):
         record_bytes = _RECORD_BYTES + (_SUMMARY_RECORD_BYTES if self._summaries else 0)
         return self._object_bytes + self.values * _DICT_ENTRY_BYTES + self.records * record_bytes
 
-    def get(self, value: V) -> Posting | None:
+    def get(self, value: bytes) -> Posting | None:
         return self._leaves[bisect_right(self._bounds, value)].get(value)
 
-    def any_with(self, value: V) -> int | None:
+    def get_each(self, values: Iterable[bytes]) -> list[Any]:
+        bounds, leaves = self._bounds, self._leaves
+        return [leaves[bisect_right(bounds, value)].get(value) for value in values]
+
+    def any_with(self, value: bytes) -> int | None:
         """One of the documents that have `value`."""
         posting = self.get(value)
         if posting is None or isinstance(posting, int):
             return posting
         return posting.min() if isinstance(posting, BitMap) else array("I", posting[:4])[0]
 
-    def add(self, values: Collection[V], number: int) -> list[V]:
-        """Adds a document to the postings of distinct `values`. Returns the values that had no posting."""
+    def add(self, values: Collection[bytes], number: int) -> None:
+        """Adds a document to the postings of distinct `values`."""
         bounds, leaves, summaries = self._bounds, self._leaves, self._summaries
-        created = []
         for value in values:
             at = bisect_right(bounds, value)
             leaf = leaves[at]
@@ -125,16 +122,14 @@ class Postings(Generic[V]):
                 self._object_bytes += _OVERHEAD_BYTES[bytes]
             else:
                 leaf[value] = number
-                created.append(value)
+                self.values += 1
                 self._object_bytes += size_of(value)
                 if len(leaf) > _LEAF_VALUES_MAX:
                     self._redistribute(at, at + 1)
-        self.values += len(created)
         self.records += len(values)
-        return created
 
-    def remove(self, values: Collection[V], number: int) -> list[V]:
-        """Reverses `add`. Returns the values that have no posting any more."""
+    def remove(self, values: Collection[bytes], number: int) -> None:
+        """Reverses `add`."""
         deleted = []
         for value in values:
             leaf = self._leaves[bisect_right(self._bounds, value)]
@@ -158,7 +153,6 @@ class Postings(Generic[V]):
                 self._redistribute(start, start + 2)
         self.values -= len(deleted)
         self.records -= len(values)
-        return deleted
 
     def _redistribute(self, start: int, stop: int) -> None:
         """Replaces adjacent leaves with one leaf, or with two equal ones if one would be too full."""
@@ -172,78 +166,42 @@ class Postings(Generic[V]):
         if self._summaries:
             self._summaries[start:stop] = [unite(leaf.values(), no_check) for leaf in leaves]
 
-    def leaves_between(self, low: V, high: V | None) -> range:
-        """The positions of the leaves that may hold values from `low` to `high`. None means no upper bound."""
-        last = len(self._bounds) if high is None else bisect_right(self._bounds, high)
-        return range(bisect_right(self._bounds, low), last + 1)
-
-    def items_between(self, low: V, high: V | None, check: Check) -> Iterator[tuple[V, Posting]]:
-        """The values from `low` up to but excluding `high`, with their postings, in no particular order."""
-        for at in self.leaves_between(low, high):
-            yield from self._items_of(at, low, high)
+    def expand(self, text: bytes, kind: str, check: Check) -> Iterator[tuple[bytes, Posting]]:
+        """The values that have `text` as their prefix, suffix or infix, with their postings, in no particular order."""
+        for at in self._leaves_with_prefix(text if kind == "prefix" else b""):
+            yield from self._matches_in(at, text, kind)
             check()
 
-    def _items_of(self, at: int, low: V, high: V | None) -> list[tuple[V, Posting]]:
-        leaf = self._leaves[at]
-        return [(value, leaf[value]) for value in leaf if low <= value and (high is None or value < high)]
-
-    def between(self, low: V, high: V | None, check: Check) -> BitMap:
-        """The documents with a value from `low` up to but excluding `high`. Requires summaries."""
-        leaves: range = self.leaves_between(low, high)
-        ends = {*leaves[:1], *leaves[-1:]}
-        edges: list[Posting] = [posting for at in ends for _, posting in self._items_of(at, low, high)]
+    def with_prefix(self, prefix: bytes, check: Check) -> BitMap:
+        """The documents with a value that starts with `prefix`. Requires summaries."""
+        leaves = self._leaves_with_prefix(prefix)
+        edges = [posting for at in {leaves[0], leaves[-1]} for _, posting in self._matches_in(at, prefix, "prefix")]
         return unite([*edges, *self._summaries[leaves.start + 1 : leaves.stop - 1]], check)
 
-    def in_order(self, among: BitMap, check: Check, *, descending: bool = False) -> Iterator[tuple[V, BitMap]]:
-        """Each value that a document of `among` has, in order, with those documents. Requires summaries."""
-        for leaf, present in self.leaves_with(among, check, descending=descending):
-            for value in sorted(leaf, reverse=descending):
-                posting = leaf[value]
-                if isinstance(posting, int) and posting not in present:
-                    continue
-                if numbers := as_bitmap(posting) & present:
-                    yield value, numbers
+    def _leaves_with_prefix(self, prefix: bytes) -> range:
+        last = bisect_right(self._bounds, prefix, key=lambda bound: bound[: len(prefix)])
+        return range(bisect_right(self._bounds, prefix), last + 1)
 
-    def leaves_with(
-        self, among: BitMap, check: Check, *, descending: bool = False
-    ) -> Iterator[tuple[dict[V, Posting], BitMap]]:
+    def _matches_in(self, at: int, text: bytes, kind: str) -> list[tuple[bytes, Posting]]:
+        leaf = self._leaves[at]
+        return [(value, leaf[value]) for value in compress(leaf, map(_MATCHES[kind], leaf, repeat(text)))]
+
+    def values_of(self, among: BitMap, check: Check) -> Iterator[bytes]:
+        """Each value that a document of `among` has, in order. Requires summaries."""
+        for leaf, present in self.leaves_with(among, check):
+            for value in sorted(leaf):
+                posting = leaf[value]
+                if posting in present if isinstance(posting, int) else as_bitmap(posting).intersect(present):
+                    yield value
+
+    def leaves_with(self, among: BitMap, check: Check) -> Iterator[tuple[dict[bytes, Posting], BitMap]]:
         """Each leaf that has documents of `among`, in order, with those documents. Requires summaries."""
-        for at in range(len(self._leaves))[:: -1 if descending else 1]:
-            if present := self._summaries[at] & among:
-                yield self._leaves[at], present
+        for leaf, summary in zip(self._leaves, self._summaries, strict=True):
+            if present := summary & among:
+                yield leaf, present
             check()
 
     def release(self) -> Iterator[None]:
         while self._leaves:
             del self._leaves[-4:], self._summaries[-4:]
-            yield
-
-
-class Column(Generic[T]):
-    """One optional item per document number: a string, a number or a tuple of those. `items` is for reading only."""
-
-    def __init__(self) -> None:
-        self.items: list[Any] = []
-        # A garbage collection would take 15 ms per million items. They cannot be part of a cycle, so it may skip them.
-        _untrack(self.items)
-        self.object_bytes = 0
-        """The memory of the items that the column does not share. Its owner keeps this current."""
-        self._used = 0
-
-    @property
-    def memory_bytes(self) -> int:
-        return self._used * _SLOT_BYTES + self.object_bytes
-
-    def replace(self, number: int, item: T | None) -> T | None:
-        """Sets a document's item and returns the previous one. Numbers must first appear in ascending order."""
-        if number == len(self.items):
-            self.items.append(None)
-        previous: T | None = self.items[number]
-        self.items[number] = item
-        self._used += (item is not None) - (previous is not None)
-        return previous
-
-    def release(self) -> Iterator[None]:
-        while self.items:
-            del self.items[-_RELEASED_TOGETHER:]
             yield

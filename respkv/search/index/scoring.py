@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -84,13 +84,18 @@ def combined(parts: list[Statistics]) -> Statistics:
 def score(evidence: Evidence, statistics: Statistics) -> float:
     if not statistics.has_terms:
         return statistics.document_score
-    total_length = _total_length(statistics)
-    saturation = _K1 * (1 - _B + (_B * evidence.length * statistics.documents / total_length if total_length else 0))
     total = 0.0
     for name, weight, frequency in evidence.hits:
-        total += weight * _rarity(name, statistics) * frequency * (_K1 + 1) / (frequency + saturation)
+        total += share(weight, rarity(name, statistics), frequency, evidence.length, statistics)
     total *= statistics.document_score
     return 0.0 if math.isnan(total) else total  # huge weights can overflow
+
+
+def share(weight: Any, rarity: Any, frequency: Any, length: Any, statistics: Statistics) -> Any:
+    """What one term adds to a score. It takes numbers or arrays."""
+    total_length = _total_length(statistics)
+    saturation = _K1 * (1 - _B + (_B * length * statistics.documents / total_length if total_length else 0))
+    return weight * rarity * frequency * (_K1 + 1) / (frequency + saturation)
 
 
 def growth_max(part: Statistics, whole: Statistics) -> float:
@@ -99,16 +104,16 @@ def growth_max(part: Statistics, whole: Statistics) -> float:
     Each term's share grows at most with the term's rarity, and with the mean length of documents.
     """
     terms = [name for name, having in part.frequencies.items() if having]
-    rarity = max([_rarity(name, whole) / _rarity(name, part) for name in terms], default=1.0)
+    rarer = max([rarity(name, whole) / rarity(name, part) for name in terms], default=1.0)
     own = _total_length(part) * whole.documents
     length = _total_length(whole) * part.documents / own if own else 1.0
-    return rarity * max(length, 1.0) * _ROUNDING
+    return rarer * max(length, 1.0) * _ROUNDING
 
 
 def _total_length(statistics: Statistics) -> float:
     return sum([weight * length for weight, length in statistics.lengths])
 
 
-def _rarity(name: bytes, statistics: Statistics) -> float:
+def rarity(name: bytes, statistics: Statistics) -> float:
     having = statistics.frequencies.get(name, 0)  # a term may be newer than the statistics
     return math.log(1 + (statistics.documents - having + 0.5) / (having + 0.5))

@@ -1,33 +1,107 @@
-"""The documents that a query selects, and their order by score."""
+"""The documents that a query selects, and their scores."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
 
 from pyroaring import BitMap
 
-from respkv.keyspace.suspension import Check
-from respkv.search.index.keys import Keys
-from respkv.search.index.scoring import Evidence, Statistics, score
+from respkv.keyspace.suspension import Check, in_chunks
+from respkv.search.arrays import Array, chunks, np, spans, to_array
+from respkv.search.index import scoring
+from respkv.search.index.layers import Occurrences
+from respkv.search.index.ordering import Order
+from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.index.text import TextIndex
+
+RECORDS_TOGETHER: Final = 200_000
+_NUMBER_BITS: Final = 32
+
+Names = dict[bytes, tuple[list[TextIndex], list[bytes]]]
+"""For each name in the statistics, the fields and the terms that count as that one term."""
 
 
 @dataclass(slots=True)
 class Clause:
-    """A part of a query that adds to the score.
+    """A part of a query that adds to the score: the terms `names` count with `weight` for the documents `numbers`."""
 
-    Attributes:
-        names: the name in the statistics of each term to count. Terms with one name count as one term.
-        numbers: the documents for which the clause counts.
-    """
-
-    fields: list[TextIndex]
-    names: dict[bytes, bytes]
+    names: list[bytes]
     weight: float
     numbers: BitMap
 
 
-@dataclass(slots=True)
+class _Lookup(NamedTuple):
+    """The terms to find in one field, with the position of each one's name."""
+
+    text: TextIndex
+    codes: Array
+    names: Array
+
+
+class QueryTerms:
+    """The terms that a query's scores depend on, in the TEXT fields `texts`. `end` exceeds all document numbers."""
+
+    def __init__(self, names: Names, texts: list[TextIndex], end: int, check: Check) -> None:
+        self.names = sorted(names)
+        self.texts = texts
+        self._end = end
+        found: dict[TextIndex, list[tuple[int, int]]] = {text: [] for text in texts}
+        for at, name in enumerate(self.names):
+            fields, terms = names[name]
+            for text in fields:
+                # In order, so that the sum of floats is the same on every node.
+                found[text] += [(code, at) for code in text.codes_of(sorted(terms))]
+            check()
+        self._lookups = [_Lookup(text, *np.array(pairs).T) for text, pairs in found.items() if pairs]
+
+    def frequencies(self, check: Check) -> dict[bytes, int]:
+        """For each name, the number of documents that have it."""
+        totals, codes = np.zeros((2, len(self.names)), np.intp)
+        for lookup in self._lookups:
+            np.add.at(totals, lookup.names, lookup.text.layers.having.items[lookup.codes])
+            np.add.at(codes, lookup.names, 1)
+        # A document that has several terms of one name counts once.
+        if (is_ambiguous := codes > 1).any():
+            totals[is_ambiguous] = 0
+            lookups = [
+                _Lookup(text, *(each[is_ambiguous[at]] for each in (own, at))) for text, own, at in self._lookups
+            ]
+            for numbers in self._parts(np.arange(self._end), lookups, check):
+                totals += np.bincount(_combined(lookups, numbers, check).terms, minlength=len(totals))
+        return dict(zip(self.names, totals.tolist(), strict=True))
+
+    def occurrences(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences]]:
+        """Yields the ascending `numbers` in parts, each with the records of its range, ordered by name."""
+        for part in self._parts(numbers, self._lookups, check):
+            yield part, _combined(self._lookups, part, check)
+
+    def _parts(self, numbers: Array, lookups: list[_Lookup], check: Check) -> Iterator[Array]:
+        records = sum(int(text.layers.having.items[codes].sum()) for text, codes, _ in lookups)
+        count = records * (numbers[-1] + 1 - numbers[0]) // (self._end * RECORDS_TOGETHER) + 1
+        return chunks(numbers, check, -(-len(numbers) // count))
+
+
+def _combined(lookups: list[_Lookup], numbers: Array, check: Check) -> Occurrences:
+    """One record for each name and document, whose frequency is weighted by field."""
+    keys, weighted = [np.empty(0, np.int64)], [np.empty(0)]
+    for text, codes, names in lookups:
+        for found in text.layers.find(codes, numbers, check):
+            keys.append((names << _NUMBER_BITS)[found.terms] | found.numbers)
+            with np.errstate(all="ignore"):
+                weighted.append(text.field.weight * found.frequencies.astype(np.float64))
+    key = np.concatenate(keys)
+    frequencies: Array = np.concatenate(weighted)
+    if not (key[1:] > key[:-1]).all():
+        order = key.argsort(kind="stable")
+        key, frequencies = key[order], frequencies[order]
+        if not (is_first := np.concatenate([[True], key[1:] > key[:-1]])).all():
+            key, frequencies = key[is_first], np.bincount(is_first.cumsum() - 1, frequencies)
+    return Occurrences(key >> _NUMBER_BITS, key & ((1 << _NUMBER_BITS) - 1), frequencies)
+
+
 class Selection:
     """A selection, which is valid until its index changes.
 
@@ -35,55 +109,86 @@ class Selection:
         distances: by alias, the distances that vector queries yield.
     """
 
-    numbers: BitMap
-    distances: dict[bytes, dict[int, float]]
-    statistics: Statistics
-    _keys: Keys
-    _texts: list[TextIndex]
-    _clauses: list[Clause] = field(default_factory=list)
-    _terms: set[bytes] = field(init=False)
+    def __init__(
+        self,
+        numbers: BitMap,
+        distances: dict[bytes, dict[int, float]],
+        statistics: Statistics,
+        terms: QueryTerms,
+        clauses: list[Clause],
+    ) -> None:
+        self.numbers = numbers
+        self.distances = distances
+        self.statistics = statistics
+        self._terms = terms
+        position = {name: at for at, name in enumerate(terms.names)}
+        self._clauses = [(clause, np.array([position[name] for name in clause.names], np.intp)) for clause in clauses]
 
-    def __post_init__(self) -> None:
-        self._terms = {term for clause in self._clauses for term in clause.names}
-
-    def evidence(self, number: int) -> Evidence:
+    def by_score(self, check: Check, statistics: Statistics | None = None) -> list[Order]:
+        """The order from the highest score down. The default `statistics` are the index's."""
         if not self._clauses:
-            return Evidence()
-        counts = {text: self._counts(text, number) for text in self._texts}
-        hits: dict[bytes, tuple[bytes, float, float]] = {}
-        for clause in self._clauses:
-            if number not in clause.numbers:
-                continue
-            frequencies: dict[bytes, float] = {}
-            for text in clause.fields:
-                # In order, so that the sum of floats is the same on every node.
-                for term in sorted(counts[text].keys() & clause.names.keys()):
-                    name = clause.names[term]
-                    frequencies[name] = frequencies.get(name, 0.0) + text.field.weight * counts[text][term]
-            for name, frequency in frequencies.items():
-                if clause.weight and frequency:
-                    hits[name] = name, clause.weight + (hits[name][1] if name in hits else 0.0), frequency
-        if not hits:
-            return Evidence()
-        length = sum([text.field.weight * text.length_of(number) for text in self._texts], 0.0)
-        return Evidence(length, tuple(sorted(hits.values())))
-
-    def _counts(self, text: TextIndex, number: int) -> dict[bytes, int]:
-        """How often a document has each term of the query in one field."""
-        counts: dict[bytes, int] = {}
-        for term in filter(self._terms.__contains__, text.terms_of(number)):
-            counts[term] = counts.get(term, 0) + 1
-        return counts
-
-    def best(self, count: int, check: Check, statistics: Statistics | None = None) -> list[int]:
-        """The `count` documents with the highest scores, ties by key. The default `statistics` are the index's."""
-        if count <= 0:
             return []
-        if not self._clauses:
-            return self._keys.first(self.numbers, count, check)
+        statistics = statistics or self.statistics
+        rarities = np.array([scoring.rarity(name, statistics) for name in self._terms.names])
+        return [Order(partial(self._scores, rarities, statistics, check), descending=True)]
 
-        def score_of(number: int) -> float:
-            check()  # the cost depends on the length of the document
-            return score(self.evidence(number), statistics or self.statistics)
+    def by_distance(self, alias: bytes, *, descending: bool = False) -> Order:
+        distances = self.distances[alias]
+        return Order(lambda numbers: np.array([distances.get(each, np.nan) for each in numbers.tolist()]), descending)
 
-        return self._keys.first_by(self.numbers, score_of, count, check, descending=True)
+    def evidence(self, numbers: Sequence[int], check: Check) -> list[Evidence]:
+        """The evidence of each of `numbers`, which must be selected."""
+        hits: dict[int, list[tuple[bytes, float, float]]] = {}
+        lengths: dict[int, float] = {}
+        if self._clauses and len(numbers):
+            for part, found, weights in self._hits(to_array(BitMap(numbers)), check):
+                lengths.update(zip(part.tolist(), self._lengths(part).tolist(), strict=True))
+                is_wanted = np.isin(found.numbers, part)
+                rows = zip(*[each[is_wanted].tolist() for each in (*found, weights)], strict=True)
+                for chunk in in_chunks(rows, check):
+                    for name, number, frequency, weight in chunk:
+                        hits.setdefault(number, []).append((self._terms.names[name], weight, frequency))
+        return [
+            Evidence(lengths[number], tuple(hits[number])) if number in hits else Evidence()
+            for chunk in in_chunks(numbers, check)
+            for number in chunk
+        ]
+
+    def _scores(self, rarities: Array, statistics: Statistics, check: Check, numbers: Array) -> Array:
+        """Equals `scoring.score` to the last bit, because it adds the same shares in the same order."""
+        scores = []
+        for part, found, weights in self._hits(numbers, check):
+            with np.errstate(all="ignore"):
+                lengths = self._lengths(found.numbers)
+                shares = scoring.share(weights, rarities[found.terms], found.frequencies, lengths, statistics)
+                totals = np.bincount(found.numbers - part[0], shares, part[-1] + 1 - part[0])[part - part[0]]
+                totals = totals * statistics.document_score
+            totals[np.isnan(totals)] = 0.0
+            scores.append(totals)
+        return np.concatenate(scores)
+
+    def _hits(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences, Array]]:
+        """Yields `numbers` in parts, each with the records of its range that count, and their weights."""
+        for part, found in self._terms.occurrences(numbers, check):
+            low, end = int(part[0]), int(part[-1]) + 1
+            in_range, offsets = BitMap(range(low, end)), found.numbers - low
+            bounds = found.terms.searchsorted(np.arange(len(self._terms.names) + 1))
+            weights = np.zeros(len(offsets))
+            for clause, names in self._clauses:
+                if counted := clause.numbers & in_range:
+                    is_counted = np.zeros(end - low, np.bool_)
+                    is_counted[to_array(counted) - low] = True
+                    at = spans(bounds[names], bounds[names + 1])
+                    with np.errstate(all="ignore"):
+                        weights[at] += np.where(is_counted[offsets[at]], clause.weight, 0.0)
+                check()
+            if not (is_hit := (weights != 0) & (found.frequencies != 0)).all():
+                found, weights = Occurrences(*[each[is_hit] for each in found]), weights[is_hit]
+            yield part, found, weights
+
+    def _lengths(self, numbers: Array) -> Array:
+        total = np.zeros(len(numbers))
+        with np.errstate(all="ignore"):
+            for text in self._terms.texts:
+                total += text.field.weight * text.lengths.items[numbers].astype(np.float64)
+        return total

@@ -1,147 +1,218 @@
 """The index of a TEXT field.
 
-The column holds each document's terms in order, with a NUL before and after each. Postings therefore need neither
-positions nor frequencies: a phrase is a substring of the column's item, and a frequency is a count in it.
+A field that is not SORTABLE keeps the *head* of each text: its first bytes, and its length if that is all of it.
+Sorting by such a field reads only the documents whose heads are tied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from array import array
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import count
+from typing import Any, Final, NamedTuple
 
+import msgspec
 from pyroaring import BitMap
 
+from respkv.documents.codec import serialize
 from respkv.keyspace.suspension import Check, in_chunks
+from respkv.search.arrays import Array, np
 from respkv.search.index import extraction
-from respkv.search.index.extraction import fold
-from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex, expand
+from respkv.search.index.column import Column
+from respkv.search.index.dictionary import Dictionary
+from respkv.search.index.extraction import encode, fold
+from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex
 from respkv.search.index.language import Language
-from respkv.search.index.postings import Column, Postings, as_bitmap, size_of, unite
+from respkv.search.index.layers import CODE, Layers
+from respkv.search.index.postings import Postings, size_of
 from respkv.search.schema import TextField
 
-# Terms contain no control characters, so these cannot be confused with one.
-_BETWEEN_TERMS: Final = b"\0"
-_BETWEEN_STRINGS: Final = b"\1"
+# Terms are in lower case and have no control characters, so these cannot be confused with one.
+_BETWEEN_STRINGS: Final = b"X"
+_AFTER_STEM: Final = b"\0"
 EMPTY: Final = b"\2"
 """The term of an empty string in a field with INDEXEMPTY."""
 
 _STEMMED_BYTES_MIN: Final = 4  # Redis's default for MINSTEMLEN
-_SCANNED_BYTES_PER_CHECK: Final = 100_000
+_HEAD_TEXT_BYTES: Final = 15
+_HEAD: Final = np.dtype(f"S{_HEAD_TEXT_BYTES + 1}")
+
+
+class _Text(NamedTuple):
+    """An analyzed text. `positions` has an index into its distinct terms for each term. `sort_value` may be a head."""
+
+    positions: array[int]
+    length: int
+    sort_value: bytes | None
+
+
+class _Exported(msgspec.Struct, array_like=True):
+    """The texts of several documents. `positions`, `sizes` and `lengths` are arrays of the type `CODE`."""
+
+    terms: list[bytes]
+    positions: bytes
+    sizes: bytes
+    lengths: bytes
+    sort_values: list[bytes | None]
 
 
 class TextIndex(FieldIndex):
-    """`length` is the number of terms in all documents, counting repetitions."""
+    """`lengths` has each document's number of terms, counting repetitions, and `length` is their sum."""
 
     field: TextField
 
     def __init__(self, field: TextField, language: Language) -> None:
         super().__init__(field)
-        self.postings: Postings[bytes] = Postings(summarized=False)
+        self.layers = Layers()
+        self.lengths = Column(CODE, 0)
         self.length = 0
+        self.sort_values = Column() if field.sortable else Column(_HEAD, b"")
+        self.columns = [self.lengths, self.sort_values, *self.layers.columns]
+        self._no_text = _Text(array("I"), 0, None if field.sortable else b"")
         self._language = language
-        self._column: Column[bytes] = Column()
-        self._sort_column: Column[bytes] = Column()
+        self._terms = Dictionary(summarized=False)
         # An ordered set of "stem NUL term", for each term that differs from its stem.
-        self._inflections: Postings[bytes] = Postings(summarized=False)
+        self._inflections = Postings(summarized=False)
 
     @property
     def memory_bytes(self) -> int:
-        return sum(part.memory_bytes for part in self._parts())
+        parts = self.layers, self._terms, self._inflections
+        return self._object_bytes + sum(part.memory_bytes for part in parts)
 
-    def _parts(self) -> tuple[Column[bytes] | Postings[bytes], ...]:
-        return self._column, self._sort_column, self.postings, self._inflections
+    @property
+    def terms(self) -> int:
+        return len(self._terms.numbers) - len(self.codes_of([_BETWEEN_STRINGS]))
+
+    @property
+    def records(self) -> int:
+        return self.layers.records - int(self.layers.having.items[self.codes_of([_BETWEEN_STRINGS])].sum())
+
+    # --- changes
 
     def analyze(self, found: list[Any], check: Check) -> Analyzed:
         field = self.field
         texts = extraction.strings(found, accepts_booleans=False)
-        if not texts:
-            return NOTHING
-        sort_value = (texts[0] if field.unnormalized else fold(texts[0])) if field.sortable else None
+        if not field.sortable:
+            sort_value: bytes | None = _head(found[0])
+        else:
+            sort_value = (texts[0] if field.unnormalized else fold(texts[0])) if texts else None
         terms: list[bytes] = []
+        length = 0
         for text in () if field.no_index else texts:
             if terms:
                 terms.append(_BETWEEN_STRINGS)
                 check()
-            terms += [EMPTY] if field.index_empty and not text else self._language.terms(text, check)
-        distinct: set[bytes] = set()
-        pieces = [b""]
+            own = [EMPTY] if field.index_empty and not text else self._language.terms(text, check)
+            terms += own
+            length += len(own)
+        distinct: defaultdict[bytes, int] = defaultdict(count().__next__)
+        positions = array("I")
         for chunk in in_chunks(terms, check):
-            distinct.update(chunk)
+            positions.extend(map(distinct.__getitem__, chunk))
             extraction.check_count(len(distinct) - 1)
-            pieces.append(_BETWEEN_TERMS.join(chunk))
-        distinct.discard(_BETWEEN_STRINGS)
-        return (_BETWEEN_TERMS.join([*pieces, b""]) if distinct else None, sort_value), distinct
+        return _Text(positions, length, sort_value), distinct
+
+    def count_values(self, analyzed: Analyzed) -> int:
+        return len(analyzed[1]) - (_BETWEEN_STRINGS in analyzed[1])
 
     def put(self, number: int, analyzed: Analyzed) -> None:
-        item, sort_value = analyzed[0] or (None, None)
+        positions, length, sort_value = self._no_text if analyzed is NOTHING else analyzed[0]
+        previous = self.sort_values.replace(number, sort_value)
         if self.field.sortable:
-            previous_sort_value = self._sort_column.replace(number, sort_value)
-            self._sort_column.object_bytes += size_of(sort_value) - size_of(previous_sort_value)
-        previous = self._column.replace(number, item)
-        if previous == item:
-            return
-        self._column.object_bytes += size_of(item) - size_of(previous)
-        self.length += _length(item) - _length(previous)
-        added = analyzed[1]
-        if previous is not None:
-            previous_terms = set(previous.split(_BETWEEN_TERMS)) - {b"", _BETWEEN_STRINGS}
-            deleted = self.postings.remove(previous_terms.difference(added), number)
-            self._inflections.remove(self._with_stems(deleted), 0)
-            added = set(added) - previous_terms
-        if created := self.postings.add(added, number):
-            self._inflections.add(self._with_stems(created), 0)
+            self._object_bytes += size_of(sort_value) - size_of(previous)
+        self.length += length - self.lengths.replace(number, length)
+        codes = self._assign_codes(analyzed[1])
+        sequence = codes.take(np.frombuffer(positions, np.uint32)).tobytes()
+        if unused := self.layers.replace(number, sequence, codes):
+            self._inflections.remove(self._with_stems([self._terms.remove(code) for code in unused]), 0)
 
-    def _with_stems(self, terms: list[bytes]) -> list[bytes]:
+    def _assign_codes(self, terms: Iterable[bytes]) -> Array:
+        """The codes of distinct terms. New ones are added to the dictionary."""
+        codes = self._terms.postings.get_each(terms)
+        if None in codes:
+            created = {at: term for at, term in enumerate(terms) if codes[at] is None}
+            for at, term in created.items():
+                codes[at] = self._terms.add(term)
+            self._inflections.add(self._with_stems(created.values()), 0)
+            self.layers.having.reserve(self._terms.end)
+        return np.array(codes, CODE)
+
+    def _with_stems(self, terms: Iterable[bytes]) -> list[bytes]:
         if self.field.no_stem:
             return []
         stems = [(self._language.stem(term), term) for term in terms if len(term) >= _STEMMED_BYTES_MIN]
-        return [stem + _BETWEEN_TERMS + term for stem, term in stems if stem != term]
+        return [stem + _AFTER_STEM + term for stem, term in stems if stem != term]
 
-    def sort_value(self, number: int) -> bytes | None:
-        return self._sort_column.items[number] if self.field.sortable else None
+    def release(self) -> Iterator[None]:
+        yield from super().release()
+        for part in (self.layers, self._terms, self._inflections):
+            yield from part.release()
 
-    def terms_of(self, number: int) -> list[bytes]:
-        """A document's terms, among which are markers that equal no term."""
-        item: bytes | None = self._column.items[number]
-        return item.split(_BETWEEN_TERMS) if item else []
+    # --- saving
 
-    def length_of(self, number: int) -> int:
-        return _length(self._column.items[number])
+    def export_bytes(self, numbers: Array) -> Array:
+        sizes: Array = self.layers.sizes(numbers) * CODE.itemsize
+        sizes += [size_of(value) for value in self.sort_values.items[numbers].tolist()]
+        return sizes
+
+    def export(self, numbers: Array) -> _Exported:
+        """Terms are exported by name, because a code may be given to another term before the export ends."""
+        text, sizes = self.layers.concatenated(numbers)
+        codes, positions = np.unique(text, return_inverse=True)
+        return _Exported(
+            self._terms.strings.items[codes].tolist(),
+            positions.astype(CODE).tobytes(),
+            sizes.astype(CODE).tobytes(),
+            self.lengths.items[numbers].tobytes(),
+            self.sort_values.items[numbers].tolist(),
+        )
+
+    def restore(self, numbers: Array, data: msgspec.Raw, check: Check) -> None:
+        exported = msgspec.msgpack.decode(data, type=_Exported)
+        codes = np.concatenate([np.empty(0, CODE), *map(self._assign_codes, in_chunks(exported.terms, check))])
+        sizes, lengths = np.frombuffer(exported.sizes, CODE).astype(np.intp), np.frombuffer(exported.lengths, CODE)
+        self.layers.add_new(numbers, codes[np.frombuffer(exported.positions, CODE)], sizes)
+        self.lengths.set_each(numbers, lengths)
+        self.length += int(lengths.sum())
+        self.sort_values.set_each(numbers, exported.sort_values)
+        if self.field.sortable:
+            self._object_bytes += sum(map(size_of, exported.sort_values))
+
+    # --- queries
+
+    def codes_of(self, terms: Iterable[bytes]) -> list[int]:
+        """The codes of those of `terms` that a document has."""
+        return [code for code in self._terms.postings.get_each(terms) if code is not None]
+
+    def with_any(self, terms: Iterable[bytes], among: BitMap, check: Check) -> BitMap:
+        codes = self.codes_of(terms)
+        return self.layers.with_any(np.array(codes), among, check) if codes else BitMap()
+
+    def with_phrase(self, terms: list[bytes], among: BitMap, check: Check) -> BitMap:
+        codes = self.codes_of(terms)
+        return self.layers.with_phrase(np.array(codes), among, check) if len(codes) == len(terms) else BitMap()
+
+    def expand(self, text: bytes, kind: str, check: Check) -> Iterator[bytes]:
+        """The terms that have `text` as their prefix, suffix or infix."""
+        return (term for term, _ in self._terms.postings.expand(text, kind, check))
 
     def inflections(self, stem: bytes, check: Check) -> list[bytes]:
         """The terms that have this stem and differ from it."""
-        prefix = stem + _BETWEEN_TERMS
-        return [value[len(prefix) :] for value, _ in expand(self._inflections, prefix, "prefix", check)]
+        prefix = stem + _AFTER_STEM
+        return [value[len(prefix) :] for value, _ in self._inflections.expand(prefix, "prefix", check)]
 
-    def with_any(self, terms: Iterable[bytes], check: Check) -> BitMap:
-        return unite([posting for posting in map(self.postings.get, terms) if posting is not None], check)
-
-    def with_phrase(self, terms: Sequence[bytes], among: BitMap, check: Check) -> BitMap:
-        for term in terms:
-            posting = self.postings.get(term)
-            if posting is None:
-                return BitMap()
-            among = among & as_bitmap(posting)
-            check()
-        if len(terms) == 1:
-            return among
-        phrase = _BETWEEN_TERMS.join([b"", *terms, b""])
-        items = self._column.items
-        found = BitMap()
-        scanned_bytes = 0
-        for number in among:
-            if phrase in items[number]:
-                found.add(number)
-            scanned_bytes += 100 + len(items[number])
-            if scanned_bytes > _SCANNED_BYTES_PER_CHECK:
-                scanned_bytes = 0
-                check()
-        return found
-
-    def release(self) -> Iterator[None]:
-        for part in self._parts():
-            yield from part.release()
+    def is_short(self, number: int) -> bool:
+        """Whether the head of a document is all that it has."""
+        head: bytes = self.sort_values.items.item(number)
+        return not head or head[-1] <= 1 + _HEAD_TEXT_BYTES
 
 
-def _length(item: bytes | None) -> int:
-    return item.count(_BETWEEN_TERMS) - item.count(_BETWEEN_STRINGS) - 1 if item else 0
+def _head(value: Any) -> bytes:
+    """Heads compare like the texts that `respkv.search.loading` gives for the values. That of null is empty."""
+    if value is None:
+        return b""
+    if type(value) is not bytes:
+        value = encode(value[: _HEAD.itemsize]) if type(value) is str else serialize(value)
+    text: bytes = value[: _HEAD.itemsize]
+    return text[:_HEAD_TEXT_BYTES].ljust(_HEAD_TEXT_BYTES, b"\0") + bytes([1 + len(text)])

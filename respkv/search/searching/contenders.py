@@ -4,6 +4,8 @@ A document *dominates* another if it is no longer, and has each of the other's t
 the same weight. It then precedes the other for any statistics, unless their evidence is equal and the keys decide. So a
 document that k others dominate is not among the best k. The rest are the k-skyband (Papadias et al., "Progressive
 Skyline Computation in Database Systems", 2005).
+
+This is slower than a second pass, so only transactions and scripts, which cannot take one, use it.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from itertools import islice
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
+from respkv.search.arrays import chunks, to_array
 from respkv.search.index import Selection
 from respkv.search.index.scoring import Evidence, score
 from respkv.search.view import View
@@ -29,11 +32,13 @@ def contenders(selection: Selection, count: int, numbers_max: int, view: View) -
     """
     equals: defaultdict[Evidence, list[int]] = defaultdict(list)
     scores: dict[Evidence, float] = {}
-    for number in selection.numbers:
-        view.check()
-        equals[evidence := selection.evidence(number)].append(number)
-        if evidence not in scores:
-            scores[evidence] = score(evidence, selection.statistics)
+    for numbers in chunks(to_array(selection.numbers), view.check):
+        listed = numbers.tolist()
+        for number, evidence in zip(listed, selection.evidence(listed, view.check), strict=True):
+            view.check()
+            equals[evidence].append(number)
+            if evidence not in scores:
+                scores[evidence] = score(evidence, selection.statistics)
 
     def first(evidence: Evidence, room: int) -> list[int]:
         numbers = (number for chunk in in_chunks(equals[evidence], view.check) for number in chunk)

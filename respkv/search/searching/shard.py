@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from heapq import nsmallest
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -11,8 +10,8 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import in_chunks
-from respkv.search.aggregate.values import rank_of, to_text
+from respkv.keyspace.suspension import in_chunks, map_in_chunks
+from respkv.search.aggregate.values import to_text
 from respkv.search.index.scoring import Evidence, Statistics, score
 from respkv.search.loading import load, load_all
 from respkv.search.query.tree import Nearest
@@ -46,7 +45,7 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
 class ShardResult(msgspec.Struct, array_like=True):
     """`total` counts the shard's matching documents. `hits` are in no particular order.
 
-    `cutoff` is the best score, by the shard's `statistics`, of the contenders that were left out; None if all fit.
+    `cutoff` is the best score, by the shard's `statistics`, of those left out that could be on the page, if any.
     """
 
     total: int
@@ -116,17 +115,29 @@ class _Search:
         selection = self._selection
         count = min(self._request.end, len(selection.numbers))
         limits.check_position(count, self._tunables)
-        hits_max, cutoff = count + self._tunables.search_surplus_max, None
-        if self._needs_contenders(count):
-            numbers = contenders(selection, count, hits_max, self._view)
-            hits = self._hits(numbers[:hits_max])
-            if len(hits) < len(numbers):
-                cutoff = score(selection.evidence(numbers[len(hits)]), selection.statistics)
+        if self._lacks_statistics(count):
+            return self._provisional_result(count)
+        numbers = self._candidates(count) if count else []
+        hits = self._hits(numbers, selection.evidence(numbers, self._view.check))
+        if len(hits) < len(numbers):
+            raise limits.too_large(self._tunables)
+        return ShardResult(len(selection.numbers), hits, selection.statistics, None)
+
+    def _provisional_result(self, count: int) -> ShardResult:
+        """The best hits by this shard's statistics. A second pass costs less than finding and loading contenders."""
+        selection, view = self._selection, self._view
+        if view.may_repeat:
+            hits_max = count
+            numbers = view.index.first(selection.numbers, selection.by_score(view.check), count + 1, view.check)
         else:
-            numbers = self._candidates(count) if count else []
-            hits = self._hits(numbers)
-            if len(hits) < len(numbers):
-                raise limits.too_large(self._tunables)
+            hits_max = count + self._tunables.search_surplus_max
+            numbers = contenders(selection, count, hits_max, view)
+        evidence = dict(zip(numbers, selection.evidence(numbers, view.check), strict=True))
+        scores = map_in_chunks(lambda each: score(each, selection.statistics), evidence.values(), view.check)
+        ranked = sorted(zip(scores, numbers, strict=True), key=lambda each: (-each[0], view.index.key_of(each[1])))
+        numbers = [number for _, number in ranked[:hits_max]]
+        hits = self._hits(numbers, [evidence[number] for number in numbers])
+        cutoff = ranked[len(hits)][0] if len(hits) < len(ranked) else None
         return ShardResult(len(selection.numbers), hits, selection.statistics, cutoff)
 
     # --- order
@@ -135,7 +146,7 @@ class _Search:
     def _depends_on_terms(self) -> bool:
         return self._selection.statistics.has_terms and self._selection.statistics.document_score > 0
 
-    def _needs_contenders(self, count: int) -> bool:
+    def _lacks_statistics(self, count: int) -> bool:
         """Whether the best `count` documents depend on statistics that this shard does not have."""
         request = self._request
         is_by_score = self._nearest is None and request.sort_by is None and self._depends_on_terms
@@ -145,54 +156,48 @@ class _Search:
     def _candidates(self, count: int) -> list[int]:
         """The documents that may be among the first `count` of all shards."""
         request, selection, view = self._request, self._selection, self._view
-        if self._nearest is not None:
-            assert isinstance(request.query, Nearest)
-            by_distance = request.sort_by == request.query.alias and not request.descending
-            if by_distance or (request.sort_by is None and not self._depends_on_terms):
-                return self._first(self._nearest.get, count, descending=False)
-            # Any of these may be displaced by a nearer document of another shard.
-            return list(selection.numbers)
-        if request.sort_by is None:
-            return selection.best(count, view.check, request.statistics)
-        if self._sort_field is None or _is_loaded_to_sort(self._sort_field):
-            return self._first(self._sort_value, count, descending=request.descending)
-        return view.index.first(selection.numbers, self._sort_field, count, request.descending, view.check)
-
-    def _first(self, value_of: Callable[[int], SortValue], count: int, *, descending: bool) -> list[int]:
-        def ranked() -> Iterator[tuple[bytes, bytes, int]]:
-            for number in self._selection.numbers:
-                self._view.check()
-                yield rank_of(value_of(number), descending=descending), self._view.index.key_of(number), number
-
-        return [number for _, _, number in nsmallest(count, ranked())]
+        field, descending = self._sort_field, request.descending
+        if isinstance(request.query, Nearest):
+            by_distance = request.sort_by == request.query.alias and not descending
+            if not (by_distance or (request.sort_by is None and not self._depends_on_terms)):
+                return list(selection.numbers)  # any of these may be displaced by a nearer document of another shard
+            orders = [selection.by_distance(request.query.alias)]
+        elif request.sort_by is None:
+            orders = selection.by_score(view.check, request.statistics)
+        elif field is None:
+            orders = [selection.by_distance(request.sort_by, descending=descending)]
+        elif isinstance(field, TextField) and not field.sortable:
+            orders = view.index.orders_by_text(field, descending, self._sort_value)
+        else:
+            orders = [view.index.order_by(field, descending)]
+        return view.index.first(selection.numbers, orders, count, view.check)
 
     def _sort_value(self, number: int) -> SortValue:
         field, view = self._sort_field, self._view
         if field is None:
             return None if self._request.sort_by is None else self._distances[self._request.sort_by].get(number)
-        if not _is_loaded_to_sort(field):
+        if view.index.column(field) is not None:
             return view.index.sort_value(field, number)
+        view.check()
         text = load(self._definition, view.content(view.index.key_of(number)), field.name, 2, view.check)
         return text and text[: limits.SORTED_TEXT_BYTES_MAX]
 
     # --- loading
 
-    def _hits(self, numbers: list[int]) -> list[Hit]:
+    def _hits(self, numbers: list[int], evidence: list[Evidence]) -> list[Hit]:
         """Loads as many of `numbers` as fit into the limit on the size of a result."""
         hits: list[Hit] = []
         size_bytes = 0
-        for hit in map(self._hit, numbers):
+        for hit in map(self._hit, numbers, evidence):
             size_bytes += hit.size_bytes
             if size_bytes > self._tunables.search_result_bytes_max:
                 break
             hits.append(hit)
         return hits
 
-    def _hit(self, number: int) -> Hit:
+    def _hit(self, number: int, evidence: Evidence) -> Hit:
         self._view.check()
-        key, sort_value, evidence = self._view.index.key_of(number), self._sort_value(number), Evidence()
-        if self._selection.statistics.has_terms:
-            evidence = self._selection.evidence(number)
+        key, sort_value = self._view.index.key_of(number), self._sort_value(number)
         fields: dict[bytes, bytes] = {}
         size_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
         size_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
@@ -224,7 +229,3 @@ class _Search:
         if not request.returned:
             for chunk in in_chunks(load_all(self._definition, content, request.dialect).items(), view.check):
                 yield from chunk
-
-
-def _is_loaded_to_sort(field: AnyField) -> bool:
-    return isinstance(field, TextField) and not field.sortable

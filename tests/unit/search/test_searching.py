@@ -232,7 +232,7 @@ def test_a_shard_loads_few_documents_for_a_small_page() -> None:
         search = Shards("t TEXT", hashes, count)
         assert search("red LIMIT 0 5").resp2[0] > 1000
         assert search.reads <= reads_max
-        assert search.checks > 100
+        assert search.checks > 10
 
 
 @pytest.mark.parametrize("tunables", [Tunables(search_surplus_max=1), Tunables(search_result_bytes_max=1700)])

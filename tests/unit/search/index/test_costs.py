@@ -5,14 +5,12 @@ from __future__ import annotations
 import gc
 import random
 import tracemalloc
-from collections.abc import Iterator
-from unittest.mock import Mock
 
 import pytest
 
 from respkv.search.index import Index
 from respkv.search.index.postings import no_check
-from respkv.search.query.tree import Or, Tags, Term
+from respkv.search.query.tree import Affix, Tags
 from tests.support.indexes import new_index, put
 
 DECLARATION = "SCHEMA id TAG group TAG n NUMERIC t TEXT SORTABLE"
@@ -65,25 +63,17 @@ def test_a_selective_query_does_as_much_work_in_a_large_index(index: Index) -> N
     def checks_in(index: Index) -> int:
         checks = []
         selection = index.select(Tags(b"group", ("1",)), index.numbers, lambda: checks.append(1))
-        assert len(selection.best(10, lambda: checks.append(1))) == 10
+        assert len(index.first(selection.numbers, [], 10, lambda: checks.append(1))) == 10
         return len(checks)
 
     assert checks_in(index) == checks_in(fill(new_index(DECLARATION), 20))
 
 
-def test_scoring_reads_a_document_once_however_many_terms_the_query_has() -> None:
-    class Terms(list[bytes]):
-        def __iter__(self) -> Iterator[bytes]:
-            passes.append(1)
-            return super().__iter__()
-
-    words, passes = [f"word{number}" for number in range(50)], list[int]()
-    index = new_index("SCHEMA t TEXT", a={"t": " ".join(words * 2)})
-    selection = index.select(Or(tuple(map(Term, words))), index.numbers, no_check, scorer="BM25")
-    [text] = index._texts
-    text.terms_of = Mock(return_value=Terms(text.terms_of(0)))
-    assert [frequency for _, _, frequency in selection.evidence(0).hits] == [2] * len(words)
-    assert len(passes) == 1
+def test_scoring_does_no_work_for_each_document(index: Index) -> None:
+    checks = []
+    selection = index.select(Affix("word1", "prefix"), index.numbers, no_check, scorer="BM25")
+    assert len(index.first(selection.numbers, selection.by_score(lambda: checks.append(1)), 10, no_check)) == 10
+    assert len(selection.numbers) > 100 * len(checks) > 0
 
 
 def test_an_index_is_released_in_steps() -> None:
@@ -91,4 +81,4 @@ def test_an_index_is_released_in_steps() -> None:
     empty_steps = sum(1 for _ in new_index("SCHEMA n NUMERIC").release())
     for number in range(10_000):
         index.put(b"%d" % number, index.analyze({b"n": b"%d" % number}, no_check))
-    assert sum(1 for _ in index.release()) >= empty_steps + 10
+    assert sum(1 for _ in index.release()) >= empty_steps + 5

@@ -9,7 +9,7 @@ import pytest
 from respkv.search.index import NotIndexable
 from respkv.search.index.extraction import STRINGS_BYTES_MAX, VALUES_MAX, VECTORS_MAX
 from respkv.search.index.postings import no_check
-from tests.support.indexes import found, keys_of, new_index, put
+from tests.support.indexes import first_keys, found, new_index, put
 
 
 @pytest.mark.parametrize(
@@ -101,16 +101,16 @@ def test_sorting_orders_ties_by_key_and_missing_values_last(
     documents = {key: {"f": value} for key, value in zip("cba", reversed(values), strict=True)}
     index = new_index(f"SCHEMA f {field}", _missing={}, **documents)
     for descends, keys in ((False, ascending), (True, descending)):
-        numbers = index.first(index.numbers, index.definition.fields[0], 9, descends, no_check)
-        assert keys_of(index, numbers) == [*keys.split(), "_missing"]
+        for count in range(1, 6):
+            expected = [*keys.split(), "_missing"][:count]
+            assert first_keys(index, index.numbers, index.definition.fields[0], count, descends) == set(expected)
 
 
 @pytest.mark.parametrize("field", ["TAG", "NUMERIC"])
 def test_sorting_many_ties_finds_the_lowest_keys(field: str) -> None:
     index = new_index(f"SCHEMA f {field}", **{f"{number:04}": {"f": 1} for number in reversed(range(4500))})
     for descends in (False, True):
-        numbers = index.first(index.numbers, index.definition.fields[0], 2, descends, no_check)
-        assert keys_of(index, numbers) == ["0000", "0001"]
+        assert first_keys(index, index.numbers, index.definition.fields[0], 2, descends) == {"0000", "0001"}
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from respkv.search.index import Index, scoring
 from respkv.search.index.evaluation import EXPANSIONS_MAX
 from respkv.search.index.language import Language
 from respkv.search.index.postings import no_check
-from tests.support.indexes import found, keys_of, new_index, put, select
+from tests.support.indexes import found, new_index, put, scores_of, select
 
 
 @pytest.mark.parametrize(
@@ -117,6 +117,12 @@ def test_a_definition_chooses_its_language_and_stopwords() -> None:
 def test_a_phrase_does_not_span_the_strings_of_an_array() -> None:
     index = new_index("ON JSON SCHEMA $.t AS t TEXT", a={"t": ["red fox", "blue bird"]})
     assert [found(index, query) for query in ('"blue bird"', '"fox blue"', "fox blue")] == ["a", "", "a"]
+    assert (index.counts().terms, index.counts().records) == (4, 4)
+
+
+def test_a_phrase_does_not_span_documents() -> None:
+    index = new_index("SCHEMA t TEXT", a={"t": "blue red"}, b={"t": "blue red"})
+    assert [found(index, query) for query in ('"blue red"', '"red blue"', '"blue red blue"')] == ["a b", "", ""]
 
 
 def test_expansions_are_limited_per_query() -> None:
@@ -143,10 +149,7 @@ FOX_IN_TITLE = math.log(1 + 2.5 / 1.5) * 2 * 2.2 / (2 + 1.2 * (0.25 + 0.75 * 5 /
 
 def scores(index: Index, query: str, scorer: str = "BM25STD") -> dict[str, float]:
     """The scores by key, best first."""
-    selection = select(index, query, scorer=scorer)
-    best = selection.best(10, no_check)
-    values = [scoring.score(selection.evidence(number), selection.statistics) for number in best]
-    return dict(zip(keys_of(index, best), values, strict=True))
+    return scores_of(index, select(index, query, scorer=scorer), 10)
 
 
 @pytest.mark.parametrize(
@@ -196,5 +199,5 @@ def test_combined_statistics_give_the_scores_of_a_single_index() -> None:
     shards = [new_index(WEIGHTED, **{key: content}) for key, content in DOCUMENTS.items()]
     selections = [select(shard, "fox | dog", scorer="BM25STD") for shard in shards]
     statistics = scoring.combined([selection.statistics for selection in selections])
-    actual = [scoring.score(selection.evidence(0), statistics) for selection in selections]
+    actual = [scoring.score(selection.evidence([0], no_check)[0], statistics) for selection in selections]
     assert actual == pytest.approx([FOX_IN_A + DOG, FOX_IN_B, DOG])

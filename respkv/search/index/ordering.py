@@ -1,0 +1,75 @@
+"""Finds the first documents in an order, without sorting the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from respkv.keyspace.suspension import Check
+from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_bitmap
+from respkv.search.index.dictionary import Dictionary
+
+_SAMPLE_ITEMS: Final = 128
+
+
+class Order(NamedTuple):
+    """`values_of` takes ascending document numbers, and returns their numbers or strings to compare.
+
+    NaN, None and an empty string of fixed width stand for no value, which is last in both directions.
+    """
+
+    values_of: Callable[[Array], Array]
+    descending: bool = False
+
+
+def first(numbers: Array, orders: Sequence[Order], count: int, keys: Dictionary, check: Check) -> Array:
+    """The first `count` of the ascending `numbers`, which stay ascending. Each order decides the ties of those before
+    it, and the keys decide the rest."""
+    while len(numbers) > count:
+        found = []
+        for tied in chunks(numbers, check, max(CHUNK_ITEMS, 4 * count)):
+            wanted = count
+            for order in orders:
+                if len(tied) > wanted:
+                    ahead, tied = _split(tied, order, wanted, check)
+                    found += ahead
+                    wanted -= sum(map(len, ahead))
+            found.append(tied if len(tied) <= wanted else np.array(keys.first(to_bitmap(tied), wanted, check)))
+        numbers = np.sort(np.concatenate(found))
+    return numbers
+
+
+def _split(numbers: Array, order: Order, count: int, check: Check) -> tuple[list[Array], Array]:
+    """Returns the documents whose value precedes the one at position `count`, and those that have that value.
+
+    This is a quickselect with pivots from a sample, because `np.partition` sorts an array of objects completely.
+    """
+    values = order.values_of(numbers)
+    if (is_missing := _is_missing(values)).any():
+        missing, numbers, values = numbers[is_missing], numbers[~is_missing], values[~is_missing]
+        if len(numbers) < count:
+            return [numbers], missing
+    ahead: list[Array] = []
+    while True:
+        check()
+        stride = len(values) // _SAMPLE_ITEMS + 1
+        sample = np.sort(values[::stride])[:: -1 if order.descending else 1]
+        at = min(len(sample) - 1, (count - 1) // stride + (2 if stride > 1 else 0))
+        pivot = sample[at : at + 1]  # as a scalar, a string would lose its trailing NULs
+        is_kept = values > pivot if order.descending else values < pivot
+        if (preceding := np.count_nonzero(is_kept)) < count:
+            is_tied = values == pivot
+            ahead.append(numbers[is_kept])
+            count -= int(preceding + np.count_nonzero(is_tied))
+            if count <= 0:
+                return ahead, numbers[is_tied]
+            ahead.append(numbers[is_tied])
+            is_kept = ~(is_kept | is_tied)
+        numbers, values = numbers[is_kept], values[is_kept]
+
+
+def _is_missing(values: Array) -> Array:
+    if values.dtype.kind == "f":
+        return np.isnan(values)
+    is_missing: Array = values == (None if values.dtype == object else b"")
+    return is_missing
