@@ -13,6 +13,10 @@ from respkv.printable import printable
 
 SLOWLOG_ENTRIES: Final = 10
 CROSS_SHARD_COUNTERS: Final = ("commands", "rounds", "aborts", "lock_waits")
+_SEARCH_FIELDS: Final = {
+    "indexes": "number_of_indexes", "documents": "documents", "memory": "used_memory_indexes",
+    "pending_keys": "pending_keys", "failures": "indexing_failures", "building": "indexing", "upkeep": "upkeep_pending",
+}  # fmt: skip
 _WORD_MAX: Final = 100
 
 
@@ -52,6 +56,7 @@ def _node(node: NodeStatus, summary: NodeSummary) -> dict[str, Any]:
             "cpu": float(info.get("used_cpu_user", 0)) + float(info.get("used_cpu_sys", 0)),
             "by_command": _by_command(info),
             "cross_shard": {name: int(info.get(f"cross_shard_{name}", 0)) for name in CROSS_SHARD_COUNTERS},
+            "search": {name: int(info.get(f"search_{field}", 0)) for name, field in _SEARCH_FIELDS.items()},
             "polling": node.commands_sent,
         }
     )

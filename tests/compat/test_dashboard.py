@@ -144,6 +144,7 @@ def test_a_browser_renders_the_page_and_executes_no_user_content(
     client.config_set("slowlog-log-slower-than", -1)  # keeps the entry among the newest
     page = rendered(site.port, tmp_path)
     assert '<section hidden=""><h2>Cross-shard transactions</h2>' in page
+    assert '<section hidden=""><h2>Search indexes</h2>' in page
     assert "1 node, 1 shard, healthy" in page
     assert "&lt;img src=x onerror=" in page
     assert "<img" not in page
@@ -158,6 +159,18 @@ def test_a_browser_shows_the_age_and_the_problem_of_the_backup(tmp_path: Path) -
         page = rendered(port, tmp_path)
     assert '<span id="backup">backup: the newest restorable point is ' in page
     assert "days old, and the archiver is failing (&lt;img " in page
+
+
+@needs_chromium
+def test_a_browser_shows_the_search_indexes(tmp_path: Path) -> None:
+    port = free_ports(1)
+    with embedded_server(metrics_port=port) as server, server.client() as client:
+        client.execute_command("FT.CREATE docs SCHEMA color TAG")
+        client.hset("a", "color", "red")
+        client.execute_command("FT.SEARCH docs *")
+        page = rendered(port, tmp_path)
+    assert "<section><h2>Search indexes</h2>" in page
+    assert '<td>n1</td><td>1</td><td class="good">ready</td><td>1</td>' in page
 
 
 def test_a_returning_node_causes_no_spike_in_command_rates() -> None:

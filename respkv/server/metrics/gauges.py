@@ -102,6 +102,33 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         "Time for which this replica has awaited the outcome of a cross-shard transaction; 0 if it awaits none.",
         lambda replica: replica.machine.locks.held_s,
     ),
+    # No label names an index, because scrapes are not authenticated.
+    ("search_indexes", "Search indexes of this replica.", lambda replica: len(replica.machine.indexes.indexers)),
+    (
+        "search_memory_bytes",
+        "Estimated memory of this replica's search indexes.",
+        lambda replica: replica.machine.indexes.memory_bytes,
+    ),
+    (
+        "search_documents",
+        "Documents in this replica's search indexes, counted once per index.",
+        lambda replica: sum(len(indexer.index) for indexer in replica.machine.indexes.started),
+    ),
+    (
+        "search_pending_keys",
+        "Written keys that this replica has yet to index, counted once per index.",
+        lambda replica: sum(len(indexer.pending) for indexer in replica.machine.indexes.started),
+    ),
+    (
+        "search_is_building",
+        "1 if this replica is building a search index, whose queries have to wait.",
+        lambda replica: int(replica.machine.indexes.is_building),
+    ),
+    (
+        "search_has_upkeep",
+        "1 if a search index of this replica has background work that makes queries faster, such as an HNSW graph.",
+        lambda replica: int(any(indexer.index.has_upkeep for indexer in replica.machine.indexes.started)),
+    ),
 )
 
 
