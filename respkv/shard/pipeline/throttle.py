@@ -135,14 +135,16 @@ class IndexThrottle:
             return
         backlogs = {definition.name: backlog for definition, backlog in self._backlogs().items()}
         backlog = sum(backlogs.get(name, 0) for name in set().union(*inflight.held.values()))
-        has_progress, self._least_backlog = backlog < self._least_backlog, min(backlog, self._least_backlog)
+        has_progress, self._least_backlog = 0 < backlog < self._least_backlog, min(backlog, self._least_backlog)
         is_notice_due = now >= self._notify_at
         if is_notice_due:
             self._notify_at = now + _NOTIFY_EVERY_S
         for batch in list(inflight.held):
             if has_progress:
                 batch.deadline = max(batch.deadline, now + self._batcher.timeout_s)
-            if batch.deadline <= now:
+            if batch.deadline <= now and backlog <= 1:  # the shard is unavailable, so it fails like a queued batch
+                inflight.release(batch)
+            elif batch.deadline <= now:
                 del inflight.held[batch]
                 inflight.fail(batch, errors.indexing_behind())
             elif is_notice_due and batch.origin is not None:  # or its node would report an unknown outcome

@@ -90,6 +90,20 @@ def test_held_writes_outlast_a_change_of_leader(sim: Sim) -> None:
     assert [wire.reply() for wire in wires] == [1, 1]
 
 
+@pytest.mark.slow
+def test_a_held_write_does_not_blame_an_index_that_has_caught_up(sim: Sim) -> None:
+    resume = stall_indexing(sim, "b")
+    add_red(sim, 11)
+    sim.run(0.1)
+    wires = [sim.send("b", *["HSET doc:x color red"] * 6) for _ in range(5)]
+    sim.kill("a")
+    sim.kill("c")
+    resume()
+    sim.run(8)
+    assert not sim.handle("b").pending_bytes
+    assert str(wires[-1].reply()).startswith("CLUSTERDOWN")
+
+
 def test_strings_add_to_a_backlog_only_if_they_replace_documents(sim: Sim) -> None:
     keys = add_red(sim, 2)
     assert red(sim) == keys
