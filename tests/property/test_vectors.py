@@ -85,6 +85,7 @@ def test_queries_match_brute_force(
     algorithm: str, component: str, metric: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saved, "PART_ROWS_MAX", 200)
+    monkeypatch.setattr(saved, "PART_BYTES", 2000)
     monkeypatch.setattr(image, "PART_BYTES", 30_000)
     rng, model, recalls = random.Random(algorithm + component), {}, []
     field = vector_field(

@@ -96,6 +96,19 @@ def test_a_vector_that_was_exported_twice_is_stored_once_after_the_next_write(mo
     assert len(other) == 1
 
 
+def test_an_export_yields_while_it_skips_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saved, "PART_ROWS_MAX", 10)
+    vectors, other = open_vectors(vector_field()), open_vectors(vector_field())
+    for number in range(100):
+        put(vectors, number, [number, 0])
+    for number in range(99):
+        vectors.remove(number)
+    parts = list(vectors.export(no_check))
+    other.restore(parts, ALL, no_check)
+    assert len(parts) > 10
+    assert other.nearest(bytes(8), 5, ALL, no_check) == {99: 99**2}
+
+
 def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
 

@@ -114,14 +114,17 @@ class FlatVectors(Vectors):
 
     def _export_rows(self, numbers: BitMap, check: Check) -> Iterator[saved.Part]:
         wanted = Mask(numbers)
-        step = max(1, min(saved.PART_ROWS_MAX, saved.PART_BYTES // self._layout.size))
-        for start in range(0, len(self._rows.owners) if numbers else 0, step):
-            labels = self._label(np.arange(start, min(start + step, len(self._rows.owners))), wanted)
-            if len(labels):
-                matrix = self._rows.gather(start + labels["position"].astype(np.intp))
+        step = max(1, saved.PART_BYTES // self._layout.size)
+        for start in range(0, len(self._rows.owners) if numbers else 0, saved.PART_ROWS_MAX):
+            candidates = np.arange(start, min(start + saved.PART_ROWS_MAX, len(self._rows.owners)))
+            candidates = candidates[self._label(candidates, wanted)["position"]]
+            # Even an empty part lets the caller pause. Rows may be freed meanwhile, so each part labels them again.
+            for rows in np.array_split(candidates, len(candidates) // step + 1):
+                labels = self._label(rows, wanted)
+                data = self._rows.gather(rows[labels["position"]]).tobytes() if len(labels) else b""
                 labels["position"] = np.arange(len(labels))
-                yield saved.Matrix(matrix.tobytes(), labels.tobytes())
-            check()
+                yield saved.Matrix(data, labels.tobytes())
+                check()
 
     def _label(self, rows: Array, wanted: Mask) -> Array:
         """The labels of those of `rows` that now belong to a wanted document, with their positions in `rows`."""
