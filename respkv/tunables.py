@@ -126,7 +126,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     slow_arguments: int = 10_000
     """A command with this many arguments, or a transaction with this many commands, is always a slow command."""
     slow_request_bytes: int = 32 << 20
-    """Routing, forwarding or executing a request of this size blocks the event loop noticeably."""
+    """Copying a request, peer message or log entry of this size blocks the event loop noticeably."""
     slow_entry_records: int = 50_000
     """Applying an entry with this many records blocks the event loop noticeably."""
     slow_response_bytes: int = 32 << 20

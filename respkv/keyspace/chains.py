@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from respkv.keyspace.suspension import Check
-from respkv.storage.batch import Batch, State, Written
+from respkv.storage.batch import Batch, State, Suspends, Written
 from respkv.storage.engine import Reader
 from respkv.storage.record import Record
 
@@ -13,8 +12,8 @@ class ChainBatch(Batch):
 
     __slots__ = ("_chains",)
 
-    def __init__(self, engine: Reader, check: Check = lambda: None) -> None:
-        super().__init__(engine, check)
+    def __init__(self, engine: Reader, suspender: Suspends | None = None) -> None:
+        super().__init__(engine, suspender)
         self._chains: dict[bytes, tuple[State, list[Record]]] = {}  # the first record, and the deltas after it
 
     def put_delta(self, key: bytes, delta: Record) -> None:

@@ -108,6 +108,8 @@ class StringOps(WriteTxn):
         if patch is None:
             old, expire_at_ms = (found, NO_EXPIRY) if isinstance(found, bytes) else self.string_and_expiry(key)
             old = old or b""
+            if offset >= self.tunables.slow_load_bytes:
+                self.suspender.before_slow_step()
             value = b"".join((old[:offset].ljust(offset, b"\0"), data, old[offset + len(data) :]))
             self.set_string(key, value, expire_at_ms, raw=True)
             return len(value)
@@ -115,7 +117,7 @@ class StringOps(WriteTxn):
             self.observer.writing(self, key, puts=True)
         length = patch.length
         patch.write(offset, data)
-        self._begin_write().batch.put_bytes += patch.length - length
+        self._begin_write().batch.put_bytes += max(patch.length - length, len(data))
         return patch.length
 
     def _patch(self, key: bytes, found: Found | None) -> Patch | None:

@@ -59,7 +59,7 @@ class WriteTxn(ReadView):
         if self._changes is not None:
             raise RuntimeError("a write transaction is already open")
         self.pages.begin()
-        self._changes = Changes(ChainBatch(self.engine, self.pages.check), self.tunables.entry_written_bytes_max)
+        self._changes = Changes(ChainBatch(self.engine, self.suspender), self.tunables.entry_written_bytes_max)
         self.batch = self._source = self._changes.batch
 
     def end(self) -> Changes:
@@ -70,6 +70,8 @@ class WriteTxn(ReadView):
         """
         changes = self._begin_write()
         self.pages.finish(changes.batch)
+        if changes.batch.put_bytes >= self.tunables.slow_request_bytes:  # encoding copies each value
+            self.suspender.before_slow_step()
         self._leave_transaction()
         return changes
 

@@ -15,7 +15,7 @@ only once.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -90,9 +90,13 @@ class FrameReader:
     """Reassembles messages from a byte stream. Call `feed`, then `next` until it returns None.
 
     `trusted` is false until the peer has identified itself, which it must do in a small frame.
+    `before_decoding` is called with the size of a fragmented message, excluding its raw parts.
     """
 
-    def __init__(self, message_bytes_max: int = MESSAGE_BYTES_MAX) -> None:
+    def __init__(
+        self, message_bytes_max: int = MESSAGE_BYTES_MAX, before_decoding: Callable[[int], None] = lambda _size: None
+    ) -> None:
+        self._before_decoding = before_decoding
         self.trusted = False
         self._message_bytes_max = message_bytes_max
         self.frame_bytes = 0  # the size of the frame or fragmented message that `next` returned last
@@ -151,6 +155,7 @@ class FrameReader:
             raise BadFrame("a frame has an invalid combination of flags")
 
     def _reassemble(self) -> list[Message]:
+        self._before_decoding(sum(map(len, self._fragments)))
         payload = memoryview(b"".join(self._fragments))
         raw, self.frame_bytes = self._raw, self._fragments_bytes
         self._fragments, self._raw, self._fragments_bytes = [], [], 0

@@ -71,6 +71,9 @@ class LinkOwner(Protocol):
     deliver: Callable[[str, Message], None]
     on_peer_time: Callable[[str, int], None]
 
+    def before_decoding(self, size_bytes: int) -> None:
+        """Reports the size of a fragmented message, which is about to be decoded in one step."""
+
     def admit(self, link: Link) -> None:
         """Reports a new connection that has not authenticated yet."""
 
@@ -136,7 +139,7 @@ class Link(asyncio.Protocol):
             owner.secret, dialer=dialed is not None, alternate=owner.alternate_secret
         )
         self._transport: asyncio.Transport | None = None
-        self._reader = FrameReader()
+        self._reader = FrameReader(before_decoding=owner.before_decoding)
         self._messages: Iterator[Any] = iter(())  # the undelivered messages of the current frame
         self._iteration = 0.0  # the loop iteration in which `_spent` units were used
         self._spent = 0

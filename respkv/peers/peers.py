@@ -81,6 +81,7 @@ class Peers:
         on_peer_time: called with a peer's id and the current reading of its wall clock in milliseconds.
         on_topology_mismatch: called with the topology hash of a peer of this cluster whose topology differs.
         pending_max: returns the current limit on pending connections.
+        announce_stall: called before decoding a message may block the event loop.
     """
 
     def __init__(
@@ -101,7 +102,9 @@ class Peers:
         on_peer_time: Callable[[str, int], None] = lambda name, unix_ms: None,
         on_topology_mismatch: Callable[[str], None] = lambda fingerprint: None,
         pending_max: Callable[[], int] = lambda: PENDING_MAX,
+        announce_stall: Callable[[], None] = lambda: None,
     ) -> None:
+        self._announce_stall = announce_stall
         self.loop = asyncio.get_running_loop()
         self.clock = clock
         self.secret = secret
@@ -233,6 +236,10 @@ class Peers:
         """Returns the messages queued for node `name` in this loop iteration."""
         link = self.links.get(name)
         return [] if link is None else link.out
+
+    def before_decoding(self, size_bytes: int) -> None:
+        if size_bytes >= self._tunables.slow_request_bytes:
+            self._announce_stall()
 
     def expect_stall(self, name: str, seconds: float) -> None:
         """Keeps the link to a peer open while it is silent for `seconds`, as it has announced."""

@@ -456,7 +456,6 @@ class ShardHandle:
         """
         match message := parse(wire):
             case Forward() | ForwardLarge():
-                self.before_decoding(len(message.runs))
                 self.requests.on_forward(peer, message)
                 self.wake()
             case ForwardResponse():
@@ -484,7 +483,7 @@ class ShardHandle:
                     self.blocked.register_again()
 
     def before_decoding(self, size_bytes: int) -> None:
-        """Announces a stall if a forwarded batch or a log entry of this size may cause one."""
+        """Announces a stall if decoding a log entry of this size may cause one."""
         if size_bytes >= self.tunables.slow_request_bytes and self.machine is not None:
             self.machine.settings.announce_stall()
 

@@ -16,9 +16,9 @@ buckets, keys and sizes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from respkv.storage import delta, record
 from respkv.storage.engine import Reader
@@ -46,6 +46,16 @@ EXPIRED: Final = Record(record.TOMBSTONE, 0, b"")  # equal to GONE, but distingu
 _CLEAR: Final = Record(record.CLEAR, 0, b"")
 
 _ENCODED_TOGETHER: Final = 2000
+
+
+class Suspends(Protocol):
+    """Lets the caller yield to its event loop while a batch is encoded."""
+
+    def check(self) -> None:
+        """Called after each chunk of records."""
+
+    def before_slow_step(self) -> None:
+        """Called before a large string is rewritten."""
 
 
 class Patch:
@@ -89,10 +99,10 @@ class Batch:
         put_bytes: the total size of the values that were put or that `whole` has built, even if overwritten since.
     """
 
-    __slots__ = ("_check", "_clears", "_engine", "changes", "cleared", "forgot", "put_bytes")
+    __slots__ = ("_clears", "_engine", "_suspender", "changes", "cleared", "forgot", "put_bytes")
 
-    def __init__(self, cask: Reader, check: Callable[[], None] = lambda: None) -> None:
-        self._check = check  # called while many changes are encoded, and may yield to the event loop
+    def __init__(self, cask: Reader, suspender: Suspends | None = None) -> None:
+        self._suspender = suspender
         self._engine = cask
         self.changes: dict[bytes, State] = {}
         self.cleared: list[range] = []
@@ -324,8 +334,8 @@ class Batch:
 
     def _chunks(self, keys: list[bytes], states: list[Written]) -> Iterator[tuple[list[bytes], list[Written]]]:
         for start in range(0, len(keys), _ENCODED_TOGETHER):
-            if start:
-                self._check()
+            if start and self._suspender is not None:
+                self._suspender.check()
             yield keys[start : start + _ENCODED_TOGETHER], states[start : start + _ENCODED_TOGETHER]
 
     def _columns(self, keys: list[bytes], states: list[Written]) -> Columns:
@@ -408,6 +418,8 @@ class Batch:
                     if len(pieces) <= tunables.delta_pieces_max:
                         value = delta.encode(patch.length, pieces)
                         return Record(record.STRING, delta.flagged(patch.expire_ms, joined=True), value)
+        if patch.length >= tunables.slow_request_bytes and self._suspender is not None:
+            self._suspender.before_slow_step()
         return Record(record.STRING, patch.expire_ms, bytes(self.whole(key, patch)))
 
 

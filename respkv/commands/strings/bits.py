@@ -101,15 +101,15 @@ def getbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
 # --- counting and finding ---
 
 
-def popcount(data: bytes) -> int:
+def popcount(data: bytes, check: Check = lambda: None) -> int:
     """Returns the number of set bits in `data`."""
     if len(data) <= _CHUNK_BYTES:
         return int.from_bytes(data, "little").bit_count()
-    view = memoryview(data)
-    return sum(
-        int.from_bytes(view[start : start + _CHUNK_BYTES], "little").bit_count()
-        for start in range(0, len(data), _CHUNK_BYTES)
-    )
+    view, count = memoryview(data), 0
+    for start in range(0, len(data), _CHUNK_BYTES):
+        count += int.from_bytes(view[start : start + _CHUNK_BYTES], "little").bit_count()
+        check()
+    return count
 
 
 def _is_bits(unit: bytes) -> bool:
@@ -138,7 +138,7 @@ def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
 def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     if len(args) == 2:
-        return popcount(db.string(key) or b"")
+        return popcount(db.string(key) or b"", db.suspender.check)
     length = db.string_length(key)
     if length is None:
         return 0
@@ -152,10 +152,10 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if start > end:
         return 0
     if not in_bits:
-        return popcount(db.string_part(key, start, end + 1))
+        return popcount(db.string_part(key, start, end + 1), db.suspender.check)
     part = db.string_part(key, start >> 3, (end >> 3) + 1)
     before, after = part[0] >> (8 - (start & 7)), part[-1] & (0x7F >> (end & 7))
-    return popcount(part) - before.bit_count() - after.bit_count()
+    return popcount(part, db.suspender.check) - before.bit_count() - after.bit_count()
 
 
 @_bitmap_read(
@@ -177,7 +177,7 @@ def bitpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, end = _bit_range(args, length)
     if start > end:
         return -1
-    found = _find_bit(_part_reader(db, args[1], length), target_bit, start, end)
+    found = _find_bit(_part_reader(db, args[1], length), target_bit, start, end, db.suspender.check)
     if found < 0 and not target_bit and len(args) <= 4:
         return end + 1  # without an explicit end, the string is treated as padded with zeros
     return found
@@ -210,7 +210,7 @@ def _part_reader(db: Db, key: bytes, length: int) -> Callable[[int, int], bytes]
     return lambda start, end: value[start:end]
 
 
-def _find_bit(read: Callable[[int, int], bytes], target_bit: int, start: int, end: int) -> int:
+def _find_bit(read: Callable[[int, int], bytes], target_bit: int, start: int, end: int, check: Check) -> int:
     """Returns the offset of the first bit from `start` to `end` that equals `target_bit`, or -1.
 
     Both bounds are inclusive bit offsets. `read(a, b)` returns bytes `a:b` of the string.
@@ -229,6 +229,7 @@ def _find_bit(read: Callable[[int, int], bytes], target_bit: int, start: int, en
             byte = at + len(rest) - len(stripped)
             found = byte * 8 + 8 - (stripped[0] ^ skipped[0]).bit_length()
             return found if found <= end else -1
+        check()
     return -1
 
 

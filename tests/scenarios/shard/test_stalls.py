@@ -42,7 +42,7 @@ def test_the_node_that_receives_a_large_request_keeps_its_shards(sim, words):
 
 
 @pytest.mark.parametrize("words", [WORDS, [bytes(10_000)]], ids=["arguments", "bytes"])
-def test_the_leader_announces_a_large_request_that_was_forwarded(sim, words):
+def test_the_leader_announces_a_large_write(sim, words):
     assert sim.call("c", [b"SADD", sim.keys_of_shard(0)[0].encode(), *words]) == len(words)
     assert_leaders_survive_a_stall_of(sim, "a")
 

@@ -63,6 +63,7 @@ class End:
             disconnected=lambda peer: self.events.append(f"-{peer}"),
             dirty=lambda: asyncio.get_running_loop().call_soon(self.peers.flush) if self.turns else None,
             configured=topology.nodes,
+            announce_stall=lambda: self.events.append("stall"),
         )
         self.turns = False
         self.vetter: Any = None

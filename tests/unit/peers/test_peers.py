@@ -392,6 +392,17 @@ async def test_a_peer_that_does_not_read_is_disconnected_and_its_buffer_is_bound
 
 
 @in_a_loop
+async def test_decoding_a_large_message_is_announced_unless_it_consists_of_parts() -> None:
+    cluster = topology(peer_ports(2))
+    one, two = End(cluster, "n1"), End(cluster, "n2", slow_request_bytes=LARGE_BYTES)
+    async with started(one, two):
+        await until(lambda: "n2" in one.peers.links and "n1" in two.peers.links)
+        one.say("n2", (24, 0, Parts([bytes(LARGE_BYTES)])), (20, 0, bytes(LARGE_BYTES), Parts([])))
+        await until(lambda: len(two.got) == 2)
+        assert two.events.count("stall") == 1
+
+
+@in_a_loop
 async def test_a_link_outlasts_the_stall_that_its_peer_has_announced() -> None:
     two = End(topology(peer_ports(2)), "n2")
     async with started(two):

@@ -1,10 +1,11 @@
-"""A command with many arguments is suspended while it executes and while its records are encoded."""
+"""A command with many arguments or a large value is suspended while it executes and its records are encoded."""
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -44,6 +45,26 @@ def test_a_loop_over_many_arguments_is_suspended(tmp_path: Path, args: list[byte
         assert suspensions(leader, lambda: leader.run(Ops([args]))) >= CHUNKS
 
 
+@pytest.mark.parametrize("line", ["BITCOUNT key", "BITPOS key 1"])
+def test_a_scan_of_a_long_bitmap_is_suspended(tmp_path: Path, line: str) -> None:
+    with leading(tmp_path) as leader:
+        leader.put(b"key", bytes(CHUNKS << 20))
+        assert suspensions(leader, lambda: leader(line)) >= CHUNKS
+
+
+@pytest.mark.parametrize(
+    ("line", "count"),
+    [("SETBIT new 8000000 1", 2), (f"SETRANGE old 0 {'v' * 200_000}", 2), ("SETBIT old 0 1", 0)],
+    ids=["created", "rewritten", "delta"],
+)
+def test_copying_a_large_string_is_announced(tmp_path: Path, line: str, count: int) -> None:
+    with leading(tmp_path, tunables=Tunables(slow_load_bytes=500_000, slow_request_bytes=100_000)) as leader:
+        leader.put(b"old", bytes(300_000))
+        with patch.object(leader.machine.suspender, "before_slow_step") as announce:
+            leader(line)
+        assert announce.call_count == count
+
+
 def test_a_read_with_many_arguments_is_left_to_an_execution(tmp_path: Path) -> None:
     with leading(tmp_path, tunables=TUNABLES) as leader, pytest.raises(ReadTooSlow):
         leader.machine.read([b"EXISTS", *WORDS])
@@ -57,12 +78,12 @@ def test_a_stream_stores_many_arguments_as_a_plain_list(tmp_path: Path) -> None:
 
 def test_many_records_are_encoded_in_chunks(tmp_path: Path) -> None:
     with leading(tmp_path) as leader:
-        checks: list[None] = []
-        batch = Batch(leader.machine.engine, lambda: checks.append(None))
+        suspender = Mock()
+        batch = Batch(leader.machine.engine, suspender)
         batch.put_strings(WORDS, WORDS)
         batch.put(b"last", b"v", expire_ms=5)
         columns, (head, parts) = batch.columns(), batch.in_parts()
-        assert len(checks) == 2 * CHUNKS
+        assert suspender.check.call_count == 2 * CHUNKS
         assert columns == head._replace(records=b"".join(parts))
         assert (columns.keys, columns.fields) == ([*WORDS, b"last"], [0] * len(WORDS) + [5])
 
