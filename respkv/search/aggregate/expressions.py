@@ -16,7 +16,8 @@ from lark import Lark, Token, Transformer, UnexpectedInput, v_args
 
 from respkv import errors
 from respkv.printable import printable
-from respkv.search.aggregate.functions import FUNCTIONS, OPERATORS
+from respkv.search.aggregate.batches import Batch, NotVectorized, is_numeric
+from respkv.search.aggregate.functions import FUNCTIONS, OPERATORS, call_on_arrays
 from respkv.search.aggregate.limits import (
     EXPRESSION_BYTES_MAX,
     EXPRESSION_DEPTH_MAX,
@@ -25,6 +26,7 @@ from respkv.search.aggregate.limits import (
     exceeded,
 )
 from respkv.search.aggregate.values import Properties, Value, size_bytes
+from respkv.search.arrays import Array, np
 from respkv.search.words import unsupported
 
 # The text is decoded as Latin-1, so that any bytes can appear in names and strings.
@@ -59,13 +61,19 @@ _ESCAPE: Final = re.compile(rb"\\([^A-Za-z0-9])")
 _CONSTANTS: Final = {"null": None, "inf": float("inf")}
 
 Evaluate = Callable[[Properties, Budget], Value]
+Vectorized = Callable[[Batch, Array], Array]
+"""Takes a mask of the rows whose values are needed, because `&&`, `||` and `case` skip operands that would fail."""
 
 
 @dataclass(frozen=True, slots=True)
 class Expression:
-    """A compiled expression. `reads` names the properties that it uses, and `evaluate` may raise RespError."""
+    """A compiled expression. `reads` names the properties that it uses, and `evaluate` may raise RespError.
+
+    `vectorized` raises NotVectorized instead, so that errors come from `evaluate` alone.
+    """
 
     evaluate: Evaluate
+    vectorized: Vectorized
     reads: tuple[bytes, ...] = ()
     depth: int = 0
 
@@ -74,11 +82,12 @@ class Expression:
         return self.depth == 0 and bool(self.reads)
 
 
-def _combine(evaluate: Evaluate, operands: Sequence[Expression]) -> Expression:
+def _combine(evaluate: Evaluate, vectorized: Vectorized, operands: Sequence[Expression]) -> Expression:
     depth = 1 + max(operand.depth for operand in operands)
     if depth > EXPRESSION_DEPTH_MAX:
         raise exceeded(f"{EXPRESSION_DEPTH_MAX} nested operators", "divide the expression among several APPLY steps")
-    return Expression(evaluate, tuple(dict.fromkeys(name for operand in operands for name in operand.reads)), depth)
+    reads = tuple(dict.fromkeys(name for operand in operands for name in operand.reads))
+    return Expression(evaluate, vectorized, reads, depth)
 
 
 def _literal(value: Value) -> Expression:
@@ -88,20 +97,29 @@ def _literal(value: Value) -> Expression:
         budget.spend(1, size)
         return value
 
-    return Expression(evaluate)
+    def vectorized(batch: Batch, _: Array) -> Array:
+        if value is None:
+            raise NotVectorized
+        return np.broadcast_to(np.array(value, float if isinstance(value, float) else object), len(batch))
+
+    return Expression(evaluate, vectorized)
 
 
 def _unescape(text: str) -> bytes:
     return _ESCAPE.sub(rb"\1", text.encode("latin-1"))
 
 
-def _call(function: Callable[..., Value], operands: Sequence[Expression]) -> Expression:
+def _call(name: str, function: Callable[..., Value], operands: Sequence[Expression]) -> Expression:
     def evaluate(row: Properties, budget: Budget) -> Value:
         result = function(*[operand.evaluate(row, budget) for operand in operands])
         budget.spend(1, size_bytes(result))
         return result
 
-    return _combine(evaluate, operands)
+    def vectorized(batch: Batch, needed: Array) -> Array:
+        arrays = [operand.vectorized(batch, needed) for operand in operands]
+        return call_on_arrays(name, function, arrays, batch.budget.check)
+
+    return _combine(evaluate, vectorized, operands)
 
 
 def _or_null(operand: Expression) -> Evaluate:
@@ -111,9 +129,53 @@ def _or_null(operand: Expression) -> Evaluate:
     return lambda row, budget: operand.evaluate(row, budget) if operand.reads[0] in row else budget.spend(1)
 
 
+def _is_true(operand: Expression, batch: Batch, needed: Array) -> Array:
+    """For which rows `_or_null(operand)` counts as true."""
+    if not operand.is_property:
+        return operand.vectorized(batch, needed).astype(bool)
+    values = batch.values(operand.reads[0])
+    return np.where(batch.missing(operand.reads[0], values), False, values.astype(bool))
+
+
 def _connect(quantifier: Callable[..., bool], operands: Sequence[Expression]) -> Expression:
-    conditions = [_or_null(operand) for operand in operands]
-    return _combine(lambda row, budget: float(quantifier(each(row, budget) for each in conditions)), operands)
+    conditions, decisive = [_or_null(operand) for operand in operands], quantifier is any
+
+    def evaluate(row: Properties, budget: Budget) -> Value:
+        return float(quantifier(each(row, budget) for each in conditions))
+
+    def vectorized(batch: Batch, undecided: Array) -> Array:
+        for operand in operands:
+            undecided = undecided & (_is_true(operand, batch, undecided) != decisive)
+            batch.budget.check()
+        return (~undecided if decisive else undecided).astype(float)
+
+    return _combine(evaluate, vectorized, operands)
+
+
+def _exists(operand: Expression) -> Expression:
+    value = _or_null(operand)
+
+    def vectorized(batch: Batch, _: Array) -> Array:
+        if not operand.is_property:
+            raise NotVectorized
+        return (~batch.missing(operand.reads[0], batch.values(operand.reads[0]))).astype(float)
+
+    return _combine(lambda row, budget: float(value(row, budget) is not None), vectorized, (operand,))
+
+
+def _case(condition: Expression, then: Expression, otherwise: Expression) -> Expression:
+    def evaluate(row: Properties, budget: Budget) -> Value:
+        return (then if condition.evaluate(row, budget) else otherwise).evaluate(row, budget)
+
+    def vectorized(batch: Batch, needed: Array) -> Array:
+        holds = condition.vectorized(batch, needed).astype(bool)
+        left, right = then.vectorized(batch, needed & holds), otherwise.vectorized(batch, needed & ~holds)
+        if is_numeric(left) != is_numeric(right):
+            raise NotVectorized
+        batch.budget.check()
+        return np.where(holds, left, right)
+
+    return _combine(evaluate, vectorized, (condition, then, otherwise))
 
 
 def _check_arguments(name: str, count: int, minimum: int, maximum: int) -> None:
@@ -146,16 +208,22 @@ class _Compiler(Transformer[Token, Expression]):
             budget.spend(1, size_bytes(row[name]))
             return row[name]
 
-        return Expression(evaluate, (name,))
+        def vectorized(batch: Batch, needed: Array) -> Array:
+            values = batch.values(name)
+            if (batch.missing(name, values) & needed).any():
+                raise NotVectorized
+            return values
+
+        return Expression(evaluate, vectorized, (name,))
 
     def sign(self, symbol: str, operand: Expression) -> Expression:
         return self.binary(_literal(0.0), symbol, operand)
 
     def binary(self, left: Expression, symbol: str, right: Expression) -> Expression:
-        return _call(OPERATORS[symbol], (left, right))
+        return _call(str(symbol), OPERATORS[symbol], (left, right))
 
     def invert(self, operand: Expression) -> Expression:
-        return _call(lambda value: float(not value), (operand,))
+        return _call("!", lambda value: float(not value), (operand,))
 
     def conjunction(self, *operands: Expression) -> Expression:
         return _connect(all, operands)
@@ -167,17 +235,15 @@ class _Compiler(Transformer[Token, Expression]):
         name = token.lower()
         if name == "exists":
             _check_arguments(name, len(operands), 1, 1)
-            value = _or_null(operands[0])
-            return _combine(lambda row, budget: float(value(row, budget) is not None), operands)
+            return _exists(*operands)
         if name == "case":
             _check_arguments(name, len(operands), 3, 3)
-            condition, then, otherwise = (operand.evaluate for operand in operands)
-            return _combine(lambda row, budget: (then if condition(row, budget) else otherwise)(row, budget), operands)
+            return _case(*operands)
         if name not in FUNCTIONS:
             raise unsupported(f"The function {name}()")
         function = FUNCTIONS[name]
         _check_arguments(name, len(operands), function.arguments_min, function.arguments_max)
-        return _call(function.call, operands)
+        return _call(name, function.call, operands)
 
 
 @cache

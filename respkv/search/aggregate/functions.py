@@ -10,11 +10,15 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from respkv import errors
+from respkv.keyspace.suspension import Check
 from respkv.printable import printable
+from respkv.search.aggregate.batches import NotVectorized, is_numeric
 from respkv.search.aggregate.limits import ROWS_MAX, STRING_BYTES_MAX, exceeded
 from respkv.search.aggregate.values import Value, rank_of, to_number, to_text
+from respkv.search.arrays import Array, chunks, np
 
 _FORMAT_ARGUMENTS_MAX: Final = 32
+_CALLS_PER_CHECK: Final = 2000
 
 
 def _number(value: Value) -> float:
@@ -161,3 +165,39 @@ FUNCTIONS: Final = {
     "to_str": Function(to_text),
     "upper": Function(partial(_change_case, str.upper)),
 }
+
+_ON_ARRAYS: Final[dict[str, Callable[..., Array]]] = {
+    "+": np.add,
+    "-": np.subtract,
+    "*": np.multiply,
+    "/": np.divide,
+    "%": np.fmod,
+    "==": np.equal,
+    "!=": np.not_equal,
+    "<": np.less,
+    "<=": np.less_equal,
+    ">": np.greater,
+    ">=": np.greater_equal,
+    "!": np.logical_not,
+    "abs": np.abs,
+    "ceil": lambda numbers: np.ceil(numbers) + 0.0,  # math.ceil and math.floor never return -0
+    "floor": lambda numbers: np.floor(numbers) + 0.0,
+    "sqrt": np.sqrt,
+    "to_number": np.positive,
+}
+_ROUNDED_DIFFERENTLY: Final = frozenset({"^", "exp", "log", "log2"})  # by numpy, and from one CPU to another
+
+
+def call_on_arrays(name: str, function: Callable[..., Value], operands: list[Array], check: Check) -> Array:
+    """The vectorized form of the operator or function `name`. Raises NotVectorized."""
+    compares_strings = name in ("==", "!=") and not any(map(is_numeric, operands))
+    if not compares_strings and not all(map(is_numeric, operands)):
+        raise NotVectorized
+    if name in _ROUNDED_DIFFERENTLY:
+        parts = chunks(np.stack(operands, axis=1), check, _CALLS_PER_CHECK)
+        return np.concatenate([np.fromiter(map(function, *part.T.tolist()), float) for part in parts])
+    if name not in _ON_ARRAYS:
+        raise NotVectorized
+    check()
+    with np.errstate(all="ignore"):
+        return _ON_ARRAYS[name](*operands).astype(float, copy=False)

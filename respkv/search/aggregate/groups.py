@@ -7,6 +7,7 @@ from itertools import product
 
 import msgspec
 
+from respkv.search.aggregate.batches import Batch, Grouping
 from respkv.search.aggregate.limits import Budget, check_rows
 from respkv.search.aggregate.reducers import ACCUMULATORS, Accumulator, State
 from respkv.search.aggregate.steps import GroupBy, Row
@@ -35,10 +36,16 @@ class Groups:
             for accumulator in self._accumulators(values):
                 accumulator.add(row)
 
-    def add_count(self, count: int) -> None:
-        """Adds `count` rows to a step that reads no property, so that it has one group and only COUNT reducers."""
-        if count:
-            self.merge(PartialGroup((), [[count] for _ in self._step.reducers]))
+    def add_batch(self, batch: Batch) -> None:
+        """Adds a batch that is not empty, and has all the properties that the step reads."""
+        grouping = Grouping.single(len(batch))
+        for name in self._step.names:
+            grouping = grouping.split(batch.values(name), self._budget)
+            check_rows(grouping.size)
+        groups = [self._accumulators(values) for values in batch.tuples(self._step.names, grouping.firsts())]
+        for at, reducer in enumerate(self._step.reducers):
+            ACCUMULATORS[reducer.function].add_batch(reducer, [group[at] for group in groups], batch, grouping)
+            self._budget.check()
 
     def merge(self, group: PartialGroup) -> None:
         self._budget.spend(sum(map(len, group.states)) // 2)

@@ -7,19 +7,25 @@ how they were divided among accumulators that were then merged.
 from __future__ import annotations
 
 import math
+import sys
 from abc import ABC, abstractmethod
 from bisect import bisect_left
+from collections.abc import Sequence
 from fractions import Fraction
 from hashlib import blake2b
-from itertools import accumulate
-from typing import Any, Final, Generic, TypeVar
+from itertools import accumulate, combinations_with_replacement
+from typing import Any, Final, Generic, Self, TypeVar
 
+from respkv.search.aggregate.batches import Batch, Grouping, is_numeric
 from respkv.search.aggregate.limits import Budget
 from respkv.search.aggregate.steps import Reducer, Row, rank_by
 from respkv.search.aggregate.values import Scalar, Value, items_of, rank_of, size_bytes, to_number
+from respkv.search.arrays import Array, np
 
 _SKETCH_HASHES: Final = 1024  # the standard error of COUNT_DISTINCTISH is 1 / sqrt(this), about 3%
 _HASH_BYTES: Final = 8
+_MANTISSA_BITS: Final = 53
+_LIMBS_MAX: Final = 8
 
 T = TypeVar("T")
 State = list[Any]
@@ -70,6 +76,20 @@ class Accumulator(ABC):
     @abstractmethod
     def result(self) -> Value: ...
 
+    @classmethod
+    def add_batch(cls, reducer: Reducer, accumulators: Sequence[Self], batch: Batch, grouping: Grouping) -> None:
+        """Adds each row to the accumulator of its group."""
+        positions = cls._relevant(reducer, batch, grouping)
+        labels, numbers = grouping.labels[positions].tolist(), batch.numbers[positions].tolist()
+        names = reducer.reads
+        for label, number, values in zip(labels, numbers, batch.tuples(names, positions), strict=True):
+            accumulators[label].add(Row(batch.key_of(number), dict(zip(names, values, strict=True))))
+
+    @staticmethod
+    def _relevant(reducer: Reducer, batch: Batch, grouping: Grouping) -> Array:
+        """The positions of the rows that can affect a result."""
+        return np.arange(len(batch))
+
     def _items(self, row: Row) -> tuple[Scalar, ...]:
         value = row.properties.get(self._reducer.source)
         self._budget.spend(2, size_bytes(value))
@@ -79,12 +99,22 @@ class Accumulator(ABC):
         return [number for number in map(to_number, self._items(row)) if number is not None and not math.isnan(number)]
 
 
+def _distinct_rows(reducer: Reducer, batch: Batch, grouping: Grouping) -> Array:
+    """The position of the first row with each value in each group."""
+    return grouping.split(batch.values(reducer.source), batch.budget).firsts()
+
+
 class _Count(Accumulator):
     def _start(self) -> None:
         self._count = 0
 
     def add(self, row: Row) -> None:
         self._count += 1
+
+    @classmethod
+    def add_batch(cls, reducer: Reducer, accumulators: Sequence[Self], batch: Batch, grouping: Grouping) -> None:
+        for accumulator, count in zip(accumulators, grouping.sums().tolist(), strict=True):
+            accumulator._count += count
 
     def state(self) -> State:
         return [self._count]
@@ -105,6 +135,15 @@ class _Extreme(Accumulator):
     def add(self, row: Row) -> None:
         self.merge(self._numbers(row))
 
+    @staticmethod
+    def _relevant(reducer: Reducer, batch: Batch, grouping: Grouping) -> Array:
+        values = batch.values(reducer.source)
+        if not is_numeric(values):
+            return _distinct_rows(reducer, batch, grouping)
+        positions = grouping.is_extreme(values, highest=reducer.function == b"MAX").nonzero()[0]
+        firsts: Array = positions[np.unique(grouping.labels[positions], return_index=True)[1]]
+        return firsts
+
     def state(self) -> State:
         return [self._extreme]
 
@@ -116,7 +155,10 @@ class _Extreme(Accumulator):
 
 
 class _Moments(Accumulator):
-    """SUM, AVG and STDDEV, in fixed point with `_scale` binary places, because rounding would depend on the order."""
+    """SUM, AVG and STDDEV, in fixed point with `_scale` binary places, because rounding would depend on the order.
+
+    Only STDDEV uses `_squares`, and only for it are they complete.
+    """
 
     def _start(self) -> None:
         self._count = self._scale = self._sum = self._squares = 0
@@ -130,6 +172,39 @@ class _Moments(Accumulator):
             else:
                 numerator, denominator = number.as_integer_ratio()
                 self._include(1, denominator.bit_length() - 1, numerator, numerator * numerator)
+
+    @classmethod
+    def add_batch(cls, reducer: Reducer, accumulators: Sequence[Self], batch: Batch, grouping: Grouping) -> None:
+        values, needs_squares = batch.values(reducer.source), reducer.function == b"STDDEV"
+        # The limbs are so narrow that doubles hold their sums, or the sums of their products, without rounding.
+        bits = (_MANTISSA_BITS - len(batch).bit_length()) // (2 if needs_squares else 1)
+        counts, infinities, limbs = grouping.sums(), np.zeros(grouping.size), None
+        if is_numeric(values):
+            if not (is_finite := np.isfinite(values)).all():
+                counts = grouping.sums(~np.isnan(values)).astype(int)
+                infinities = grouping.sums(np.where(np.isinf(values), values, 0.0))
+                values = np.where(is_finite, values, 0.0)
+            limbs = _limbs(values, bits)
+        if limbs is None:
+            super().add_batch(reducer, accumulators, batch, grouping)
+            return
+
+        def exact_sums(integers: Array, shift: int) -> Array:
+            batch.budget.check()
+            sums: Array = grouping.sums(integers).astype(np.int64).astype(object) << shift
+            return sums
+
+        scale = -min([0, *limbs])
+        totals, squares = np.zeros(grouping.size, object), np.zeros(grouping.size, object)
+        for exponent, limb in limbs.items():
+            totals += exact_sums(limb, exponent + scale)
+        for one, other in combinations_with_replacement(limbs if needs_squares else (), 2):
+            squares += exact_sums(limbs[one] * limbs[other], one + other + 2 * scale + (one != other))
+        for accumulator, count, total, square, infinity in zip(
+            accumulators, counts.tolist(), totals, squares, infinities.tolist(), strict=True
+        ):
+            accumulator._include(count, scale, total, square)
+            accumulator._infinities += infinity
 
     def _include(self, count: int, scale: int, total: int, squares: int) -> None:
         if scale > self._scale:
@@ -159,6 +234,23 @@ class _Moments(Accumulator):
         return _quotient(self._sum, (count if self._reducer.function == b"AVG" else 1) << self._scale)
 
 
+def _limbs(numbers: Array, bits: int) -> dict[int, Array] | None:
+    """Splits finite numbers into integers of `bits` bits, so that they equal the sum of each `limb * 2**exponent`.
+
+    Returns the limbs by exponent, or None if that takes too many limbs or too low an exponent.
+    """
+    limbs: dict[int, Array] = {}
+    while largest := max(numbers.max(), -numbers.min()):
+        exponent = math.frexp(largest)[1] - bits
+        if len(limbs) == _LIMBS_MAX or exponent < sys.float_info.min_exp:
+            return None
+        limb = numbers * 2.0**-exponent
+        limbs[exponent] = np.trunc(limb, out=limb)
+        covered = limb * 2.0**exponent
+        numbers = np.subtract(numbers, covered, out=covered)
+    return limbs
+
+
 def _quotient(numerator: int, denominator: int) -> float:
     try:
         return numerator / denominator
@@ -168,6 +260,8 @@ def _quotient(numerator: int, denominator: int) -> float:
 
 class _Distinct(Accumulator):
     """COUNT_DISTINCT and TOLIST."""
+
+    _relevant = staticmethod(_distinct_rows)
 
     def _start(self) -> None:
         self._by_rank: dict[bytes, Scalar] = {}
@@ -198,6 +292,21 @@ class _Quantile(Accumulator):
 
     def add(self, row: Row) -> None:
         self.merge([(number, 1) for number in self._numbers(row)])
+
+    @classmethod
+    def add_batch(cls, reducer: Reducer, accumulators: Sequence[Self], batch: Batch, grouping: Grouping) -> None:
+        values = batch.values(reducer.source)
+        if not is_numeric(values):
+            super().add_batch(reducer, accumulators, batch, grouping)
+            return
+        equal = grouping.split(values, batch.budget)
+        firsts = equal.firsts()
+        for label, number, frequency in zip(
+            grouping.labels[firsts].tolist(), values[firsts].tolist(), equal.sums().tolist(), strict=True
+        ):
+            batch.budget.spend(1)
+            if not math.isnan(number):
+                accumulators[label].merge([(number, frequency)])
 
     def state(self) -> State:
         return list(self._frequencies.items())
@@ -246,6 +355,12 @@ class _FirstValue(_Ranked):
     def add(self, row: Row) -> None:
         self._offer(rank_by(self._reducer.order, row, self._budget), row.properties.get(self._reducer.source))
 
+    @staticmethod
+    def _relevant(reducer: Reducer, batch: Batch, grouping: Grouping) -> Array:
+        if not reducer.order or not is_numeric(values := batch.values(reducer.order[0].name)):
+            return np.arange(len(batch))
+        return np.flatnonzero(grouping.is_extreme(values, highest=reducer.order[0].descending) | np.isnan(values))
+
     def result(self) -> Value:
         return self._lowest.items[0]
 
@@ -266,6 +381,8 @@ class _Sample(_Ranked):
 
 class _Sketch(_Ranked):
     """COUNT_DISTINCTISH estimates from the k lowest hashes (the KMV sketch), and is exact for fewer than k values."""
+
+    _relevant = staticmethod(_distinct_rows)
 
     def _start(self) -> None:
         self._lowest = Lowest(_SKETCH_HASHES, self._budget)

@@ -2,19 +2,23 @@
 
 Rows are made in two passes. The first loads only the properties that steps read, and decides which rows the shard
 returns. The second loads the rest, for those rows alone.
+
+The first pass works on batches. If a step has no vectorized form, the rows that the batch still has are made one by
+one, so that large strings are never held for a whole batch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from respkv import errors
 from respkv.documents.paths import compile_path
 from respkv.printable import printable
+from respkv.search.aggregate.batches import Batch, NotVectorized, is_numeric
 from respkv.search.aggregate.groups import Groups, PartialGroup
 from respkv.search.aggregate.limits import ROWS_MAX, Budget, check_rows
 from respkv.search.aggregate.reducers import Lowest
@@ -28,17 +32,22 @@ from respkv.search.aggregate.steps import (
     Load,
     LoadAll,
     Row,
+    SortKey,
     Step,
     add_missing,
     rank_by,
 )
 from respkv.search.aggregate.values import Properties, Value, size_bytes, to_number
+from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_array, to_bitmap
+from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.loading import load, load_all
-from respkv.search.schema import NumericField, TagField
+from respkv.search.schema import AnyField, NumericField, TagField
 
 if TYPE_CHECKING:
     from respkv.search.view import View
+
+_FULL_ARRAYS_MAX: Final = 16  # a request with more steps gets smaller batches, because each step may add an array
 
 
 class ShardResult(msgspec.Struct, array_like=True):
@@ -72,6 +81,14 @@ class _Aggregation:
             request.query, view.visible, view.check, verbatim=request.verbatim, scorer=request.scorer
         )
         self._read = {name for step in request.steps for name in step.reads}
+        read = {name for step in request.steps[: request.merge_point + 1] for name in step.reads}
+        self._first_steps = [
+            replace(step, sources=tuple(each for each in step.sources if each.name in read))
+            if isinstance(step, Load)
+            else step
+            for step in request.steps[: request.merge_point]
+            if not isinstance(step, LoadAll)
+        ]
         self._last_content: tuple[int, Any] = (-1, None)
         for step in request.steps:
             if isinstance(step, Load):
@@ -79,22 +96,29 @@ class _Aggregation:
 
     def groups(self, step: GroupBy) -> ShardResult:
         groups = Groups(step, self._budget)
-        if not step.reads and not self._request.merge_point:
-            groups.add_count(len(self._selection.numbers))
-        else:
-            for _, row in self._first_pass():
-                groups.add(row)
+        for batch, is_complete in self._batches(step.reads):
+            if is_complete:
+                groups.add_batch(batch)
+            else:
+                for number, properties in self._one_by_one(batch):
+                    groups.add(Row(batch.key_of(number), properties))
         return ShardResult(0, groups=groups.partial_groups())
 
     def first_rows(self, step: Arrange | None) -> ShardResult:
         """The rows that `step` could keep, or without one all rows."""
-        count = ROWS_MAX + 1 if step is None else step.offset + step.count
+        order, count = ((), ROWS_MAX + 1) if step is None else (step.order, min(step.offset + step.count, ROWS_MAX + 1))
+        names = [key.name for key in order]
         first, total = Lowest[int](count, self._budget), 0
-        if not count and not self._request.merge_point:
-            total = len(self._selection.numbers)
-        else:
-            for number, row in self._first_pass():
-                first.offer(rank_by(() if step is None else step.order, row, self._budget), number)
+        for batch, is_complete in self._batches(names):
+            if is_complete:
+                positions = self._first_positions(batch, order, count)
+                total += len(batch) - len(positions)
+                found = (Properties(zip(names, values, strict=True)) for values in batch.tuples(names, positions))
+                rows: Iterator[tuple[int, Properties]] = zip(batch.numbers[positions].tolist(), found, strict=True)
+            else:
+                rows = self._one_by_one(batch)
+            for number, properties in rows:
+                first.offer(rank_by(order, Row(batch.key_of(number), properties), self._budget), number)
                 check_rows(len(first.items))
                 total += 1
         result = ShardResult(total, list(map(self._whole_row, first.items, first.ranks)))
@@ -117,19 +141,73 @@ class _Aggregation:
                 compile_path(identifier)
                 self._view.check()
 
-    def _first_pass(self) -> Iterator[tuple[int, Row]]:
-        request = self._request
-        read = {name for step in request.steps[: request.merge_point + 1] for name in step.reads}
-        steps = [
-            replace(step, sources=tuple(each for each in step.sources if each.name in read))
-            if isinstance(step, Load)
-            else step
-            for step in request.steps[: request.merge_point]
-            if not isinstance(step, LoadAll)
-        ]
-        for number in self._selection.numbers:
-            if (properties := self._run_steps(steps, number)) is not None:
-                yield number, Row(self._view.index.key_of(number), properties)
+    def _batches(self, names: Sequence[bytes]) -> Iterator[tuple[Batch, bool]]:
+        """Yields each batch that has rows left, and whether it has passed all steps and has the properties `names`."""
+        size = CHUNK_ITEMS // (1 + len(self._first_steps) // _FULL_ARRAYS_MAX)
+        for numbers in chunks(to_array(self._selection.numbers), self._view.check, size):
+            batch = Batch(numbers, self._view.index.key_of, self._budget)
+            try:
+                self._run_vectorized(batch)
+                is_complete = all(name in batch for name in names)
+            except NotVectorized:
+                is_complete = False
+            if batch:
+                yield batch, is_complete
+
+    def _run_vectorized(self, batch: Batch) -> None:
+        defined = set(self._selection.distances)
+        for step in self._first_steps:
+            if isinstance(step, Load):
+                for identifier, name in step.sources:
+                    batch.loaded.pop(name, None)
+                    batch.computed.pop(name, None)
+                    # A property that is already defined keeps its value in the rows that lack the source.
+                    if name not in defined and (column := self._column(identifier, step)):
+                        batch.loaded[name] = column
+                    defined.add(name)
+            elif isinstance(step, Apply | Filter) and batch:
+                values = step.expression.vectorized(batch, np.ones(len(batch), bool))
+                if isinstance(step, Filter):
+                    batch.keep(values.astype(bool))
+                else:
+                    batch.computed[step.name] = values
+                    defined.add(step.name)
+                self._view.check()
+
+    def _column(self, identifier: bytes, step: Load) -> Callable[[Array], Array] | None:
+        """The vectorized form of `_value`, if that needs no document."""
+        index, field = self._view.index, self._fields.get(identifier)
+        if identifier == KEY:
+            return lambda numbers: np.fromiter(map(index.key_of, numbers.tolist()), object, len(numbers))
+        if field is None or identifier in self._selection.distances:
+            return None
+        column = index.column(field) if step.is_implicit or self._is_stored_verbatim(field) else None
+        return None if column is None else column.take
+
+    def _is_stored_verbatim(self, field: AnyField) -> bool:
+        if self._definition.on_json or not isinstance(field, TagField):
+            return False
+        return not field.sortable or field.unnormalized or field.case_sensitive
+
+    def _first_positions(self, batch: Batch, order: Sequence[SortKey], count: int) -> Array:
+        """The positions of the `count` rows with the lowest ranks."""
+        orders = []
+        for name, descending in order:
+            if name not in batch.computed:
+                orders.append(Order(batch.loaded[name], descending))
+                continue
+            values = batch.computed[name]
+            if is_numeric(values) and (is_nan := np.isnan(values)).any():
+                # The index would take NaN for missing, but as a value it is above all numbers.
+                orders.append(Order(_by_number(batch, is_nan.astype(float)), descending))
+            orders.append(Order(_by_number(batch, values), descending))
+        first = self._view.index.first(to_bitmap(batch.numbers), orders, count, self._view.check)
+        return batch.numbers.searchsorted(first)
+
+    def _one_by_one(self, batch: Batch) -> Iterator[tuple[int, Properties]]:
+        for number in batch.numbers.tolist():
+            if (properties := self._run_steps(self._first_steps, number)) is not None:
+                yield number, properties
 
     def _whole_row(self, number: int, rank: bytes) -> Row:
         steps, merge_point = self._request.steps, self._request.merge_point
@@ -185,17 +263,21 @@ class _Aggregation:
         field = self._fields.get(identifier)
         if field is not None and from_index and (isinstance(field, NumericField | TagField) or field.sortable):
             return self._view.index.sort_value(field, number)
-        content, is_numeric = self._content(number), isinstance(field, NumericField)
+        content, is_number = self._content(number), isinstance(field, NumericField)
         if self._definition.on_json and field is None and identifier.startswith(b"$"):
-            is_numeric = _is_number_at(identifier, content, self._view)
+            is_number = _is_number_at(identifier, content, self._view)
         text = load(self._definition, content, identifier, dialect, self._view.check)
-        return as_number if is_numeric and (as_number := to_number(text)) is not None else text
+        return as_number if is_number and (as_number := to_number(text)) is not None else text
 
     def _content(self, number: int) -> Any:
         if self._last_content[0] != number:
             self._last_content = number, self._view.content(self._view.index.key_of(number))
             self._view.check()
         return self._last_content[1]
+
+
+def _by_number(batch: Batch, values: Array) -> Callable[[Array], Array]:
+    return lambda numbers: values[batch.numbers.searchsorted(numbers)]
 
 
 def _is_number_at(path: bytes, document: Any, view: View) -> bool:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from respkv.reply import RespError
-from respkv.search.aggregate.limits import ROWS_MAX
+from respkv.search.aggregate.limits import ROWS_MAX, Budget
 from tests.support.aggregation import Shards, rows_of
 
 COUNT = ROWS_MAX + 500
@@ -22,7 +24,27 @@ def test_counting_by_tag_reads_no_document_and_returns_only_groups(shards: Shard
     assert rows_of(reply) == [{"parity": "even", "count": "5250"}, {"parity": "odd", "count": "5250"}]
     assert [(len(result.groups), len(result.rows)) for result in shards.results] == [(2, 0)] * 3
     assert shards.reads == 0
-    assert shards.checks > COUNT / 500
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "LOAD 1 @parity GROUPBY 1 @parity REDUCE STDDEV 1 @n REDUCE MAX 1 @n REDUCE COUNT_DISTINCT 1 @parity",
+        "FILTER \"@n % 3 && @parity == 'odd'\" APPLY floor(@n/7) AS week SORTBY 3 @week DESC @n",
+        "LIMIT 0 10",
+    ],
+)
+def test_vectorized_steps_do_no_work_for_each_row(shards: Shards, steps: str) -> None:
+    with patch.object(Budget, "spend", autospec=True) as spend:
+        assert rows_of(shards(f"* {steps}"))
+    assert spend.call_count < COUNT / 4
+    assert (shards.reads, shards.checks > 0) == (0, True)
+
+
+def test_steps_without_a_vectorized_form_see_only_the_remaining_rows_and_call_the_check(shards: Shards) -> None:
+    reply = shards("* LOAD 1 @x FILTER @n<50 APPLY upper(@x) AS x GROUPBY 1 @x REDUCE COUNT 0 AS count")
+    assert (rows_of(reply), shards.reads) == ([{"x": "X", "count": "50"}], 50)
+    assert shards.checks > 50
 
 
 def test_shards_load_and_return_only_their_first_rows(shards: Shards) -> None:
