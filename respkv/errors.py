@@ -10,6 +10,7 @@ can be retried; `TIMEOUT` means that it may have been applied.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from enum import Enum, StrEnum
 from fnmatch import fnmatchcase
@@ -118,8 +119,14 @@ def generic(text: str) -> RespError:
     return RespError("ERR " + text.replace("\r", " ").replace("\n", " "))
 
 
+def out_of_memory() -> RespError:
+    return RespError("OOM not enough memory on this node; use a smaller value or give the node more memory")
+
+
 def internal() -> RespError:
-    """The error for a command that raised an unexpected exception, which a node has logged."""
+    """The error for a command that raised the unexpected exception being handled, which a node has logged."""
+    if isinstance(sys.exception(), MemoryError):
+        return out_of_memory()
     return RespError("ERR internal error; please report it as a bug, with the traceback from the server's log")
 
 
