@@ -8,6 +8,7 @@ the same way, but commands reply with all matches of a JSONPath, and with one ma
 | Module | Contents |
 | --- | --- |
 | `codec` | Parsing, printing, and the limits on size and depth |
+| `pieces`, `lazy_free` | Parsing, printing and freeing large values in steps |
 | `paths` | `compile_path` and `Path`, the interface to the modules below |
 | `grammar` | The syntax of paths |
 | `selectors`, `filters`, `patterns`, `matcher` | Their evaluation |

@@ -9,31 +9,38 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import accumulate
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from respkv import errors
+from respkv.documents import pieces
 from respkv.reply import RespError
 
 Json: TypeAlias = "dict[str, Json] | list[Json] | str | int | float | bool | None"
+Printer: TypeAlias = Callable[[Json], bytes]
 
 DOCUMENT_BYTES_MAX: Final = 32 << 20
 DEPTH_MAX: Final = 128
 """The number of arrays and objects that may enclose each other."""
 OUTPUT_BYTES_MAX: Final = 4 * DOCUMENT_BYTES_MAX
 """The limit on the printed matches of one document, which may overlap or repeat."""
+ONE_STEP_BYTES_MAX: Final = 512 << 10
+"""A larger value is parsed and printed in steps. This much takes at most about 50 ms."""
 INTEGERS: Final = range(-(1 << 63), 1 << 64)
 
 _CHECK_EVERY: Final = 4096
 _ONLY_DIGITS: Final = bytes(48 if byte in b"0123456789" else byte if byte in b"." else 32 for byte in range(256))
 _LONG_INTEGER: Final = b" " + b"0" * 19  # after translation with _ONLY_DIGITS; any shorter integer fits into 64 bits
-_TOKEN: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"|\[\]|\{\}|[][{},:]|[^][{},:"]+')
+_DEPTH_CHANGES: Final = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
+_TOKEN: Final = re.compile(rb'"[^"]*+"|\[\]|\{\}|[][{},:]|[^][{},:"]+')
 
 _decode: Final[Callable[[bytes], Json]] = msgspec.json.Decoder().decode
-serialize: Final[Callable[[Json], bytes]] = msgspec.json.Encoder().encode
-"""Prints a value without white space."""
+serialize: Final[Printer] = msgspec.json.Encoder().encode
+"""Prints a value without white space, in one step. For a value that may be large, use `printer`."""
 
 
 def too_large() -> RespError:
@@ -49,17 +56,42 @@ def check_output(output_bytes: int) -> None:
         raise errors.generic(f"the selected JSON exceeds the limit of {OUTPUT_BYTES_MAX} bytes; use a narrower path")
 
 
-def parse(text: bytes, check: Callable[[], None] = lambda: None) -> Json:
-    """Raises RespError if `text` is not JSON, or exceeds the limit on size or depth."""
+def printer(bytes_max: int, check: Callable[[], None]) -> Printer:
+    """Returns the equivalent of `serialize` for values whose text has up to about `bytes_max` bytes."""
+    return serialize if bytes_max <= ONE_STEP_BYTES_MAX else partial(pieces.encode, check=check)
+
+
+def decode(text: bytes, before_parsing: Callable[[int], None]) -> Json:
+    """Parses the result of `serialize`. For a large text, `before_parsing` is called with the size of each step."""
+    if len(text) <= ONE_STEP_BYTES_MAX:
+        return _decode(text)
+    value: Json = pieces.decode(text, _decode, before_parsing, is_for_encode=False)
+    return value
+
+
+def compact(text: bytes, before_parsing: Callable[[int], None]) -> bytes:
+    """Returns `serialize(parse(text))`, with much less time and memory for large arrays. Raises like `parse`."""
+    value = parse(text, before_parsing, is_for_encode=True)
+    text = serialize(value) if len(text) <= ONE_STEP_BYTES_MAX else pieces.encode(value, partial(before_parsing, 0))
+    if len(text) > DOCUMENT_BYTES_MAX:
+        raise too_large()
+    return text
+
+
+def parse(
+    text: bytes, before_parsing: Callable[[int], None] = lambda _bytes: None, is_for_encode: bool = False
+) -> Json:
+    """Like `decode`, for any text. Raises RespError if it is not JSON, or exceeds the limit on size or depth."""
     if len(text) > DOCUMENT_BYTES_MAX:
         raise too_large()
     try:
-        value = _decode(text)
-        # Visiting every value costs more than parsing, so the text decides whether that is needed.
-        if text.count(b"[") + text.count(b"{") > DEPTH_MAX and depth_of(value, check) > DEPTH_MAX:
-            raise too_deep()
-        if _LONG_INTEGER in (b" " + text).translate(_ONLY_DIGITS):
-            return _with_64_bit_integers(value, check)
+        if len(text) > ONE_STEP_BYTES_MAX:
+            check_depth(text, 0, partial(before_parsing, 0))
+            value: Json = pieces.decode(text, _decode_with_64_bit_integers, before_parsing, is_for_encode=is_for_encode)
+        else:
+            value = _decode_with_64_bit_integers(text)
+            if len(text) > 2 * DEPTH_MAX:
+                check_depth(text, 0)
     except RecursionError:
         raise too_deep() from None
     except (OverflowError, msgspec.ValidationError):
@@ -70,29 +102,27 @@ def parse(text: bytes, check: Callable[[], None] = lambda: None) -> Json:
     return value
 
 
-def depth_of(value: Json, check: Callable[[], None]) -> int:
-    """Returns 0 for a scalar, 1 for an array or object of scalars, and so on."""
-    depth = 0
-    level: list[Any] = [value] if isinstance(value, dict | list) else []
-    while level:
-        depth += 1
-        children: list[Any] = []
-        for count, container in enumerate(level, 1):
-            children += container.values() if type(container) is dict else container
-            if not count % _CHECK_EVERY:
-                check()
-        level = []
-        for start in range(0, len(children), _CHECK_EVERY):
-            level += [each for each in children[start : start + _CHECK_EVERY] if type(each) in (dict, list)]
-            check()
-    return depth
+def check_depth(text: bytes, depth: int, check: Callable[[], None] = lambda: None) -> None:
+    """Raises RespError unless the value in `text` fits below `depth` arrays and objects."""
+    if len(text) <= ONE_STEP_BYTES_MAX and depth + text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
+        return
+    for _, window in pieces.scan(text):
+        changes = memoryview(pieces.brackets_in(window).translate(_DEPTH_CHANGES)).cast("b")
+        depths = [*accumulate(changes, initial=depth)]
+        if max(depths) > DEPTH_MAX:
+            raise too_deep()
+        depth = depths[-1]
+        check()
 
 
-def _with_64_bit_integers(value: Json, check: Callable[[], None]) -> Json:
-    """Replaces the integers that do not fit with floats, in place. Raises OverflowError."""
+def _decode_with_64_bit_integers(text: bytes) -> Json:
+    """Replaces the integers that do not fit with floats. Raises OverflowError, and the errors of msgspec."""
+    value = _decode(text)
+    # Visiting every value costs more than parsing, so the text decides whether that is needed.
+    if _LONG_INTEGER not in (b" " + text).translate(_ONLY_DIGITS):
+        return value
     root = [value]
     pending: list[Any] = [root]
-    count = 0
     while pending:
         container = pending.pop()
         for step, child in container.items() if type(container) is dict else enumerate(container):
@@ -100,33 +130,34 @@ def _with_64_bit_integers(value: Json, check: Callable[[], None]) -> Json:
                 pending.append(child)
             elif type(child) is int and child not in INTEGERS:
                 container[step] = float(child)
-            count += 1
-            if not count % _CHECK_EVERY:
-                check()
     return root[0]
 
 
-def serialize_each(values: Iterable[Json], check: Callable[[], None]) -> list[bytes]:
-    """Prints the matches of a path. Raises RespError as soon as they exceed `OUTPUT_BYTES_MAX`."""
+def serialize_each(values: Iterable[Json], document_bytes: int, check: Callable[[], None]) -> list[bytes]:
+    """Prints the matches of a path in a document. Raises RespError as soon as they exceed `OUTPUT_BYTES_MAX`."""
     texts = []
     output_bytes = 0
-    for value in values:
-        texts.append(serialize(value))
-        output_bytes += len(texts[-1])
+    for text in map(printer(document_bytes, check), values):
+        texts.append(text)
+        output_bytes += len(text)
         check_output(output_bytes)
         check()
     return texts
 
 
-def copy_of(value: Json) -> Json:
-    return _decode(serialize(value)) if isinstance(value, dict | list) else value
+def copy_of(value: Json, to_text: Printer, before_parsing: Callable[[int], None]) -> Json:
+    return decode(to_text(value), before_parsing) if isinstance(value, dict | list) else value
 
 
 def indented(text: bytes, indent: bytes, newline: bytes, space: bytes, check: Callable[[], None]) -> bytes:
     """Lays out the result of `serialize` with one value on each line. Raises RespError beyond `OUTPUT_BYTES_MAX`."""
     output = bytearray()
     depth = 0
-    for count, token in enumerate(map(itemgetter(0), _TOKEN.finditer(text)), 1):
+    masked = bytearray()  # the pattern would take seconds for a long string with escapes
+    for window in pieces.masked_windows(text):
+        masked += window
+        check()
+    for count, token in enumerate(map(itemgetter(0), _TOKEN.finditer(bytes(masked))), 1):
         if token == b":":
             output += token + space
         elif token in (b"[", b"{", b",", b"]", b"}"):
@@ -136,7 +167,7 @@ def indented(text: bytes, indent: bytes, newline: bytes, space: bytes, check: Ca
             line_start = newline + indent * depth
             output += line_start + token if is_closing else token + line_start
         else:
-            output += token
+            output += token.translate(pieces.UNMASK) if 1 in token else token
         check_output(len(output))
         if not count % _CHECK_EVERY:
             check()

@@ -122,12 +122,15 @@ class CollectionOps(WriteTxn):
             self._changes.retain(key, size)
 
     def before_parsing(self, text_bytes: int, suspender: Suspender | None = None) -> None:
-        """Call this before parsing `text_bytes` of JSON. It announces a slow step if the text is large.
+        """Call this before each step of work on a large JSON document, with the size of the text that it parses. It
+        may suspend the caller, and announces a slow step if that text is large, as a very long string is.
 
         Work outside the shard's executions passes its own `suspender`.
         """
         if text_bytes * _PARSING_COST >= self.tunables.slow_load_bytes:
             (suspender or self.suspender).before_slow_step()
+        else:
+            (suspender or self.suspender).check()
 
     def expire_fields(self, key: bytes, expiries: Iterable[tuple[bytes, int]]) -> None:
         """Sets the expiry times of existing fields of a hash."""

@@ -61,6 +61,8 @@ class Db(StringOps, CollectionOps):
         """`now` is the clock, in seconds, by which slow commands are suspended."""
         super().__init__(engine, now)
         self._now = now
+        self.writer_pages = self.pages
+        """The page cache of the `Db` that executes commands, which differs from `pages` in a `reader`."""
         self.keys = Keys(self, 0)
         self.key_lengths = CachedSample(_KEY_LENGTHS_SAMPLED)  # of all databases, for memory estimates
         self._databases: dict[int, Db] = {0: self}
@@ -70,7 +72,7 @@ class Db(StringOps, CollectionOps):
         this one has a write transaction open."""
         reader = Db(self._writer, self._now)
         reader.ahead_ms, reader.encodings = self.ahead_ms, self.encodings
-        reader.idle, reader._raws = self.idle, self._raws
+        reader.idle, reader._raws, reader.writer_pages = self.idle, self._raws, self.writer_pages
         return reader
 
     def database(self, number: int) -> Db:
@@ -96,7 +98,7 @@ class Db(StringOps, CollectionOps):
             self.set_record(target, record)
         else:
             if isinstance(value, DocumentValue):
-                value.text()  # the new key needs an image, and only here can building it be announced as a slow step
+                value.text()  # the new key needs an image, and only here can parsing it announce a slow step
             root = self.pages.renamed(value.root, target)
             self._put_root(target, root, self.expire_at_ms(source))
             self.retain(target, self._begin_write().retained.pop(source, 0))
@@ -234,6 +236,10 @@ class Database:
     @property
     def pages(self) -> PageCache:
         return self._db.pages
+
+    @property
+    def writer_pages(self) -> PageCache:
+        return self._db.writer_pages
 
     @property
     def suspender(self) -> Suspender:

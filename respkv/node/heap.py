@@ -1,4 +1,4 @@
-"""Frees the memory of closed storage engines: those of a removed replica, or those that a Raft snapshot replaced.
+"""Frees large JSON values, and closed storage engines: those of a removed replica, or that a Raft snapshot replaced.
 
 An engine and the caches of its data are reachable from reference cycles in the replica's Raft state machine. The node
 makes full garbage collections rare and excludes the objects created at startup from them (`gc.freeze`), so that memory
@@ -21,13 +21,27 @@ from collections.abc import Collection
 from itertools import chain
 from typing import Final
 
+from respkv.documents.lazy_free import free_unused
+from respkv.keyspace.suspension import SLICE_S
 from respkv.shard.replica.replica import Replica
 from respkv.shard.state.machine import Machine
 from respkv.system import platform
+from respkv.system.clock import Clock
 from respkv.system.threads import Worker
 
 POLL_S: Final = 0.5
 COLLECT_PAGES_BYTES_MAX: Final = 16 << 20
+
+
+async def free_unused_documents(worker: Worker, clock: Clock) -> None:
+    """Frees the large JSON values that are no longer used, in time slices. Runs until cancelled."""
+    while True:
+        await asyncio.sleep(POLL_S)
+        until = clock.now() + SLICE_S
+        for _ in free_unused():
+            if clock.now() >= until:
+                await worker.pause()
+                until = clock.now() + SLICE_S
 
 
 async def free_closed_engines(replicas: Collection[Replica], worker: Worker) -> None:

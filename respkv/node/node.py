@@ -33,7 +33,7 @@ from respkv.net import tls
 from respkv.node import engines, journal_sync, redis_files, standalone, startup
 from respkv.node.alerts import CredentialsLog
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
-from respkv.node.heap import free_closed_engines
+from respkv.node.heap import free_closed_engines, free_unused_documents
 from respkv.node.identity import manifest
 from respkv.node.identity.claims import State
 from respkv.node.listeners import ClientListeners
@@ -148,6 +148,7 @@ class Node:
         self._keep_running(self._maintain())
         self._keep_running(self._watch_users())
         self._keep_running(free_closed_engines(core.replicas.values(), self._worker))
+        self._keep_running(free_unused_documents(self._worker, self._clock))
         await server.shared_users.wait_for_peers(len(core.topology.nodes) // 2, 2 * config.election_timeout_ms / 1000)
         await self._listeners.open()
         await self._listeners.open_sentinel(server.sentinel.connect, server.sentinel.capacity.pending)

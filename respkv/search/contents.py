@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
+from respkv.documents.codec import ONE_STEP_BYTES_MAX
+from respkv.documents.lazy_free import hold
 from respkv.keyspace.collections.applied import Applied
+from respkv.keyspace.collections.document_pages import Loan
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.pages import earliest
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, in_chunks
+from respkv.keyspace.values import TREE_FLAG
+from respkv.search.parsed import LARGE_BYTES
 from respkv.search.schema import Definition
 from respkv.storage.engine import Reader
 
@@ -27,11 +33,29 @@ class Indexable(NamedTuple):
     due_ms: int
 
 
+class LargeHash(NamedTuple):
+    """The content of a hash of many pages, which is read on demand. `check` must raise if the hash has changed."""
+
+    value: HashValue
+    now_ms: int
+    check: Check
+
+    def get(self, name: bytes) -> bytes | None:
+        self.check()
+        text: bytes | None = Mapping.get(self.value, name)
+        return None if 0 < self.value.expire_at_ms(name) <= self.now_ms else text
+
+    def read_all(self) -> dict[bytes, bytes]:
+        self.check()
+        return _fields(*self)
+
+
 class Contents:
     """Reads the applied state, or if `db` is given, that state with the changes of its open write transaction.
 
-    Applied documents bypass the page cache, so that reading millions of them evicts nothing. `before_parsing` is
-    called with the size of one that is about to be parsed, and may suspend the caller or raise like a `Check`.
+    Applied documents bypass the page cache, so that reading millions of them evicts nothing. The exception is a large
+    JSON document that a query loads: it shares its parsed form with the commands. `before_parsing` is like that of
+    `Db`, and may suspend the caller or raise like a `Check`.
     """
 
     def __init__(self, engine: Reader, before_parsing: Callable[[int], None], db: Db | None = None) -> None:
@@ -39,6 +63,7 @@ class Contents:
         self._engine = engine
         self._applied = Applied(engine, before_parsing)
         self._db = db
+        self._loan: Loan | None = None  # of the JSON document that was loaded last
 
     @property
     def now_ms(self) -> int:
@@ -81,20 +106,50 @@ class Contents:
         return Indexable(content, size_bytes, earliest([expire_ms, *remaining]))
 
     def whole(self, key: bytes, check: Check) -> Any:
-        """Returns the content of the document `key`, which must exist."""
-        return self.load(key, check)()
+        """Returns the content of the document `key`, which must exist, for `respkv.search.loading`.
 
-    def load(self, key: bytes, check: Check) -> Callable[[], Any]:
-        """Reads a document like `whole`, but leaves any parsing to the function that it returns."""
+        It is valid until the next document is read.
+        """
+        return self.load(key, check, is_transient=True)()
+
+    def load(self, key: bytes, check: Check, *, is_transient: bool = False) -> Callable[[], Any]:
+        """Like `whole`, but leaves any parsing to the function that it returns.
+
+        That function may be called after later writes, and repeatedly, unless `is_transient`.
+        """
+        if self._db is not None and (cached := self._db.writer_pages.parsed_document(key)) is not None:
+            return partial(self._borrow, cached.value, cached.size_bytes, cached.lend())
         value, _ = self._find(key)
         if isinstance(value, DocumentValue):
-            return value.content
+            return partial(self._parse, value, is_transient)
         assert isinstance(value, HashValue)
-        content: dict[bytes, bytes] = {}
-        for chunk in in_chunks(value.items(), check):
-            content.update(chunk)
-        if value.root.due_ms:
-            for name, at_ms in value.expiries():
-                if at_ms <= self.now_ms:
-                    del content[name]
+        read = LargeHash if is_transient and value.root.type & TREE_FLAG else _fields
+        content = read(value, self.now_ms, check)
         return lambda: content
+
+    def _parse(self, document: DocumentValue, shares: bool) -> Any:
+        page = document.root
+        if not shares or page.size_bytes < LARGE_BYTES or self._db is None or self._is_changed(page.key):
+            return self._borrow(document.content(), page.size_bytes, None)
+        self._applied.pages.drop(page.key)
+        page.parse(self.before_parsing)
+        self._db.writer_pages.offer(page)
+        return self._borrow(page.value, page.size_bytes, page.lend())
+
+    def _borrow(self, value: Any, size_bytes: int, loan: Loan | None) -> Any:
+        self._loan = loan
+        if size_bytes > ONE_STEP_BYTES_MAX and isinstance(value, dict | list):
+            hold(value)  # which tells `respkv.search.loading` to print it in steps
+        return value
+
+
+def _fields(value: HashValue, now_ms: int, check: Check) -> dict[bytes, bytes]:
+    """The fields that have not expired by `now_ms`."""
+    content: dict[bytes, bytes] = {}
+    for chunk in in_chunks(value.items(), check):
+        content.update(chunk)
+    if value.root.due_ms:
+        for name, at_ms in value.expiries():
+            if at_ms <= now_ms:
+                del content[name]
+    return content

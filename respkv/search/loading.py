@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from respkv.documents.codec import Json, serialize, serialize_each
+from respkv.documents.codec import DOCUMENT_BYTES_MAX, Json, Printer, printer, serialize_each
+from respkv.documents.lazy_free import is_held
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import Check
+from respkv.search.contents import LargeHash
 from respkv.search.schema import Definition
 
 _ARRAYS_DIALECT: Final = 3
@@ -31,21 +33,29 @@ def load(definition: Definition, content: Any, name: bytes, dialect: int, check:
     values = compile_path(identifier).values(content, check)
     if not values:
         return None
-    return _text(values[0]) if dialect < _ARRAYS_DIALECT else b"[%b]" % b",".join(serialize_each(values, check))
+    if dialect < _ARRAYS_DIALECT:
+        return _text(values[0], printer(_size_bound(content), check))
+    return b"[%b]" % b",".join(serialize_each(values, _size_bound(content), check))
 
 
-def load_all(definition: Definition, content: Any, dialect: int) -> dict[bytes, bytes]:
+def load_all(definition: Definition, content: Any, dialect: int, check: Check = lambda: None) -> dict[bytes, bytes]:
     """All fields of a hash, or the whole of a JSON document under the name `$`."""
     if not definition.on_json:
-        return dict(content)
-    return {b"$": serialize([content] if dialect >= _ARRAYS_DIALECT else content)}
+        return content.read_all() if isinstance(content, LargeHash) else dict(content)
+    text = printer(_size_bound(content), check)(content)
+    return {b"$": b"[%b]" % text if dialect >= _ARRAYS_DIALECT else text}
 
 
-def _text(value: Json) -> bytes | None:
+def _size_bound(content: Json) -> int:
+    """The size to pass to `printer`. `Contents` holds every large document."""
+    return DOCUMENT_BYTES_MAX if is_held(content) else 0
+
+
+def _text(value: Json, to_text: Printer) -> bytes | None:
     if value is None:
         return None
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, bool) or (isinstance(value, float) and value.is_integer() and abs(value) < 1 << 63):
         return b"%d" % value
-    return serialize(value)
+    return to_text(value)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from respkv import errors
 from respkv.documents.codec import Json
 from respkv.keyspace.collections.document_pages import Document
 
@@ -25,15 +26,11 @@ class ParsedDocuments:
         """Parses a page that was just loaded, and that nobody else uses. Its value is valid within the block."""
         earlier_hash, earlier = self._take(page.key)
         if page.size_bytes < LARGE_BYTES or not page.stored_image:
-            before_parsing(page.size_bytes)
-            page.parse()
+            _parse(page, before_parsing, None)
             yield page.value
             return
         image_hash = hash(page.stored_image)
-        if earlier_hash != image_hash:
-            earlier = None
-            before_parsing(page.size_bytes)
-        page.parse(earlier)
+        _parse(page, before_parsing, earlier if earlier_hash == image_hash else None)
         yield page.value
         self.discard(page.key)
         self._pages[page.key] = image_hash, page
@@ -50,3 +47,10 @@ class ParsedDocuments:
 
     def discard(self, key: bytes) -> None:
         self._take(key)
+
+
+def _parse(page: Document, before_parsing: Callable[[int], None], earlier: Document | None) -> None:
+    try:
+        page.parse(before_parsing, earlier)
+    except MemoryError:  # only this document fails, and not its index
+        raise errors.out_of_memory() from None

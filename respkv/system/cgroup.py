@@ -6,13 +6,16 @@ A container sees all cores and memory of its host; its limits are in the files o
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 from respkv.system import platform
 
+_MEMORY_LIMITS: Final = ("memory.max", "memory.limit_in_bytes")  # cgroup v2 and v1
 PROCESS: Final = platform.PROC / "self"
 
 
@@ -66,3 +69,13 @@ def _innermost(controller: str, process: Path) -> Iterator[tuple[Path, Path]]:
         # A container that mounts only its own subtree may still see the group's path on the host.
         known = name.is_relative_to(root) and ".." not in name.parts
         yield Path(mount) / (name.relative_to(root) if known else ""), Path(mount)
+
+
+@cache
+def usable_bytes(process: Path = PROCESS) -> int:
+    """Returns the machine's physical memory, or the lowest limit of the process's cgroups if that is less."""
+    found = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    for file in [group / name for group in groups("memory", process) for name in _MEMORY_LIMITS]:
+        with suppress(OSError, ValueError):  # the file is missing or contains "max"
+            found = min(found, int(file.read_text()))
+    return found

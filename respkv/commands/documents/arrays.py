@@ -19,7 +19,7 @@ from respkv.commands.documents.common import (
     wrong_value,
 )
 from respkv.commands.documents.plan import Plan
-from respkv.documents.codec import Json, serialize
+from respkv.documents.codec import Json
 from respkv.documents.filters import are_equal
 from respkv.documents.paths import Location, compile_path
 from respkv.documents.selectors import Budget
@@ -84,7 +84,7 @@ def json_arrpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
             return [None]
         at = _clamped(index, len(array))
         plan.remove((*location, at), array[at])
-        return [serialize(array[at])]  # in a list, to tell an empty array from a match of another type
+        return [plan.to_text(array[at])]  # in a list, to tell an empty array from a match of another type
 
     results = change_each(db, args, path, (list,), change)
     popped: Any = write_reply(path, results, _NOT_ARRAY)

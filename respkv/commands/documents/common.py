@@ -37,8 +37,7 @@ def wrong_value(expected: str) -> RespError:
 
 
 def parse_value(db: Db, text: bytes) -> Json:
-    db.before_parsing(len(text))
-    return parse(text, db.suspender.check)
+    return parse(text, db.before_parsing)
 
 
 def optional_path(args: list[bytes], at: int = 2) -> Path:
@@ -54,8 +53,8 @@ def read_values(db: Db, key: bytes, path: Path) -> list[Any] | None:
     return None if document is None else path.values(document.content(), db.suspender.check)
 
 
-def existing_plan(db: Db, key: bytes) -> Plan:
-    plan = Plan(db, key)
+def existing_plan(db: Db, args: list[bytes]) -> Plan:
+    plan = Plan(db, args[1], sum(map(len, args)))
     if not plan.exists:
         raise no_key()
     return plan
@@ -77,7 +76,7 @@ def change_each(
 
     Returns the result of `change` for each match, or None for one of another type.
     """
-    plan = existing_plan(db, args[1])
+    plan = existing_plan(db, args)
     matches = path.matches(plan.content(), db.suspender.check)
     usable = {location: value for location, value in matches if type(value) in types}
     results = {location: change(plan, location, usable[location]) for location in deepest_first(usable, db)}

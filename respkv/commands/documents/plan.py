@@ -6,13 +6,11 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from respkv.documents.codec import (
-    DEPTH_MAX,
     DOCUMENT_BYTES_MAX,
     Json,
+    check_depth,
     copy_of,
-    depth_of,
-    serialize,
-    too_deep,
+    printer,
     too_large,
 )
 from respkv.documents.paths import Location
@@ -32,14 +30,19 @@ class Plan:
     """Changes to the document at `key`. Each location refers to the document as the earlier changes leave it.
 
     The methods raise RespError beyond the limits on depth and work. The size may exceed its limit until `check_size`.
-    Values are copied when they are applied, so one value may be planned for many locations.
+    Values are copied when they are applied, so one value may be planned for many locations. `argument_bytes` is the
+    size of the text from which they were parsed.
+
+    Attributes:
+        to_text: prints a part of the document or of those values.
     """
 
-    def __init__(self, db: Db, key: bytes) -> None:
+    def __init__(self, db: Db, key: bytes, argument_bytes: int = 0) -> None:
         self.budget = Budget(db.suspender.check)
         self._db, self._key = db, key
         self._document = db.collection(DocumentValue, key)
         self._size_bytes = 0 if self._document is None else self._document.size_bytes
+        self.to_text = printer(self._size_bytes + argument_bytes, db.suspender.check)
         self._changes: list[tuple[str, Location, tuple[Any, ...]]] = []
         self._draft: list[Any] = []  # the result of `content`, in a list so that the root has a parent too
         self._drafted = 0
@@ -94,14 +97,10 @@ class Plan:
 
     def _measure(self, value: Json, depth: int | None = None) -> int:
         """Returns the printed size of `value`. If `depth` is given, it must fit below that many arrays and objects."""
-        text = serialize(value)
+        text = self.to_text(value)
         self.budget.spend(len(text) // _BYTES_PER_WORK)
-        if (
-            depth is not None
-            and depth + text.count(b"[") + text.count(b"{") > DEPTH_MAX
-            and depth + depth_of(value, self._db.suspender.check) > DEPTH_MAX
-        ):
-            raise too_deep()
+        if depth is not None:
+            check_depth(text, depth, self._db.suspender.check)
         return len(text)
 
     def _add(self, growth_bytes: int, method: str, location: Location, *arguments: Any) -> None:
@@ -116,13 +115,14 @@ class Plan:
     def apply(self, event: bytes) -> bool:
         """Checks the size, makes the changes and emits the keyspace event `event`. Returns whether there were any."""
         self.check_size()
-        db, document = self._db, self._document
+        db, document, to_text = self._db, self._document, self.to_text
         for method, location, arguments in self._changes:
             if document is None:
-                db.set_collection(DocumentValue, self._key, arguments[0])
+                db.set_collection(DocumentValue, self._key, to_text(arguments[0]))
                 document = db.collection(DocumentValue, self._key)
             else:
-                getattr(document, method)(location, *map(copy_of, arguments))
+                copies = [copy_of(each, to_text, db.before_parsing) for each in arguments]
+                getattr(document, method)(location, *copies, to_text)
             db.suspender.check()
         if self._changes:
             db.notify(MODULE, event, self._key)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from respkv import errors
@@ -11,12 +12,12 @@ from respkv.commands.core.fanout import JSON_MGET
 from respkv.commands.core.table import command, run_subcommand
 from respkv.commands.documents.common import json_read, no_key, no_path, optional_path, read_values, wrong_value
 from respkv.commands.documents.scalars import number_reply, string_bytes
-from respkv.documents.codec import check_output, indented, serialize, serialize_each
+from respkv.documents.codec import check_output, indented, printer, serialize, serialize_each
 from respkv.documents.paths import Path, compile_path
 from respkv.documents.selectors import Budget
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import Check, map_in_chunks
 from respkv.keyspace.values import JSON
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.reply_limit import Meter
@@ -37,8 +38,8 @@ def _selected_text(document: DocumentValue, path: Path, is_legacy: bool, check: 
         return document.text() if is_legacy else b"[%b]" % document.text()
     values = path.values(document.content(), check)
     if is_legacy:
-        return serialize(values[0]) if values else None
-    return b"[%b]" % b",".join(serialize_each(values, check))
+        return printer(document.size_bytes, check)(values[0]) if values else None
+    return b"[%b]" % b",".join(serialize_each(values, document.size_bytes, check))
 
 
 def _get_arguments(words: list[bytes], check: Check) -> tuple[list[tuple[bytes, Path]], dict[bytes, bytes]]:
@@ -173,8 +174,8 @@ def json_objlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return len(values[0]) if values else None
 
 
-def _names(members: dict[str, Any]) -> list[bytes]:
-    return [name.encode() for name in members]
+def _names(check: Check, members: dict[str, Any]) -> list[bytes]:
+    return map_in_chunks(str.encode, members, check)
 
 
 @json_read(
@@ -190,10 +191,10 @@ def json_objkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if not path.is_legacy:
         if values is None:
             raise no_key()
-        return _describe_each(db, values, dict, _names)
+        return _describe_each(db, values, dict, partial(_names, db.suspender.check))
     if values and type(values[0]) is not dict:
         raise no_path("not an object")
-    return _names(values[0]) if values else None
+    return _names(db.suspender.check, values[0]) if values else None
 
 
 def _as_resp(value: Any, budget: Budget) -> Reply:
@@ -212,12 +213,13 @@ def _as_resp(value: Any, budget: Budget) -> Reply:
 
 def _matches_and_texts(db: Db, key: bytes, path: Path) -> tuple[list[Any], list[bytes]] | None:
     """The matches that a reply covers, within the limit on their size. None if the key does not exist."""
-    if (values := read_values(db, key, path)) is None:
+    if (document := db.collection(DocumentValue, key)) is None:
         return None
+    values = path.values(document.content(), db.suspender.check)
     if path.is_legacy and not values:
         raise no_path()
     values = values[:1] if path.is_legacy else values
-    return values, serialize_each(values, db.suspender.check)
+    return values, serialize_each(values, document.size_bytes, db.suspender.check)
 
 
 @json_read(

@@ -19,7 +19,7 @@ from respkv.commands.documents.common import (
     parse_value,
 )
 from respkv.commands.documents.plan import ABSENT, Plan, outermost
-from respkv.documents.codec import DOCUMENT_BYTES_MAX, Json, serialize, too_large
+from respkv.documents.codec import Json, compact
 from respkv.documents.paths import Location, Match, Path, compile_path, follow
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
@@ -74,16 +74,13 @@ def _plan_set(db: Db, plan: Plan, path: Path, value: Json, condition: bytes = b"
     return bool(targets)
 
 
-def _set_root(db: Db, key: bytes, value: Json, condition: bytes) -> Reply:
+def _set_root(db: Db, key: bytes, text: bytes, condition: bytes) -> Reply:
     """Replaces a whole document without loading it. This is the most frequent write."""
     stored_type = db.type_of(key)
     if stored_type and stored_type != JSON:
         raise errors.wrong_type()
     if condition == (b"NX" if stored_type else b"XX"):
         return None
-    text = serialize(value)
-    if len(text) > DOCUMENT_BYTES_MAX:
-        raise too_large()
     db.set_collection(DocumentValue, key, text, db.expire_at_ms(key))
     db.notify(MODULE, b"json.set", key)
     return OK
@@ -99,10 +96,10 @@ def _set_root(db: Db, key: bytes, value: Json, condition: bytes) -> Reply:
 )
 def json_set(db: Db, args: list[bytes], ctx: Context) -> Reply:
     condition = _condition(args[4:]) if len(args) > 4 else b""
-    path, value = compile_path(args[2]), parse_value(db, args[3])
+    path = compile_path(args[2])
     if path.is_root:
-        return _set_root(db, args[1], value, condition)
-    plan = Plan(db, args[1])
+        return _set_root(db, args[1], compact(args[3], db.before_parsing), condition)
+    value, plan = parse_value(db, args[3]), Plan(db, args[1], len(args[3]))
     _plan_set(db, plan, path, value, condition)
     return OK if plan.apply(b"json.set") else None
 
@@ -112,9 +109,10 @@ def plan_mset(db: Db, args: list[bytes]) -> list[Plan]:
     if len(args) % 3 != 1:
         raise errors.arity("json.mset")
     plans: dict[bytes, Plan] = {}
+    argument_bytes = sum(map(len, args))
     for key, path, text in zip(args[1::3], args[2::3], args[3::3], strict=True):
         if key not in plans:
-            plans[key] = Plan(db, key)
+            plans[key] = Plan(db, key, argument_bytes)
         if not _plan_set(db, plans[key], compile_path(path), parse_value(db, text)):
             raise no_path()
         plans[key].check_size()
@@ -174,7 +172,7 @@ def _plan_merge(plan: Plan, location: Location, target: Any, patch: Json) -> Non
     syntax="key path value",
 )
 def json_merge(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    path, patch, plan = compile_path(args[2]), parse_value(db, args[3]), Plan(db, args[1])
+    path, patch, plan = compile_path(args[2]), parse_value(db, args[3]), Plan(db, args[1], len(args[3]))
     targets = dict(_targets(db, plan, path))
     for location, target in targets.items():
         if target is ABSENT:  # as in Redis, a new value keeps its nulls
@@ -238,7 +236,7 @@ def json_del(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key [path]",
 )
 def json_clear(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    path, plan = optional_path(args), existing_plan(db, args[1])
+    path, plan = optional_path(args), existing_plan(db, args)
     count = 0
     for location, value in outermost(dict(path.matches(plan.content(), db.suspender.check)), plan.budget):
         if value and type(value) in (dict, list, int, float):

@@ -25,7 +25,7 @@ MEMORY_BYTES: Final = 8 << 20
 class Applied:
     """A reader of the collections in one storage engine, including expired ones.
 
-    `before_parsing` is called with the size of a JSON document that is about to be parsed.
+    `before_parsing` is like that of `Db`.
     """
 
     def __init__(self, engine: Reader, before_parsing: Callable[[int], None] = lambda _text_bytes: None) -> None:

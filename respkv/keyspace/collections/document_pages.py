@@ -16,14 +16,18 @@ also written once the deltas would be slow to replay: a short operation may copy
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from io import BytesIO
 from sys import getsizeof
 from typing import Any, Final
+from weakref import ref
 
 import msgspec
 
-from respkv.documents.codec import serialize
+from respkv.documents.codec import ONE_STEP_BYTES_MAX, Printer, copy_of, decode, printer
 from respkv.keyspace.collections.pages import DELTA_BYTES, DELTAS_MAX, PAGE_BYTES, SMALL_BYTES, Page
+from respkv.keyspace.suspension import Check
 from respkv.keyspace.values import JSON
 from respkv.storage.delta import EXPIRY_MAX, flagged
 from respkv.storage.record import Record, make_record
@@ -37,14 +41,19 @@ _IMAGE_BYTES_PER_DELTA: Final = 4096  # reading a delta takes less time than par
 _LONG_DELTAS_MAX: Final = 512  # Bitcask copies a chain's locations whenever it grows
 _JOINED_DIVISOR: Final = 16  # a joined delta is at most this fraction of the image
 _SHRUNK_DIVISOR: Final = 2  # a document that shrinks below this fraction of its image is rewritten, to free the space
-_COPIED_BYTES_MAX: Final = 2 << 30  # a few tenths of a second, in a replay that cannot be suspended
+_COPIED_BYTES_MAX: Final = 2 << 30  # a few tenths of a second in every replay
 _POINTER_BYTES: Final = 8
-_PARSED_BYTES: Final = {b",": 60, b"{": 200, b"[": 90}
-"""The memory of a parsed document beyond its text, for each occurrence of these characters."""
+_SAMPLES: Final = 256  # the memory of a large document is estimated from this many evenly spaced parts of its text
+_SAMPLE_BYTES: Final = 1024
+_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b',:"[{'))
+_BACKSLASH: Final = ord("\\")
 _UNPARSED: Final = object()
 
-_decode: Final = msgspec.json.Decoder().decode
 _decode_lines: Final = msgspec.json.Decoder(list[Any]).decode_lines
+
+
+class Loan:
+    """While this object exists, a parsed document stays unchanged: a command that changes it makes a copy first."""
 
 
 class Document(Page):
@@ -58,6 +67,7 @@ class Document(Page):
         expansion: the estimated memory of `value` for each byte of text; 0 while it is not parsed.
         history: the operations of all stored deltas, from which a joined delta is built; None if there are none.
         copied_bytes: the memory that the operations since the stored image have copied, and a replay copies again.
+        loan: the `Loan` of `value`, if there is one.
     """
 
     size_bytes: int
@@ -67,6 +77,7 @@ class Document(Page):
     history: bytearray | None = None
     stored_image: bytes = b""
     copied_bytes: int = 0
+    loan: ref[Loan] | None = None
 
     def __len__(self) -> int:
         return 1  # never empty, and never split
@@ -78,9 +89,8 @@ class Document(Page):
         )
 
     def rekeyed(self, key: bytes) -> Page:
-        return Document(
-            JSON, key, self.size_bytes, self.text, self.value, self.expansion, self.history, self.stored_image
-        )
+        state = self.size_bytes, self.text, self.value, self.expansion, self.history, self.stored_image
+        return Document(JSON, key, *state, loan=self.loan)
 
     @classmethod
     def load(cls, record_type: int, key: bytes, records: list[Record]) -> Document:
@@ -94,8 +104,8 @@ class Document(Page):
             page.text, page.stored_image = b"", text
         return page
 
-    def parse(self, earlier: Document | None = None) -> None:
-        """Sets `value`, unless the document is parsed already.
+    def parse(self, before_parsing: Callable[[int], None], earlier: Document | None = None) -> None:
+        """Sets `value`, unless the document is parsed already. If `before_parsing` raises, it stays unparsed.
 
         `earlier` is a parsed version with the same stored image. Its value is taken over if it only lacks deltas.
         """
@@ -103,30 +113,51 @@ class Document(Page):
             return
         text, history = (self.stored_image, self.history) if self.stored_image else (self.text, None)
         if earlier is not None and earlier.history and history and history.startswith(earlier.history):
-            self.value, self.expansion, history = earlier.value, earlier.expansion, history[len(earlier.history) :]
+            value, expansion, history = earlier.value, earlier.expansion, history[len(earlier.history) :]
         else:
-            self.value, self.expansion = _decode(text), _expansion(text)
-        self.stored_image = b""
-        for operation in _decode_lines(history) if history else ():
-            self._apply(*operation)
+            expansion, value = _expansion(text), decode(text, before_parsing)
+        if history:
+            self.copied_bytes = 0
+            for _, *operation in _operations(history, len(text), before_parsing):
+                value = self._apply(value, *operation)
+            expansion = _blend(expansion, len(text), history)
+        self.value, self.expansion, self.stored_image = value, expansion, b""
 
-    def image(self) -> bytes:
+    def lend(self) -> Loan:
+        """Lends the parsed document to a reader that may be suspended while commands change this page."""
+        loan = (self.loan and self.loan()) or Loan()
+        self.loan = ref(loan)
+        return loan
+
+    def image(self, check: Check = lambda: None) -> bytes:
         if self.stored_image:
-            self.parse()
+            self.parse(lambda _text_bytes: check())
         if not self.text:
-            self.text = serialize(self.value)
+            self.text = printer(self.size_bytes, check)(self.value)
         return self.text
 
     def replace(self, text: bytes) -> None:
         """Replaces the whole document. The next record will be an image."""
         self.size_bytes, self.text, self.value, self.expansion = len(text), text, _UNPARSED, 0.0
-        self.log, self.base_bytes, self.stored_image = (), 0, b""
+        self.log, self.base_bytes, self.stored_image, self.loan = (), 0, b"", None
 
-    def change(self, growth_bytes: int, code: int, location: Iterable[str | int], *arguments: Any) -> None:
+    def unshare(self, before_parsing: Callable[[int], None]) -> None:
+        """Replaces `value` with a copy if it is on loan. Call this before `change`."""
+        if self.loan is not None and self.loan() is not None:
+            self.value = copy_of(self.value, printer(self.size_bytes, partial(before_parsing, 0)), before_parsing)
+        self.loan = None
+
+    def change(
+        self, to_text: Printer, growth_bytes: int, code: int, location: Iterable[str | int], *arguments: Any
+    ) -> None:
         """Applies an operation to the parsed document and logs it. `growth_bytes` is its effect on `size_bytes`."""
-        operation: list[Any] = [self.size_bytes + growth_bytes, code, [*location], *arguments]
-        line = serialize(operation) + b"\n" if self.base_bytes > SMALL_BYTES else b""  # later changes modify the values
-        self._apply(*operation)
+        size_bytes = self.size_bytes + growth_bytes
+        operation: list[Any] = [size_bytes, code, [*location], *arguments]
+        is_logged = self.base_bytes > max(SMALL_BYTES, growth_bytes)
+        line = to_text(operation) + b"\n" if is_logged else b""  # now, because later changes modify the values
+        if len(line) > SMALL_BYTES:
+            self.expansion = _blend(self.expansion, self.size_bytes, line)
+        self.value, self.text, self.size_bytes = self._apply(self.value, *operation[1:]), b"", size_bytes
         self.delta_bytes += len(line)
         is_compact = self.delta_bytes <= self.base_bytes <= _SHRUNK_DIVISOR * self.size_bytes
         if line and is_compact and self.copied_bytes <= _COPIED_BYTES_MAX:
@@ -134,8 +165,9 @@ class Document(Page):
         else:
             self.log, self.base_bytes = (), 0
 
-    def _apply(self, size_bytes: int, code: int, location: list[Any], *arguments: Any) -> None:
-        parent: Any = [self.value]  # so that the root has a parent too
+    def _apply(self, value: Any, code: int, location: list[Any], *arguments: Any) -> Any:
+        """Changes `value` in place, and returns the root after the operation."""
+        parent: Any = [value]  # so that the root has a parent too
         holder, step = parent, 0
         for following in location:
             parent, step = parent[step], following
@@ -152,9 +184,9 @@ class Document(Page):
         else:
             self.copied_bytes += getsizeof(parent[step])
             parent[step] += arguments[0]
-        self.value, self.text, self.size_bytes = holder[0], b"", size_bytes
+        return holder[0]
 
-    def record(self, expire_ms: int = 0) -> Record:
+    def record(self, expire_ms: int = 0, check: Check = lambda: None) -> Record:
         """The record for the pending changes: a delta, a joined delta or an image."""
         value, self.log = b"".join(self.log), ()
         if self.base_bytes > SMALL_BYTES and expire_ms <= EXPIRY_MAX:
@@ -169,7 +201,7 @@ class Document(Page):
             if len(history) <= self.base_bytes // _JOINED_DIVISOR:
                 self.deltas, self.delta_bytes = 1, len(history) + DELTA_BYTES
                 return make_record((JSON, flagged(expire_ms, joined=True), bytes(history)))
-        image = self.image()
+        image = self.image(check)
         self.base_bytes, self.delta_bytes, self.deltas, self.history = len(image), 0, 0, None
         self.copied_bytes = 0
         if self.expansion:
@@ -177,5 +209,33 @@ class Document(Page):
         return make_record((JSON, expire_ms, image))
 
 
-def _expansion(text: bytes) -> float:
-    return 1 + sum(text.count(character) * cost for character, cost in _PARSED_BYTES.items()) / len(text)
+def _operations(history: bytearray, image_bytes: int, before_parsing: Callable[[int], None]) -> Iterator[Any]:
+    if image_bytes + len(history) <= ONE_STEP_BYTES_MAX:
+        yield from _decode_lines(history)
+        return
+    for line in BytesIO(history):
+        before_parsing(0)
+        yield decode(line, before_parsing)
+
+
+def _blend(expansion: float, size_bytes: int, added: bytes | bytearray) -> float:
+    """The expansion of a document after the operations in `added`, whose values may have another shape."""
+    return (expansion * size_bytes + _expansion(added) * len(added)) / (size_bytes + len(added))
+
+
+def _expansion(text: bytes | bytearray) -> float:
+    """Estimates the memory of a parsed value for each byte of its text, from the sizes of CPython's objects."""
+    if len(text) > _SAMPLES * _SAMPLE_BYTES:
+        starts = range(0, len(text), len(text) // _SAMPLES)
+        return sum(_expansion(text[at : at + _SAMPLE_BYTES]) for at in starts) / len(starts)
+    marks = text.translate(None, _NOT_STRUCTURE)
+    count = marks.count
+    values, members, arrays, objects = count(b",") + 1, count(b":"), count(b"["), count(b"{")
+    strings = max(0, (count(b'"') - (text.count(b'\\"') if _BACKSLASH in text else 0)) // 2 - members)
+    empty_arrays, empty_objects = arrays and text.count(b"[]"), objects and text.count(b"{}")
+    numbers = max(0, values - strings - empty_arrays - empty_objects)
+    numbers = min(numbers, (len(text) - len(marks)) // 3)  # small integers are shared
+    member_bytes = 80 if members > 32 * objects else 12  # the parser shares the names that recur
+    container_bytes = 88 * arrays - 32 * empty_arrays + 176 * objects - 112 * empty_objects
+    object_bytes = 9 * values + 32 * numbers + 60 * strings + member_bytes * members + container_bytes
+    return (1 if text.isascii() else 4 if b"\xf0" in text else 2) + object_bytes / len(text)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
-from respkv.documents.codec import Json, serialize
+from respkv.documents.codec import Json, Printer, serialize
 from respkv.documents.paths import Location
 from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE, SPLICE, Document
 from respkv.keyspace.collections.pages import Page
@@ -16,7 +17,8 @@ class DocumentValue(Collection):
     """A JSON document. Any JSON value is one, including `null` and `{}`, so no change deletes the key.
 
     Every location must exist, except that `put` may name a new member of an object. Inserted values become part of the
-    document, so the caller must not use them again. The caller also checks the limits on size and depth.
+    document, so the caller must not use them again. The caller also checks the limits on size and depth, and if the
+    document or the values may be large, passes a `respkv.documents.codec.printer` as `to_text`.
     """
 
     __slots__ = ()
@@ -42,7 +44,7 @@ class DocumentValue(Collection):
         root = self.root
         if not root.text:
             self.content()
-            root.image()
+            root.image(partial(self._db.before_parsing, 0))
             self._db.pages.recount(root)
         return root.text
 
@@ -53,46 +55,47 @@ class DocumentValue(Collection):
         """The parsed document, which the caller must not modify. Later changes may modify it in place."""
         root = self.root
         if not root.expansion:
-            self._db.before_parsing(root.size_bytes)
-            root.parse()
+            root.parse(self._db.before_parsing)
             self._db.pages.recount(root)
         value: Json = root.value
         return value
 
-    def put(self, location: Location, value: Json) -> None:
+    def put(self, location: Location, value: Json, to_text: Printer = serialize) -> None:
         """Replaces the value at `location`, or adds it to an object as the last member."""
         if not location:
-            text = serialize(value)
+            text = to_text(value)
             self._change()
             self.root.replace(text)
             self._db.retain(self.key, len(text))
             return
         parent, step = self._at(location[:-1]), location[-1]
         if isinstance(parent, dict) and step not in parent:
-            growth_bytes = _size(step) + len(b":") + _size(value) + bool(parent)
+            growth_bytes = len(to_text(step)) + len(b":") + len(to_text(value)) + bool(parent)
         else:
-            growth_bytes = _size(value) - _size(parent[step])
-        self._operate(growth_bytes, PUT, location, value)
+            growth_bytes = len(to_text(value)) - len(to_text(parent[step]))
+        self._operate(to_text, growth_bytes, PUT, location, value)
 
-    def remove(self, location: Location) -> None:
+    def remove(self, location: Location, to_text: Printer = serialize) -> None:
         """Removes the value at `location`, which is not the root, from its object or array."""
         parent, step = self._at(location[:-1]), location[-1]
-        name_bytes = _size(step) + len(b":") if isinstance(parent, dict) else 0
-        self._operate(-(name_bytes + _size(parent[step]) + (len(parent) > 1)), REMOVE, location)
+        name_bytes = len(to_text(step)) + len(b":") if isinstance(parent, dict) else 0
+        self._operate(to_text, -(name_bytes + len(to_text(parent[step])) + (len(parent) > 1)), REMOVE, location)
 
-    def splice(self, location: Location, start: int, removed: int, items: list[Json]) -> None:
+    def splice(
+        self, location: Location, start: int, removed: int, items: list[Json], to_text: Printer = serialize
+    ) -> None:
         """Replaces `removed` elements of the array at `location`, from index `start` on, with `items`."""
         array = self._at(location)
         taken = array[start : start + removed]
-        growth_bytes = _size(items) - _size(taken)
+        growth_bytes = len(to_text(items)) - len(to_text(taken))
         if len(taken) < len(array):  # a comma separates a range from the other elements
             growth_bytes += bool(items) - bool(taken)
-        self._operate(growth_bytes, SPLICE, location, start, removed, items)
+        self._operate(to_text, growth_bytes, SPLICE, location, start, removed, items)
 
-    def append(self, location: Location, text: str) -> None:
+    def append(self, location: Location, text: str, to_text: Printer = serialize) -> None:
         """Appends `text` to the string at `location`."""
         self.content()
-        self._operate(_size(text) - len(b'""'), APPEND, location, text)
+        self._operate(to_text, len(to_text(text)) - len(b'""'), APPEND, location, text)
 
     def _at(self, location: Location) -> Any:
         value: Any = self.content()
@@ -100,12 +103,10 @@ class DocumentValue(Collection):
             value = value[step]
         return value
 
-    def _operate(self, growth_bytes: int, code: int, location: Location, *arguments: Any) -> None:
+    def _operate(self, to_text: Printer, growth_bytes: int, code: int, location: Location, *arguments: Any) -> None:
         self._change()
-        self.root.change(growth_bytes, code, location, *arguments)
+        if self.root.loan is not None:
+            self.root.unshare(self._db.before_parsing)
+        self.root.change(to_text, growth_bytes, code, location, *arguments)
         if growth_bytes > 0:
             self._db.retain(self.key, growth_bytes)
-
-
-def _size(value: Json) -> int:
-    return len(serialize(value))

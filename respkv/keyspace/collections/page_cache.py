@@ -251,6 +251,24 @@ class PageCache:
         self._evict_for(root.counted_bytes)
         return root
 
+    def parsed_document(self, key: bytes) -> Document | None:
+        """The cached page of `key`, if that is a parsed document in its applied state. Any reader may borrow it."""
+        root = self._newer.get(key) or self._older.get(key)
+        if type(root) is not Document or not root.expansion or not self._is_applied(root):
+            return None
+        self.recount(root)
+        return root
+
+    def offer(self, root: Document) -> None:
+        """Caches a document that another reader has loaded and parsed, unless it has been written since."""
+        if self._is_applied(root):
+            self._insert(root.key, root)
+            self._evict_for(root.counted_bytes)
+
+    def _is_applied(self, root: Page) -> bool:
+        key = root.key
+        return key not in self.changed and key not in self._open and root.version == self._engine.record_version(key)
+
     def holds(self, key: bytes) -> bool:
         """Whether a root page is cached for `key`. It may be out of date."""
         return key in self._newer or key in self._older
@@ -442,11 +460,11 @@ class PageCache:
         count, tunables = len(page), self._tunables
         if count > tunables.page_items_max:
             return page.split_count(tunables)
-        record = page.record(expire_ms)
+        record = page.record(expire_ms, self.check) if type(page) is Document else page.record(expire_ms)
         if page.base_bytes > tunables.page_bytes_max and count > 1:
             return page.split_count(tunables)
         batch.put_record(page.key, record)
-        if not page.deltas:  # recounting at each full rewrite is accurate enough
+        if not page.deltas or type(page) is Document:  # for other pages, recounting at each rewrite is accurate enough
             self._account(root, page)
         return 1
 

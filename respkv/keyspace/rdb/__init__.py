@@ -113,7 +113,7 @@ def load(
     before_parsing: Callable[[int], None] = never_suspend,
 ) -> Value:
     """Decodes a DUMP payload to its type, its content and, for a hash, its field expiries. `check` is called
-    periodically, so that the caller can yield to the event loop, and `before_parsing` with the size of a document.
+    periodically, so that the caller can yield to the event loop, and `before_parsing` is that of `Reader`.
 
     Raises:
         BadChecksum: the footer is invalid.

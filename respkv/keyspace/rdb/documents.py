@@ -16,7 +16,7 @@ import struct
 from math import isfinite
 from typing import Final
 
-from respkv.documents.codec import DEPTH_MAX, DOCUMENT_BYTES_MAX, INTEGERS, Json, parse, serialize, too_deep, too_large
+from respkv.documents.codec import DEPTH_MAX, DOCUMENT_BYTES_MAX, INTEGERS, Json, compact, printer, too_deep, too_large
 from respkv.keyspace.rdb import modules
 from respkv.keyspace.rdb.modules import field
 from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_length, encode_string
@@ -62,7 +62,7 @@ def decode_document(source: Reader) -> bytes:
     kept_bytes = max(0, source.available_bytes - _ENCODED_BYTES_MAX)  # a larger value is not even decompressed
     source.available_bytes -= kept_bytes
     try:
-        text = serialize(_read(source, module_id & modules.VERSION_MASK))
+        text = _read(source, module_id & modules.VERSION_MASK)
         if len(text) > DOCUMENT_BYTES_MAX:
             raise too_large()
     except TooLarge:
@@ -83,23 +83,23 @@ def _refusal(error: RespError) -> BadDocument:
     return BadDocument(error.text.removeprefix("ERR "))
 
 
-def _read(source: Reader, version: int) -> Json:
+def _read(source: Reader, version: int) -> bytes:
+    to_text = printer(DOCUMENT_BYTES_MAX, source.check)
     if version == 0:
-        return _Version0(source).value()
+        return to_text(_Version0(source).value())
     if version not in (2, 3, 4):
         raise BadDocument(f"encoding version {version} of {TYPE_NAME} is not supported")
     data = field(source, modules.STRING).string()
     if version == 2 and field(source, modules.UNSIGNED).length():
         field(source, modules.STRING).skip_strings(1)
         field(source, modules.STRING).skip_strings(1)
-    source.before_parsing(len(data))
     if version < 4:
-        return parse(data, source.check)
+        return compact(data, source.before_parsing)
     cbor = Reader(data, 0, len(data), version=source.version, available_bytes=UNLIMITED, check=source.check)
     value = _Cbor(cbor).value()
     if cbor.at < len(data):
         raise BadFormat
-    return value
+    return to_text(value)
 
 
 class _Decoder:

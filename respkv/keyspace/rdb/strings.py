@@ -92,7 +92,7 @@ class Reader:
             memory.
         available_items: the remaining budget for the elements of listpacks and the other compact encodings.
         check: called before each compact encoding is parsed, so that a slow command can yield to the event loop.
-        before_parsing: called with the size of a document before it is parsed, which cannot be interrupted.
+        before_parsing: called before each step of parsing a large document, with the size of its text.
         longest_bytes: the decoded length of the longest string that was skipped.
     """
 

@@ -1,15 +1,16 @@
-"""A node that stalls while it parses a large JSON document keeps every shard that it leads."""
+"""A node that stalls while it parses a long string in a JSON document keeps every shard that it leads."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from respkv.keyspace.collections import document_pages
+from respkv.documents import codec
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.search.support import indexes_of, slow_down_queries, stall_indexing
 from tests.sim.cluster import Sim
@@ -18,14 +19,14 @@ CREATE = "FT.CREATE docs ON JSON SCHEMA $.color AS color TAG"
 SEARCH = "FT.SEARCH docs @color:{red} RETURN 1 color TIMEOUT 0"
 KEY = "doc:{a}"
 FOUND = [1, KEY.encode(), [b"color", b"red"]]
-TEXT = json.dumps({"color": "red", "filler": "x" * 100_000})
+TEXT = json.dumps({"color": "red", "filler": "x" * 600_000})
 PARSE_S = 2.0
 
 
 @pytest.fixture
 def sim() -> Iterator[Sim]:
     """Node a leads shards 0 and 3, and `KEY` is on the first."""
-    with Sim(shards=4, tunables=replace(DEFAULT_TUNABLES, slow_load_bytes=1 << 20)) as sim:
+    with Sim(shards=4, tunables=replace(DEFAULT_TUNABLES, slow_load_bytes=4 << 20)) as sim:
         assert (sim.leaders, sim.shard_of(KEY)) == ("abca", 0)
         elections = len(sim.events("leader_elected"))
         yield sim
@@ -44,7 +45,7 @@ def stall_parsing(sim: Sim, monkeypatch, seconds: float = PARSE_S) -> list[bytes
                 node.pause(seconds)
         return json.loads(text)
 
-    monkeypatch.setattr(document_pages, "_decode", decode)
+    monkeypatch.setattr(codec, "_decode", decode)
     return parsed
 
 
@@ -109,4 +110,15 @@ def test_queries_do_not_make_background_indexing_parse_a_document_again(sim: Sim
     for wire in wires:
         wire.send("FT.SEARCH docs @color:{red} NOCONTENT")
         sim.run(0.002)
-    assert ([wire.reply() for wire in wires], len(parsed)) == ([FOUND[:2]] * 20, 1)
+    assert ([wire.reply() for wire in wires], len(parsed)) == ([FOUND[:2]] * 20, 2)  # once for JSON.SET
+
+
+@pytest.mark.parametrize("line", ["JSON.GET k $.a", "JSON.SET k $.a 2", "EVAL return(redis.call('JSON.TYPE','k')) 1 k"])
+def test_a_command_that_runs_out_of_memory_says_so_and_changes_nothing(monkeypatch, line: str) -> None:
+    with Sim(nodes=1) as sim:
+        sim.expects_internal_errors = True
+        sim.call("a", ["JSON.SET", "k", "$", '{"a":1}'])
+        with monkeypatch.context() as patched:
+            patched.setattr(codec, "_decode", Mock(side_effect=MemoryError))
+            assert "OOM not enough memory" in str(sim.call("a", line.split()))
+        assert sim.call("a", "JSON.GET k $.a") == b"[1]"

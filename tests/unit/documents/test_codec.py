@@ -13,7 +13,6 @@ from respkv.documents.codec import (
     DOCUMENT_BYTES_MAX,
     OUTPUT_BYTES_MAX,
     copy_of,
-    depth_of,
     indented,
     parse,
     serialize,
@@ -52,7 +51,7 @@ def test_invalid_json_is_refused(text: bytes) -> None:
 
 @pytest.mark.parametrize(("opening", "closing"), [(b"[", b"]"), (b'{"a":', b"}")])
 def test_nesting_is_limited(opening: bytes, closing: bytes) -> None:
-    assert depth_of(parse(opening * DEPTH_MAX + b"1" + closing * DEPTH_MAX), Mock()) == DEPTH_MAX
+    parse(opening * DEPTH_MAX + b"1" + closing * DEPTH_MAX)
     for depth in (DEPTH_MAX + 1, 100_000):
         with pytest.raises(RespError, match="recursion limit exceeded"):
             parse(opening * depth + b"1" + closing * depth)
@@ -70,20 +69,14 @@ def test_the_size_of_a_text_is_limited() -> None:
         parse(b"1".ljust(DOCUMENT_BYTES_MAX + 1))
 
 
-@pytest.mark.parametrize("element", [b"[]", b"18446744073709551616"])
-def test_visiting_a_long_array_can_be_suspended(element: bytes) -> None:
-    parse(b"[%b]" % b",".join([element] * 20_000), check := Mock())
-    assert check.call_count >= 4
-
-
 def test_the_printed_matches_are_limited() -> None:
     with pytest.raises(RespError, match="the selected JSON exceeds"):
-        serialize_each(repeat("x" * (OUTPUT_BYTES_MAX // 32)), Mock())
+        serialize_each(repeat("x" * (OUTPUT_BYTES_MAX // 32)), 0, Mock())
 
 
 def test_a_copy_shares_no_container() -> None:
     value = {"a": [1.0]}
-    assert (copy := copy_of(value)) == value
+    assert (copy := copy_of(value, serialize, Mock())) == value
     assert copy["a"] is not value["a"]
 
 

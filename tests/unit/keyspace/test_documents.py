@@ -91,15 +91,15 @@ def test_a_removed_document_leaves_nothing_behind(shard: OneShard, line: str) ->
 
 def test_only_commands_that_need_the_content_parse_it(shard: OneShard) -> None:
     put_with_delta(shard)
-    shard.db.before_parsing = parsing = Mock()
+    shard.db.pages.clear()
     for line in ("EXPIRE k 100", "MEMORY USAGE k", "OBJECT ENCODING k", "JSON.SET k $ []", "JSON.GET k", "DUMP k"):
         shard(line)
-    assert [call.args for call in parsing.call_args_list] == [(2,)]
+        assert shard.db.pages.parsed_document(b"k") is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["JSON.GET k $.a", "RENAME k new", "RESTORE k 0 payload REPLACE"])
-def test_parsing_a_large_document_is_announced(shard: OneShard, line: str) -> None:
+def test_parsing_a_very_long_string_is_announced(shard: OneShard, line: str) -> None:
     shard([b"JSON.SET", b"k", b"$", b'{"text":"%b"}' % (b"x" * (4 << 20))])
     shard("JSON.SET k $.a 1")
     payload = shard("DUMP k")

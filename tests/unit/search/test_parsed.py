@@ -1,14 +1,16 @@
-"""Indexing a small change to a large JSON document does not parse the document again."""
+"""Indexes and queries do not read a large document again for a small change or a small reply."""
 
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
 from respkv.documents.codec import serialize
 from respkv.keyspace.collections import document_pages
 from respkv.reply import OK
+from respkv.search.contents import Contents
 from tests.support.one_shard import OneShard
 
 
@@ -31,7 +33,7 @@ def test_only_the_first_change_needs_a_parse(shard: OneShard, monkeypatch) -> No
     shard("JSON.ARRAPPEND doc $.sizes 0")
     assert count(shard, "@size:[0 0]") == 1
     parsed = []
-    monkeypatch.setattr(document_pages, "_decode", lambda text: parsed.append(text) or json.loads(text))
+    monkeypatch.setattr(document_pages, "decode", lambda text, _: parsed.append(text) or json.loads(text))
     for size in range(1, 60):  # enough for a joined delta
         shard(f"JSON.SET doc $.sizes[0] {size}")
         assert (count(shard, f"@size:[{size} {size}]"), count(shard, f"@size:[0 ({size}]")) == (1, 0)
@@ -52,3 +54,43 @@ def test_a_kept_document_counts_as_index_memory_until_it_is_deleted(shard: OneSh
     assert (count(shard, "*"), shard.indexes.memory_bytes > 100_000) == (1, True)
     shard("DEL doc")
     assert (count(shard, "*"), shard.indexes.memory_bytes < 100_000) == (0, True)
+
+
+def returned(shard: OneShard, index: str, name: str) -> dict[bytes, bytes]:
+    return shard(f"FT.SEARCH {index} * RETURN 1 {name}").resp2[2]
+
+
+def test_queries_and_commands_share_one_parse(shard: OneShard, monkeypatch) -> None:
+    store(shard, "red")
+    assert returned(shard, "docs", "color") == {b"color": b"red"}
+    monkeypatch.setattr(document_pages, "decode", Mock(side_effect=AssertionError))
+    assert (returned(shard, "docs", "color"), shard("JSON.GET doc .color")) == ({b"color": b"red"}, b'"red"')
+
+
+@pytest.mark.parametrize("key", ["doc", "new"])
+def test_a_suspended_query_does_not_see_later_changes(shard: OneShard, key: str) -> None:
+    store(shard, "red")
+    contents = Contents(shard.engine, Mock(), shard.db.reader())
+    content = contents.whole(b"doc", Mock())
+    shard(f"RENAME doc {key}")
+    shard(f"JSON.ARRAPPEND {key} $.sizes 1")
+    assert (content["sizes"], shard(f"JSON.GET {key} .sizes")) == ([], b"[1]")
+
+
+def test_returning_one_field_reads_few_pages_of_a_large_hash(shard: OneShard, monkeypatch) -> None:
+    shard("FT.CREATE hashes SCHEMA f1 TAG")
+    shard("HSET h " + " ".join(f"f{number} {number}" for number in range(5000)))
+    assert len(shard("FT.SEARCH hashes *").resp2[2]) == 5000
+    monkeypatch.setattr(type(shard.engine), "versions", reads := Mock(side_effect=shard.engine.versions))
+    assert (returned(shard, "hashes", "f7"), returned(shard, "hashes", "absent")) == ({b"f7": b"7"}, {})
+    assert reads.call_count <= 6
+
+
+def test_a_document_that_does_not_fit_fails_alone(shard: OneShard, monkeypatch) -> None:
+    store(shard, "red")
+    with monkeypatch.context() as patched:
+        patched.setattr(document_pages, "decode", Mock(side_effect=MemoryError))
+        assert count(shard, "*") == 0
+        assert "not enough memory" in str(shard("FT.INFO docs"))
+    store(shard, "tan")
+    assert count(shard, "*") == 1
