@@ -82,6 +82,10 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Indexed writes wait while more keys are pending. A query finishes a build that has at most this many left."""
     index_pending_bytes_max: int = 2 << 20
     """Indexed writes also wait while the pending keys of an index are larger than this."""
+    index_save_bytes_min: int = 256 << 10
+    """An index that uses less memory is not saved, because its build is quick."""
+    index_save_every_s: float = 10.0
+    """The shortest time between two saves of an index."""
     index_deleted_keys_max: int = 100_000
     """The most documents that FT.DROPINDEX DD deletes on one shard. They are deleted in one entry."""
     search_surplus_max: int = 1000

@@ -22,6 +22,7 @@ from respkv.node.engines import replica_directories, require_installed
 from respkv.node.identity import manifest
 from respkv.node.recovery.rewrite import locked
 from respkv.raft.journal_files import JournalInUse
+from respkv.shard.replica.quarantine import index_files_in
 from respkv.storage import conversion, opening
 from respkv.storage.errors import Damaged, StorageError
 
@@ -114,4 +115,6 @@ def _needed_bytes(shards: list[Path]) -> int:
 
 
 def _size_of(directory: Path) -> int:
-    return sum(file.stat().st_blocks * 512 for file in directory.rglob("*") if file.is_file())
+    """The disk space that converting the shard in `directory` frees."""
+    files = set(directory.rglob("*")) - index_files_in(directory)
+    return sum(file.stat().st_blocks * 512 for file in files if file.is_file())

@@ -1,7 +1,8 @@
 """Keeps one index in step with the keys of one replica.
 
 Applying an entry only marks the keys that it writes as *pending*. They are indexed in the background, and a query first
-indexes those that are left. They are the index's *backlog*. A new index is *built* by scanning all keys.
+indexes those that are left. They are the index's *backlog*. A new index is *built* by scanning all keys, also
+if it was loaded from a file (`respkv.search.saving`).
 
 A query inside an execution also indexes what that execution has written, and what has expired by its time. Neither may
 ever be committed, so those keys stay pending.
@@ -33,6 +34,7 @@ from respkv.search.contents import Contents, Indexable
 from respkv.search.index import Entry, Index, NotIndexable
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
+from respkv.search.saving import UNKNOWN, ContentHashes, content_hash
 from respkv.search.schema import Definition
 from respkv.storage.errors import Damaged
 
@@ -40,12 +42,13 @@ log = structlog.get_logger()
 
 _NUMBER_BITS: Final = 32
 _NUMBER_MASK: Final = (1 << _NUMBER_BITS) - 1
-_DOCUMENT_BYTES: Final = 10  # its slot and its due time
+_DOCUMENT_BYTES: Final = 18  # its slot, its due time and its content hash
 _DUE_BYTES: Final = 48
 _KEY_BYTES: Final = 120  # of a key that is pending or has failed
 _SCAN_STEP_KEYS: Final = 500
 _STEP_BYTES: Final = 256 << 10  # a slow query begins only between two steps
 _HIDDEN_STEP_DOCUMENTS: Final = 20_000
+_UPKEEP_STEP_DOCUMENTS: Final = 4  # about as many vectors as one step adds to a graph
 
 
 class Indexer:
@@ -55,6 +58,8 @@ class Indexer:
         pending: the keys that may differ from what the index holds, each with the size of its largest write.
         failures: why each document that cannot be indexed was left out, oldest first.
         is_broken: indexing has hit a bug, so the index cannot be trusted.
+        is_loading: the build waits for `restore`, unless a query finishes it first.
+        unsaved_extra: is added to `unsaved`, and reset by `export`.
         queries: the number of queries that are using the index. It must not change while there are any.
         pin: that of the slow query that is using the index in the background. Only that query may change the index.
     """
@@ -65,7 +70,8 @@ class Indexer:
         self.pending: dict[bytes, int] = {}
         self.pending_bytes = 0
         self.failures: dict[bytes, str] = {}
-        self.is_broken = False
+        self.is_broken = self.is_loading = False
+        self.unsaved_extra = 0
         self.queries = 0
         self.pin: Pin | None = None
         self._db = db
@@ -76,6 +82,7 @@ class Indexer:
         self._in_progress: tuple[bytes, int] | None = None  # the key whose indexing is suspended, and its size
         self._unreadable: set[bytes] = set()  # keys with a corrupt record
         self._staged: set[bytes] = set()  # large hashes of hidden slots, whose pages may be missing
+        self._hashes = ContentHashes()
         self._slots = array("H")  # by document number
         self._due_ms = array("q")  # by document number: when it or one of its fields expires; 0 for never
         self._due = SortedList()  # each due time, followed by the bits of its document number
@@ -86,7 +93,7 @@ class Indexer:
     def mark(self, keys: Iterable[bytes], sizes: Iterable[int] = repeat(0)) -> None:
         """Makes those of `keys`, which belong to database 0, pending that the definition covers."""
         prefixes, pending = self.definition.prefixes, self.pending
-        for key, size_bytes in () if self.is_broken else zip(keys, sizes, strict=False):
+        for key, size_bytes in () if self.is_broken or self.is_loading else zip(keys, sizes, strict=False):
             if key.startswith(prefixes) and size_bytes > (earlier_bytes := pending.setdefault(key, 0)):
                 pending[key] = size_bytes
                 self.pending_bytes += size_bytes - earlier_bytes
@@ -127,7 +134,7 @@ class Indexer:
 
     @property
     def is_building(self) -> bool:
-        return self._scan is not None or bool(self._scanned)
+        return self._scan is not None or bool(self._scanned) or bool(self._hashes.unconfirmed)
 
     @property
     def is_within_large_document(self) -> bool:
@@ -138,7 +145,7 @@ class Indexer:
     def unbuilt_keys(self) -> int:
         """About how many keys the build has yet to examine."""
         unscanned = 0 if self._scan is None else self._db.engine.key_count(buckets_of(0)) - self._examined
-        return max(0, unscanned) + len(self._scanned)
+        return max(max(0, unscanned) + len(self._scanned), len(self._hashes.unconfirmed))
 
     @property
     def progress(self) -> float:
@@ -148,7 +155,8 @@ class Indexer:
 
     @property
     def has_work(self) -> bool:
-        return not self.is_broken and (bool(self.pending) or self.is_building or self.index.has_upkeep)
+        is_idle = self.is_broken or self.is_loading
+        return not is_idle and (bool(self.pending) or self.is_building or self.index.has_upkeep)
 
     @property
     def backlog(self) -> float:
@@ -178,9 +186,12 @@ class Indexer:
         self._index_some(self._scanned, contents, check)
         if not (self.pending or self.is_building):
             self.index.keep_up()
+            self.unsaved_extra += _UPKEEP_STEP_DOCUMENTS * self.index.has_upkeep
 
     def _scan_further(self) -> None:
         if self._scan is None:
+            if not self._scanned:  # the keys of the loaded documents that are left do not exist
+                self._scanned.update((self.index.key_of(each), 0) for each in self._hashes.take(_SCAN_STEP_KEYS))
             return
         engine, prefixes, until = self._db.engine, self.definition.prefixes, self._examined + _SCAN_STEP_KEYS
         try:
@@ -229,6 +240,10 @@ class Indexer:
         if found is None:
             self._remove(key)
             return
+        number, found_hash = self.index.number_of(key), content_hash(found.content, on_json=self.definition.on_json)
+        if number is not None and self._hashes.confirm(number, found_hash):
+            self._track(number, key, found.due_ms)
+            return
         work = self._in_progress = key, found.size_bytes
         try:
             entry = self._analyze(found.content, contents, check)
@@ -239,7 +254,9 @@ class Indexer:
         else:
             if self._in_progress is work:
                 self.failures.pop(key, None)
-                self._track(self.index.put(key, entry), key, found.due_ms)
+                number = self.index.put(key, entry)
+                self._hashes.set(number, found_hash)
+                self._track(number, key, found.due_ms)
         finally:
             if self._in_progress is work:  # else it belongs to work that took over, and may be suspended too
                 self._in_progress = None
@@ -255,6 +272,7 @@ class Indexer:
         self.failures.pop(key, None)
         number = self.index.remove(key)
         if number is not None:
+            self._hashes.set(number, UNKNOWN)
             self._set_due(number, 0)
 
     def _track(self, number: int, key: bytes, due_ms: int) -> None:
@@ -281,6 +299,25 @@ class Indexer:
         """Yields the documents that have expired by `now_ms`, or have a field that has."""
         end = (now_ms + 1) << _NUMBER_BITS
         return (self.index.key_of(each & _NUMBER_MASK) for each in takewhile(end.__gt__, self._due))
+
+    # -- saving
+
+    @property
+    def unsaved(self) -> int:
+        """The work that a restart would repeat, in documents."""
+        return len(self._hashes.changed) + self.unsaved_extra
+
+    def export(self, check: Check) -> Iterator[bytes]:
+        """Yields the parts for `restore`. Indexing and queries may go on meanwhile."""
+        self.unsaved_extra = 0
+        return self._hashes.export(self.index, check)
+
+    def restore(self, parts: Iterator[bytes], check: Check) -> None:
+        """Lets the build start from a saved index. Abandon the call once `is_loading` is false. Raises ValueError."""
+        index, hashes = Index(self.definition), ContentHashes()
+        hashes.restore(index, parts, check)
+        self.index, self._hashes = index, hashes
+        self._slots, self._due_ms = array("H", [0]) * len(hashes), array("q", [0]) * len(hashes)
 
     # -- queries
 
@@ -313,6 +350,7 @@ class Indexer:
         pin.is_ready = True
 
     def _finish_build(self, contents: Contents, check: Check) -> None:
+        self.is_loading = False
         if self._in_progress is not None:
             (key, size_bytes), self._in_progress = self._in_progress, None
             self.mark([key], [size_bytes])

@@ -99,8 +99,8 @@ class Worker:
         """Sleeps within a `submit_slow` job. Returns early once `stop` has been called."""
         self._stopping.wait(seconds)
 
-    async def run(self, job: Job) -> None:
-        """Runs `job` in the thread and waits for it. Raises the job's exception."""
+    async def run(self, job: Job, *, is_slow: bool = False) -> None:
+        """Runs `job` as `submit` or `submit_slow` does, and waits for it. Raises the job's exception."""
         future: asyncio.Future[None] = self._loop.create_future()
 
         def done(error: BaseException | None) -> None:
@@ -110,7 +110,7 @@ class Worker:
                 else:
                     future.set_exception(error)
 
-        self.submit(job, done)
+        (self.submit_slow if is_slow else self.submit)(job, done)
         await future
 
     async def pause(self) -> None:

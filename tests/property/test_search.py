@@ -1,4 +1,4 @@
-"""Every type of index agrees with a scan of all keys under random writes, expiry, flushes, failovers and migrations."""
+"""Every type of index agrees with a scan of all keys, whatever happens to the keys, the nodes and the index files."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ import os
 import random
 import struct
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from respkv.shard.replica.quarantine import index_files_in
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import begin_move, finish_move
 
 SEEDS = int(os.environ.get("RESPKV_SEARCH_SEEDS", "2"))
 TUNABLES = replace(DEFAULT_TUNABLES, page_items_max=4, index_step_keys=2, index_pending_keys_max=6)
+TUNABLES = replace(TUNABLES, index_save_bytes_min=0, index_save_every_s=0, data_sync_every_s=1)
 TAGS = ("{a}", "{m}", "{g}", "{s}", "{two}")
 COLORS = ("red", "green", "blue")
 STEMS = {"walk": "walk", "walking": "walk", "walks": "walk", "wall": "wall", "stone": "stone", "stones": "stone"}
@@ -76,6 +79,7 @@ class Run:
         self.sim, self.rng = sim, rng
         self.deadlines: list[float] = []
         self.matches = 0
+        self.saved: dict[str, list[bytes]] = {}  # by name, the index files that any replica has had
         self.create_indexes()
 
     def call(self, *commands: Any) -> list[Any]:
@@ -147,6 +151,32 @@ class Run:
         for shard in sim.world.shards:
             sim.leader(shard)
 
+    def restart(self) -> None:
+        """Restarts all nodes, so that every query uses what they have loaded. Some index files are tampered with."""
+        sim, rng = self.sim, self.rng
+        sim.run(rng.uniform(0, 1.5))
+        self.write()
+        for name in sim.running:
+            sim[name].kill(power=rng.random() < 0.5, keeps_some=True)
+        for name in "abc":
+            paths = sorted(path for shard in sim[name].disk.root.glob("shard-*") for path in index_files_in(shard))
+            for path in paths:
+                self.saved.setdefault(path.name, []).append(path.read_bytes())
+                if rng.random() < 0.5:
+                    self.tamper_with(path)
+            sim[name].disk.adopt_files()
+        sim.rejoin("abc")
+
+    def tamper_with(self, path: Path) -> None:
+        """Corrupts or truncates an index file, or replaces it with that of another time, node, shard or index."""
+        rng, content = self.rng, path.read_bytes()
+        at = rng.randrange(len(content) + 1)
+        flipped = (
+            content[:at] + bytes(byte ^ 1 << rng.randrange(8) for byte in content[at : at + 1]) + content[at + 1 :]
+        )
+        others = [rng.choice(self.saved[name]) for name in (*[path.name] * 4, rng.choice(list(self.saved)))]
+        path.write_bytes(rng.choice([flipped, content[:at], *others]))
+
     def migrate(self) -> None:
         """Begins to move a slot, or finishes the move."""
         sim, tag = self.sim, self.rng.choice(TAGS)
@@ -212,6 +242,7 @@ def test_queries_agree_with_a_scan(seed: int) -> None:
         steps = (
             [run.write] * 85 + [run.expire] * 15 + [run.migrate] * 8 + [run.fail_over] * 8 + [run.flush, run.swap] * 2
         )
+        steps += [run.restart] * 6
         run.rng.shuffle(steps)
         for step in steps:
             if seed % 2:  # expired keys then stay until a command meets them
@@ -219,3 +250,6 @@ def test_queries_agree_with_a_scan(seed: int) -> None:
             step()
             run.compare()
         assert run.matches > len(steps)
+        assert sum(each["documents"] for each in sim.events("index_loaded")) > 50
+        assert sim.events("index_file_ignored")
+        assert not sim.events("index_failed") + sim.events("index_save_failed")

@@ -73,6 +73,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     membership_mutations,
     migration_mutations,
     repair_mutations,
+    search_mutations,
 )
 from tests.sim.planting import MUTATIONS, Replace, mutation, wrap
 from tests.sim.simulation import Result, run

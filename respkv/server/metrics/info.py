@@ -359,6 +359,7 @@ def search(sources: MetricSources) -> Fields:
         "search_indexing_failures": sum(len(indexer.failures) for indexer in indexers),
         "search_indexing": int(any(indexes.is_building for indexes in replicas)),
         "search_pending_keys": sum(len(indexer.pending) for indexer in indexers),
+        "search_save_pending": int(any(replica.index_files.is_save_pending for replica in sources.replicas)),
         "search_upkeep_pending": int(any(indexer.index.has_upkeep for indexer in indexers)),
     }
 

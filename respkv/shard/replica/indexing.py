@@ -86,7 +86,7 @@ class IndexingTask:
                             self._announce_stall()
                     slice_s = now() - began_at
                     self._handle.throttle.on_indexed()
-                self._log_build(is_building=False)
+                self._log_build(indexes.is_building)  # another index may be waiting for its file
         except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)
 

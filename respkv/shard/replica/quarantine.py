@@ -21,6 +21,7 @@ log = structlog.get_logger()
 
 QUARANTINE_SUFFIX = ".damaged-"
 KEPT_SUFFIX = "-kept"
+INDEX_SUFFIX = ".index"
 FREE_STEP_BYTES = 4 << 20
 DELETE_PAUSE_S = 0.01  # between the steps in which a running node frees files
 
@@ -37,7 +38,7 @@ def delete_directory(path: Path, disk: Disk, pause: Callable[[], None] = lambda:
         if entry.is_dir() and not entry.is_symlink():
             delete_directory(entry, disk, pause)
         elif not entry.is_symlink() and entry.stat().st_size > FREE_STEP_BYTES:
-            _delete_in_steps(entry, disk, pause)
+            delete_in_steps(entry, disk, pause)
         else:
             disk.unlink(entry)
     if not path.is_symlink() and not path.is_mount():
@@ -45,7 +46,8 @@ def delete_directory(path: Path, disk: Disk, pause: Callable[[], None] = lambda:
     disk.sync_dir(path if path.exists() else path.parent)
 
 
-def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
+def delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
+    """Deletes one file as `delete_directory` does, without a sync. Its name is gone before the first `pause`."""
     try:
         fd = disk.open(path)
     except OSError:  # the file is read-only, or no descriptor is free
@@ -62,8 +64,16 @@ def _delete_in_steps(path: Path, disk: Disk, pause: Callable[[], None]) -> None:
         disk.close(fd)
 
 
+def index_files_in(path: Path) -> set[Path]:
+    """Returns the index files in the replica directory `path`, also temporary ones. They hold no data worth keeping."""
+    return set(path.glob(f"*{INDEX_SUFFIX}*"))
+
+
 def quarantine_directory(path: Path, disk: Disk, clock: Clock) -> None:
     """Turns the directory `path` into a quarantine. Raises OSError."""
+    for file in sorted(index_files_in(path)):
+        with suppress(OSError):
+            disk.unlink(file)
     quarantine = set_aside(path, disk, clock)
     log.warning("damaged_files_kept", path=str(quarantine), bytes=size_of(quarantine))
 
@@ -83,7 +93,8 @@ def quarantine_files(path: Path, files: Iterable[Path], disk: Disk, clock: Clock
     fill the disk, so the newest quarantine is reused if it has these files, and an incomplete one is deleted. Raises
     OSError.
     """
-    names = [file.relative_to(path) for file in files]
+    caches = index_files_in(path)
+    names = [file.relative_to(path) for file in files if file not in caches]
     newest = quarantines_of(path)[-1:]
     if newest and all(_is_same(path / name, newest[0] / name) for name in names):
         quarantine = newest[0]

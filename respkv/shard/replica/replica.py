@@ -36,6 +36,7 @@ from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderChange
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol.validation import check_append
 from respkv.shard.replica.gc import GarbageCollector
+from respkv.shard.replica.index_files import IndexFiles
 from respkv.shard.replica.indexing import IndexingTask
 from respkv.shard.replica.installation import Installer
 from respkv.shard.replica.journal_opening import trim_missing_entries
@@ -115,6 +116,16 @@ class Replica:
         self.space = SpaceGuard(
             group, handle, journal, disk, engine=lambda: self.engine, reopen=self._reopen, fatal=fatal
         )
+        self.index_files = IndexFiles(
+            self.shard.id,
+            store,
+            disk,
+            worker,
+            clock=clock,
+            tunables=handle.tunables,
+            lacks_space=lambda: self.space.lacks_space,
+        )
+        self.index_files.start(machine.indexes)
         self.snapshots = Snapshots(group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used)
         self.maintenance: ReplicaMaintenance = self._make_maintenance(hooks)
         on_error = self.space.on_error
@@ -306,6 +317,7 @@ class Replica:
         self.installer.tick()
         self.machine.tick()
         self.indexing.start()
+        self.index_files.tick()
         if self.group.leader and self.group.elections.is_deferred:  # a follower has announced a stall
             self.group.core.discount_stall(ELECTION_EXTENSION_S)
         self.group.tick()
@@ -430,6 +442,7 @@ class Replica:
 
     def _close_engine(self, *, discard: bool = False) -> None:
         self.leader_role.abandon_execution()
+        self.index_files.stop()
         self.indexing.stop()
         self.handle.applier.abort()  # no descriptor may be closed while it is written to
         with self.maintenance.files:
@@ -451,7 +464,9 @@ class Replica:
     def _use(self, engine: Engine) -> None:
         self.engine = engine
         self.maintenance.use(engine)
-        self.handle.use(self.machine.successor(engine))
+        machine = self.machine.successor(engine)
+        self.index_files.start(machine.indexes)
+        self.handle.use(machine)
         self.handle.installed()
         self._notify_system_listeners()
 

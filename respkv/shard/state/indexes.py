@@ -167,6 +167,10 @@ class Indexes:
                     return
             self._releasing.pop()
 
+    def is_active(self, indexer: Indexer) -> bool:
+        """Whether the index of `indexer` has neither been dropped nor failed."""
+        return self.indexers.get(indexer.definition) is indexer and not indexer.is_broken
+
     def indexer_of(self, definition: Definition) -> Indexer:
         indexer = self.indexers[definition]
         if indexer is None:
