@@ -128,6 +128,7 @@ bench: .venv/.stamp-dev
 	@.ci/redis
 	@.ci/bench $(PYTHON)
 	$(BIN)/python -m tests.bench
+	$(BIN)/python -m tests.bench documents --only queries
 
 crash: .venv/.stamp-dev
 	$(BIN)/python -m tests.crash --seed $(SEED) --seconds $(SECONDS)

@@ -24,7 +24,7 @@ finally:
     if not _was_set:
         del os.environ["OPENBLAS_NUM_THREADS"]
 
-__all__ = ["Array", "chunks", "np", "spans", "to_array", "to_bitmap"]
+__all__ = ["Array", "chunks", "mask", "np", "spans", "to_array", "to_bitmap"]
 
 Array = NDArray[Any]
 
@@ -38,6 +38,13 @@ def to_array(numbers: BitMap) -> Array:
 
 def to_bitmap(numbers: Array) -> BitMap:
     return BitMap(array("I", numbers.astype(np.uint32).tobytes()), optimize=False)
+
+
+def mask(numbers: Array, end: int) -> Array:
+    """For each number below `end`, whether it is one of `numbers`."""
+    is_member = np.zeros(end, np.bool_)
+    is_member[numbers] = True
+    return is_member
 
 
 def chunks(items: Array, check: Check, size: int = CHUNK_ITEMS) -> Iterator[Array]:

@@ -650,7 +650,7 @@ def measure_documents(*, scale: PositiveFloat = 1.0, only: str = ",".join(docume
     scale
         Factor for the numbers of documents and commands. At 1, an index has 100,000 documents, or a million.
     only
-        Parts, separated by commas: json, tags, vectors, rebuild, writes.
+        Parts, separated by commas: json, tags, queries, vectors, rebuild, writes.
     """
     if unknown := set(only.split(",")) - documents.PARTS.keys():
         raise SystemExit(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(documents.PARTS)}")

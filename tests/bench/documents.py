@@ -30,6 +30,7 @@ from tests.support.vectors import embeddings
 DOCUMENTS = 100_000
 COMMANDS = 2000  # of one kind, in each round
 QUERIES = 500
+REPETITIONS = 20  # of a text query, in each round
 ROUNDS = 5
 MATCHES = 10  # of a tag query, and of a vector query
 WAIT_S = 3600.0
@@ -48,8 +49,8 @@ Document = dict[str, Any]
 _start = partial(start_respkv_single, appendfsync="no", JOURNAL_KEEP_BYTES="1mb")
 
 
-def _scaled(count: int, scale: float) -> int:
-    return max(2 * MATCHES, round(count * scale))
+def _scaled(count: int, scale: float, minimum: int = 2 * MATCHES) -> int:
+    return max(minimum, round(count * scale))
 
 
 def _hset(key: str, document: Document) -> Command:
@@ -66,9 +67,9 @@ def _create_index(node: Target, prefix: str, fields: Iterable[str], on: str = "H
     ask(node.port, *f"FT.CREATE {prefix} ON {on} PREFIX 1 {prefix}: SCHEMA {schema}".split())
 
 
-def _record(number: int, rng: random.Random) -> Document:
+def _record(number: int, rng: random.Random, words: int = TEXT_WORDS) -> Document:
     """A document with all of `FIELDS`. Each owner has `MATCHES` consecutive numbers."""
-    body = " ".join(rng.choices(VOCABULARY, cum_weights=ZIPF_WEIGHTS, k=TEXT_WORDS))
+    body = " ".join(rng.choices(VOCABULARY, cum_weights=ZIPF_WEIGHTS, k=words))
     return _tags(number) | {"created": rng.randrange(1 << 40), "body": body}
 
 
@@ -162,6 +163,42 @@ def measure_tags(directory: Path, scale: float) -> Iterator[str]:
                 f"{query.replace('%d', 'N')}, {matches} results, of {10 * small:,} against {small:,} hashes: "
                 f"{_compared(costs[10 * small], costs[small])}"
             )
+
+
+# ---- text queries and aggregations
+
+QUERY_CASES = {
+    "a common word, best ten": ["FT.SEARCH", "word0"],
+    "a prefix of 111 terms": ["FT.SEARCH", "word20*"],
+    "a prefix of 1,111 terms": ["FT.SEARCH", "word10*"],
+    "two words": ["FT.SEARCH", "word3 word20"],
+    "a rare word": ["FT.SEARCH", "word15000"],
+    "a phrase of common words": ["FT.SEARCH", '"word0 word1"'],
+    "* sorted by a TEXT field": ["FT.SEARCH", "*", "SORTBY", "body"],
+    "GROUPBY a tag with AVG": ["FT.AGGREGATE", *["*", "GROUPBY", "1", "@owner", "REDUCE", "AVG", "1", "@created"]],
+    "FT.AGGREGATE sorted, first ten": ["FT.AGGREGATE", *["*", "SORTBY", "2", "@created", "DESC", "LIMIT", "0", "10"]],
+}
+
+
+def measure_queries(directory: Path, scale: float) -> Iterator[str]:
+    """Measures `QUERY_CASES` on a node with one shard, and on one with three."""
+    count = _scaled(DOCUMENTS, scale)
+    with ExitStack() as running:
+        nodes = []
+        for shards in (1, 3):
+            (directory / str(shards)).mkdir()
+            nodes.append(node := running.enter_context(_start(directory / str(shards), shards)))
+            rng = random.Random(1)
+            records = (_record(number, rng, 23) | {"owner": f"user{rng.randrange(50)}"} for number in range(count))
+            pipeline(node.port, (_hset(f"doc:{number}", record) for number, record in enumerate(records)))
+            _create_index(node, "doc", ["owner", "created", "body"])
+            _wait_until_indexed(node)
+        for name, (verb, *words) in QUERY_CASES.items():
+            commands: list[Command] = [[verb, "doc", *words, "TIMEOUT", 0]] * _scaled(REPETITIONS, scale, 2)
+            total = ask(nodes[0].port, *commands[0])[0]
+            rounds = [[_cost_us(node, commands, is_pipelined=False) for node in nodes] for _ in range(ROUNDS)]
+            one_ms, three_ms = (median(costs) / 1000 for costs in zip(*rounds, strict=True))
+            yield f"{name}, {total:,} results of {count:,} hashes: {one_ms:.1f} ms; three shards {three_ms:.1f} ms"
 
 
 # ---- vector queries
@@ -268,6 +305,7 @@ def measure_writes(directory: Path, scale: float) -> Iterator[str]:
 PARTS: dict[str, Callable[[Path, float], Iterator[str]]] = {
     "json": measure_json,
     "tags": measure_tags,
+    "queries": measure_queries,
     "vectors": measure_vectors,
     "rebuild": measure_rebuild,
     "writes": measure_writes,

@@ -234,7 +234,9 @@ def test_the_backup_benchmark_measures_each_of_its_parts(driver: Driver, tmp_pat
 # ---- the benchmark of documents and search ----
 
 
-@pytest.mark.parametrize(("part", "lines"), {"json": 6, "tags": 2, "vectors": 8, "rebuild": 2, "writes": 4}.items())
+@pytest.mark.parametrize(
+    ("part", "lines"), {"json": 6, "tags": 2, "queries": 9, "vectors": 8, "rebuild": 2, "writes": 4}.items()
+)
 def test_each_part_of_the_documents_benchmark_reports_its_figures(part: str, lines: int, tmp_path: Path) -> None:
     report = list(documents.PARTS[part](tmp_path, 0.002))
     assert len(report) == lines

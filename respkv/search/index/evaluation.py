@@ -126,7 +126,7 @@ class QueryEvaluation:
             if (matches := self.matches(child, among)) is not None:
                 found = among = matches
         for clause in self.clauses[start:]:
-            clause.numbers = clause.numbers & among
+            clause.numbers = among if clause.numbers is None else clause.numbers & among
             self._check()
         return found
 
@@ -208,16 +208,15 @@ class QueryEvaluation:
         return self._any(fields, names, among)
 
     def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> BitMap:
-        found = _union(index.with_any(names, among, self._check) for index in fields) or BitMap()
-        self._add_clause(fields, names, found)
-        return found
+        self._add_clause(fields, names, None)
+        return _union(index.with_any(names, among, self._check) for index in fields) or BitMap()
 
     def _phrase(self, fields: list[TextIndex], terms: list[bytes], among: BitMap) -> BitMap:
         found = _union(index.with_phrase(terms, among, self._check) for index in fields) or BitMap()
-        self._add_clause(fields, {term: b"=" + term for term in terms}, found)
+        self._add_clause(fields, {term: b"=" + term for term in terms}, found if len(terms) > 1 else None)
         return found
 
-    def _add_clause(self, fields: list[TextIndex], names: dict[bytes, bytes], numbers: BitMap) -> None:
+    def _add_clause(self, fields: list[TextIndex], names: dict[bytes, bytes], numbers: BitMap | None) -> None:
         if not self._is_scored:
             return
         # A term is counted in the searched fields only, so its name includes them.

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-from respkv.search.arrays import CHUNK_ITEMS, Array, np, spans, to_array, to_bitmap
+from respkv.search.arrays import CHUNK_ITEMS, Array, mask, np, spans, to_array, to_bitmap
 from respkv.search.index.column import Column
 
 CODE: Final = np.dtype("<u4")
@@ -112,8 +112,8 @@ class Layers:
         self._sequence_bytes += len(data) + _SEQUENCE_OVERHEAD_BYTES * int(np.count_nonzero(sizes))
         layer = self._layer_of(numbers)
         self._version += 1
-        rows = numbers.searchsorted(layer.records & _NUMBER_MASK)
-        self._distinct.set_each(numbers, np.bincount(rows, minlength=len(numbers)))
+        counts = np.bincount((layer.records & _NUMBER_MASK) - numbers[0], minlength=numbers[-1] + 1 - numbers[0])
+        self._distinct.set_each(numbers, counts[numbers - numbers[0]])
         np.add.at(self.having.items, layer.records >> _NUMBER_BITS, np.int32(1))
         self.records += len(layer.records)
         self._push(layer)
@@ -144,7 +144,7 @@ class Layers:
 
     def _merged(self, layers: list[_Layer]) -> _Layer:
         """One layer with the records that are not outdated."""
-        current = [self._versions.items[layer.records & _NUMBER_MASK] <= layer.version for layer in layers]
+        current = [self._is_current(layer.records & _NUMBER_MASK, layer) for layer in layers]
         records = np.concatenate([layer.records[kept] for layer, kept in zip(layers, current, strict=True)])
         frequencies = np.concatenate([layer.frequencies[kept] for layer, kept in zip(layers, current, strict=True)])
         order = records.argsort(kind="stable")  # this merges the sorted parts
@@ -166,18 +166,23 @@ class Layers:
         return np.frombuffer(b"".join(self.sequences.items[numbers].tolist()), CODE), self.sizes(numbers)
 
     def find(self, codes: Array, among: Array, check: Check) -> Iterator[Occurrences]:
-        """Yields the records with `codes` of the ascending documents `among`, and maybe of others between those.
+        """Yields the records with `codes` of the ascending documents `among`.
 
         All records of one document are yielded together, in the order of `codes`.
         """
-        return self._find(codes, self._layers_for(codes, among), among[0], among[-1], check)
+        terms, is_wanted = np.arange(len(codes)), mask(among, among[-1] + 1)
+        for layer, counts, at in _search(self._layers_for(codes, among), codes, among[0], among[-1], check):
+            found = Occurrences(terms.repeat(counts), layer.records[at] & _NUMBER_MASK, layer.frequencies[at])
+            is_kept = is_wanted.take(found.numbers) & self._is_current(found.numbers, layer)
+            yield found if is_kept.all() else Occurrences(*[each.compress(is_kept) for each in found])
 
     def with_any(self, codes: Array, among: BitMap, check: Check) -> BitMap:
         found = BitMap()
         if among:
             layers = self._layers_for(codes, to_array(among) if len(among) <= _FEW_DOCUMENTS else None)
-            for occurrences in self._find(codes, layers, among.min(), among.max(), check):
-                found |= to_bitmap(occurrences.numbers)
+            for layer, _, at in _search(layers, codes, among.min(), among.max(), check):
+                numbers = layer.records[at] & _NUMBER_MASK
+                found |= to_bitmap(numbers[self._is_current(numbers, layer)])
         return found & among
 
     def with_phrase(self, codes: Array, among: BitMap, check: Check) -> BitMap:
@@ -211,17 +216,21 @@ class Layers:
             self._seal()
         return self._layers
 
-    def _find(self, codes: Array, layers: list[_Layer], low: int, high: int, check: Check) -> Iterator[Occurrences]:
-        bounds = (codes.astype(np.int64) << _NUMBER_BITS) + np.array([[low], [high + 1]])
-        terms = np.arange(len(codes))
-        for layer in layers:
-            starts, ends = layer.records.searchsorted(bounds)
-            if (counts := ends - starts).any():
-                at = spans(starts, ends)
-                found = Occurrences(terms.repeat(counts), layer.records[at] & _NUMBER_MASK, layer.frequencies[at])
-                is_current = self._versions.items[found.numbers] <= layer.version
-                yield found if is_current.all() else Occurrences(*[each[is_current] for each in found])
-            check()
+    def _is_current(self, numbers: Array, layer: _Layer) -> Array:
+        is_current: Array = self._versions.items.take(numbers) <= layer.version
+        return is_current
+
+
+def _search(
+    layers: list[_Layer], codes: Array, low: int, high: int, check: Check
+) -> Iterator[tuple[_Layer, Array, Array | slice]]:
+    """Yields each layer with `codes` in documents from `low` to `high`, with a count per code and the positions."""
+    bounds = (codes.astype(np.int64) << _NUMBER_BITS) + np.array([[low], [high + 1]])
+    for layer in layers:
+        edges = layer.records.searchsorted(bounds)
+        if np.count_nonzero(counts := edges[1] - edges[0]):
+            yield layer, counts, spans(edges[0], edges[1])
+        check()
 
 
 def _memory_bytes(sequence: bytes) -> int:

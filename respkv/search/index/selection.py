@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check, in_chunks
-from respkv.search.arrays import Array, chunks, np, spans, to_array
+from respkv.search.arrays import Array, chunks, mask, np, spans, to_array
 from respkv.search.index import scoring
 from respkv.search.index.layers import Occurrences
 from respkv.search.index.ordering import Order
@@ -26,11 +26,14 @@ Names = dict[bytes, tuple[list[TextIndex], list[bytes]]]
 
 @dataclass(slots=True)
 class Clause:
-    """A part of a query that adds to the score: the terms `names` count with `weight` for the documents `numbers`."""
+    """A part of a query that adds to the score: its terms `names` count with `weight`.
+
+    If `numbers` is set, they count only for those documents.
+    """
 
     names: list[bytes]
     weight: float
-    numbers: BitMap
+    numbers: BitMap | None
 
 
 class _Lookup(NamedTuple):
@@ -74,7 +77,7 @@ class QueryTerms:
         return dict(zip(self.names, totals.tolist(), strict=True))
 
     def occurrences(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences]]:
-        """Yields the ascending `numbers` in parts, each with the records of its range, ordered by name."""
+        """Yields the ascending `numbers` in parts, each with its records, ordered by name."""
         for part in self._parts(numbers, self._lookups, check):
             yield part, _combined(self._lookups, part, check)
 
@@ -91,7 +94,7 @@ def _combined(lookups: list[_Lookup], numbers: Array, check: Check) -> Occurrenc
         for found in text.layers.find(codes, numbers, check):
             keys.append((names << _NUMBER_BITS)[found.terms] | found.numbers)
             with np.errstate(all="ignore"):
-                weighted.append(text.field.weight * found.frequencies.astype(np.float64))
+                weighted.append(np.multiply(text.field.weight, found.frequencies, dtype=np.float64))
     key = np.concatenate(keys)
     frequencies: Array = np.concatenate(weighted)
     if not (key[1:] > key[:-1]).all():
@@ -143,8 +146,7 @@ class Selection:
         if self._clauses and len(numbers):
             for part, found, weights in self._hits(to_array(BitMap(numbers)), check):
                 lengths.update(zip(part.tolist(), self._lengths(part).tolist(), strict=True))
-                is_wanted = np.isin(found.numbers, part)
-                rows = zip(*[each[is_wanted].tolist() for each in (*found, weights)], strict=True)
+                rows = zip(*[each.tolist() for each in (*found, weights)], strict=True)
                 for chunk in in_chunks(rows, check):
                     for name, number, frequency, weight in chunk:
                         hits.setdefault(number, []).append((self._terms.names[name], weight, frequency))
@@ -168,19 +170,17 @@ class Selection:
         return np.concatenate(scores)
 
     def _hits(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences, Array]]:
-        """Yields `numbers` in parts, each with the records of its range that count, and their weights."""
+        """Yields `numbers` in parts, each with those of its records that count, and their weights."""
         for part, found in self._terms.occurrences(numbers, check):
-            low, end = int(part[0]), int(part[-1]) + 1
-            in_range, offsets = BitMap(range(low, end)), found.numbers - low
             bounds = found.terms.searchsorted(np.arange(len(self._terms.names) + 1))
-            weights = np.zeros(len(offsets))
+            weights = np.zeros(len(found.terms))
             for clause, names in self._clauses:
-                if counted := clause.numbers & in_range:
-                    is_counted = np.zeros(end - low, np.bool_)
-                    is_counted[to_array(counted) - low] = True
-                    at = spans(bounds[names], bounds[names + 1])
-                    with np.errstate(all="ignore"):
-                        weights[at] += np.where(is_counted[offsets[at]], clause.weight, 0.0)
+                at, weight = spans(bounds[names], bounds[names + 1]), np.array(clause.weight)
+                if clause.numbers is not None and not self.numbers.issubset(clause.numbers):
+                    is_counted = mask(to_array(clause.numbers & BitMap(range(part[0], part[-1] + 1))), part[-1] + 1)
+                    weight = np.where(is_counted[found.numbers[at]], weight, 0.0)
+                with np.errstate(all="ignore"):
+                    weights[at] += weight
                 check()
             if not (is_hit := (weights != 0) & (found.frequencies != 0)).all():
                 found, weights = Occurrences(*[each[is_hit] for each in found]), weights[is_hit]
@@ -190,5 +190,5 @@ class Selection:
         total = np.zeros(len(numbers))
         with np.errstate(all="ignore"):
             for text in self._terms.texts:
-                total += text.field.weight * text.lengths.items[numbers].astype(np.float64)
+                total += np.multiply(text.field.weight, text.lengths.items[numbers], dtype=np.float64)
         return total
