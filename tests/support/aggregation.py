@@ -38,6 +38,7 @@ class Shards:
     """`results`, `reads` and `checks` describe the last request: what the shards returned, read and called."""
 
     module: Any = aggregate
+    may_repeat = False
 
     def __init__(self, schema: str, hashes: Hashes, count: int = 1) -> None:
         definition = parse_create(arguments(f"FT.CREATE idx SCHEMA {schema}"))
@@ -60,7 +61,7 @@ class Shards:
         try:
             parsed = module.parse(args, *options)
             for index in self._indexes:
-                view = View(index, index.numbers, self._content, self._check, is_only_shard=len(self._indexes) == 1)
+                view = View(index, index.numbers, self._content, self._check, len(self._indexes) == 1, self.may_repeat)
                 result = module.run(parsed, view)
                 self.results.append(msgspec.msgpack.decode(msgspec.msgpack.encode(result), type=module.ShardResult))
             return module.reply(parsed, self.results)

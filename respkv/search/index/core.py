@@ -76,6 +76,8 @@ class Index:
 
     def counts(self) -> Counts:
         indexes = self._fields.values()
+        for text in self._texts:
+            text.flush()
         return Counts(
             terms=sum(index.terms for index in self._texts),
             records=sum(each.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)),
@@ -103,7 +105,7 @@ class Index:
                     found = [] if (value := content.get(index.field.identifier)) is None else [value]
                 analyzed = index.analyze(found, check) if found else None
                 if analyzed is not None:
-                    values += index.count_values(analyzed)
+                    values += len(analyzed[1])
                     check_count(values)
             except NotIndexable as error:
                 raise NotIndexable(f"{error} (field `{printable(index.field.name)}`)") from None
@@ -134,10 +136,14 @@ class Index:
     @property
     def has_upkeep(self) -> bool:
         """Whether background work is left. Queries are correct without it, but slower."""
-        return any(vectors.has_upkeep for vectors in self._vectors)
+        return any(text.needs_flush for text in self._texts) or any(vectors.has_upkeep for vectors in self._vectors)
 
     def keep_up(self) -> None:
         """Does a few milliseconds of background work."""
+        for text in self._texts:
+            if text.needs_flush:
+                text.flush()
+                return
         for vectors in self._vectors:
             if vectors.has_upkeep:
                 vectors.keep_up()
@@ -177,6 +183,9 @@ class Index:
         `verbatim` turns stemming off, and `language` selects another stemmer for the query's terms. Without a `scorer`,
         all documents have the same score.
         """
+        for text in self._texts:
+            text.flush()
+            check()
         is_scored = scorer is not None and scoring.uses_terms(scorer)
         rules = self._language if language is None else Language(replace(self.definition, language=language))
         evaluation = QueryEvaluation(self._fields, self._keys, rules, check, verbatim=verbatim, is_scored=is_scored)

@@ -42,6 +42,8 @@ def scalars(found: list[Any]) -> list[Any]:
 
 
 def strings(found: list[Any], *, accepts_booleans: bool) -> list[bytes]:
+    if len(found) == 1 and type(found[0]) is bytes and len(found[0]) <= STRINGS_BYTES_MAX:  # a hash field
+        return found
     texts = []
     size = 0
     for value in scalars(found):
@@ -59,7 +61,7 @@ def strings(found: list[Any], *, accepts_booleans: bool) -> list[bytes]:
 
 
 def numbers(found: list[Any], check: Check) -> list[float]:
-    values = scalars(found)
+    values = found if type(found[0]) is bytes else scalars(found)
     return [_number(values[0])] if len(values) == 1 else map_in_chunks(_number, values, check)
 
 

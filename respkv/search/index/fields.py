@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -53,9 +53,6 @@ class FieldIndex(ABC):
     def analyze(self, found: list[Any], check: Check) -> Analyzed:
         """Analyzes a hash field's value, or the matches of a JSON path. Raises NotIndexable."""
 
-    def count_values(self, analyzed: Analyzed) -> int:
-        return len(analyzed[1])
-
     @abstractmethod
     def put(self, number: int, analyzed: Analyzed) -> None:
         """Replaces what a document has in this field. `NOTHING` removes the document."""
@@ -100,16 +97,16 @@ class TagIndex(FieldIndex):
         texts = extraction.strings(found, accepts_booleans=True)
         if not texts:
             return NOTHING
-        if self.field.separator:
-            extraction.check_count(sum([text.count(self.field.separator) + 1 for text in texts]))
+        if separator := self.field.separator:
+            extraction.check_count(len(texts) + b"".join(texts).count(separator))
         strings = texts[0] if len(texts) == 1 else tuple(texts)
         return strings, self._tags_of(strings)
 
     def _tags_of(self, strings: _Strings) -> set[bytes]:
         field = self.field
-        tags = (strings,) if isinstance(strings, bytes) else strings
+        tags: Iterable[bytes] = (strings,) if isinstance(strings, bytes) else strings
         if field.separator:
-            tags = tuple([tag.strip() for text in tags for tag in text.split(field.separator)])
+            tags = map(bytes.strip, field.separator.join(tags).split(field.separator))
         distinct = set(tags if field.case_sensitive else map(fold, tags))
         if not field.index_empty:
             distinct.discard(b"")
@@ -117,10 +114,12 @@ class TagIndex(FieldIndex):
 
     def put(self, number: int, analyzed: Analyzed) -> None:
         strings, tags = analyzed
-        column = self._strings.reserve(number + 1)
-        if (previous := column[number]) is not None:
-            if previous == strings:
-                return
+        if number >= len(self._strings.items):
+            self.sort_values.reserve(len(self._strings.reserve(number + 1)))
+        column = self._strings.items
+        if (previous := column[number]) == strings:
+            return
+        if previous is not None:
             previous_tags = self._tags_of(previous)
             self.postings.remove(previous_tags, number)
             self._object_bytes -= self._own_bytes(previous, previous_tags)
@@ -133,8 +132,7 @@ class TagIndex(FieldIndex):
         else:
             self._object_bytes += self._own_bytes(strings, tags)
             sort_value = self._sort_value(strings)
-        column[number] = strings
-        self.sort_values.replace(number, sort_value)
+        column[number], self.sort_values.items[number] = strings, sort_value
         self.postings.add(tags, number)
 
     def _sort_value(self, strings: _Strings | None) -> bytes | None:

@@ -1,13 +1,14 @@
 """The postings of a TEXT field, as arrays.
 
 A document's *sequence* is the codes of its terms in order. A *layer* is a sorted array with the index records of some
-sequences, and never changes. Recent sequences become a new layer when there are enough of them or a query needs them,
-and small layers are merged. When a document changes, its records stay in their layer, but are *outdated*.
+sequences, and never changes. Each batch of new sequences becomes a layer, and small layers are merged. When a document
+changes, its records stay in their layer, but are *outdated*.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from pyroaring import BitMap
@@ -17,7 +18,6 @@ from respkv.search.arrays import CHUNK_ITEMS, Array, mask, np, spans, to_array, 
 from respkv.search.index.column import Column
 
 CODE: Final = np.dtype("<u4")
-RECENT_TERMS_MAX: Final = 1 << 15
 LAYER_RECORDS_MAX: Final = 1 << 19
 """Bounds the time of a merge, which cannot be suspended."""
 
@@ -26,8 +26,7 @@ _NUMBER_MASK: Final = (1 << _NUMBER_BITS) - 1
 _FEW_DOCUMENTS: Final = 2000
 _RECORDS_PER_TERM: Final = 4  # reading this many records costs as much as sorting one term of a sequence
 _READ_TERMS_MAX: Final = 1 << 18
-_SEQUENCE_OVERHEAD_BYTES: Final = 41
-_RECORD_BYTES: Final = 10  # with a share of the outdated ones
+_OUTDATED_RECORDS_MIN: Final = 1 << 15
 
 
 class Occurrences(NamedTuple):
@@ -50,79 +49,44 @@ class Layers:
     """The sequences of one field, and their postings.
 
     Attributes:
-        sequences: by document number, as bytes.
         having: by code, the number of documents that have the term.
         records: the number of index records that are not outdated.
     """
 
     def __init__(self) -> None:
-        self.sequences = Column()
         self.having = Column(np.int32, 0)
         self.records = 0
-        self._sizes = Column(np.uint32, 0)  # by document number: the codes in its sequence
-        self._distinct = Column(np.uint16, 0)
-        self._versions = Column(np.uint32, 0)  # by document number: that of the first layer after its last change
-        self._version = 0  # of the next layer
+        self._sequences = Column(object, b"")  # by document number, like the next two
+        self._sizes = Column(np.uint32, 0)  # of the sequence, in codes
+        self._versions = Column(np.uint32, 0)  # of the layer with the current records
+        self._version = 0
         self._layers: list[_Layer] = []  # replaced, not modified, because suspended queries iterate over it
-        self._stored = 0  # the records in all layers
-        self._recent = BitMap()
-        self._recent_terms = 0
-        self._sequence_bytes = 0
-        self.columns = [self.sequences, self._sizes, self._distinct, self._versions]
-
-    @property
-    def memory_bytes(self) -> int:
-        return self._sequence_bytes + self.records * _RECORD_BYTES
+        self.columns = [self._sequences, self._sizes, self._versions]
 
     # --- changes
 
-    def replace(self, number: int, sequence: bytes, distinct: Array) -> list[int]:
-        """Sets a document's sequence, which has the codes `distinct`. Returns the codes that no document has now."""
-        previous = self.sequences.replace(number, sequence) or b""
-        size = len(sequence) // CODE.itemsize
-        self._sizes.replace(number, size)
-        self.records += len(distinct) - self._distinct.replace(number, len(distinct))
-        if sequence == previous:
-            self._versions.reserve(number + 1)
+    def replace(self, numbers: Array, codes: Array, sizes: Array) -> list[int]:
+        """Sets the sequences of ascending `numbers`, which `codes` joins. Returns the codes that are unused now."""
+        for column in self.columns:
+            column.reserve(numbers[-1] + 1)
+        data, ends = codes.tobytes(), (sizes.cumsum() * CODE.itemsize).tolist()
+        sequences = np.fromiter([data[start:end] for start, end in pairwise([0, *ends])], object)
+        is_changed = sequences != self._sequences.items[numbers]
+        if not len(numbers := numbers[is_changed]):
             return []
-        self._versions.replace(number, self._version)
-        self._sequence_bytes += _memory_bytes(sequence) - _memory_bytes(previous)
-        having, unused = self.having.items, []
-        having[distinct] += 1
-        if previous:
-            codes = np.frombuffer(previous, CODE).astype(np.intp)
-            having[codes] = left = having[codes] - 1  # once for a code that is repeated
-            unused = list(set(codes[left == 0].tolist()))
-        if sequence:
-            self._recent.add(number)
-            self._recent_terms += size
-        if self._recent_terms > RECENT_TERMS_MAX:
-            self._seal()
-        elif self._stored > self.records + self.records // 2 + RECENT_TERMS_MAX:
+        removed = self._layer_of(numbers).records >> _NUMBER_BITS
+        self._version += 1
+        for column, items in zip(self.columns, (sequences[is_changed], sizes[is_changed], self._version), strict=True):
+            column.items[numbers] = items
+        layer, having = self._layer_of(numbers), self.having.items
+        np.add.at(having, layer.records >> _NUMBER_BITS, np.int32(1))
+        np.subtract.at(having, removed, np.int32(1))
+        self.records += len(layer.records) - len(removed)
+        self._push(layer)
+        if sum([len(each.records) for each in self._layers]) > self.records * 3 // 2 + _OUTDATED_RECORDS_MIN:
             oldest, *self._layers = self._layers
             self._push(self._merged([oldest]))
-        return unused
-
-    def add_new(self, numbers: Array, codes: Array, sizes: Array) -> None:
-        """Adds the sequences of documents that have none. `codes` is their concatenation."""
-        data, ends = codes.tobytes(), (sizes.cumsum() * CODE.itemsize).tolist()
-        self.sequences.set_each(numbers, [data[start:end] for start, end in zip([0, *ends], ends, strict=False)])
-        self._sizes.set_each(numbers, sizes)
-        self._versions.set_each(numbers, np.full(len(numbers), self._version))
-        self._sequence_bytes += len(data) + _SEQUENCE_OVERHEAD_BYTES * int(np.count_nonzero(sizes))
-        layer = self._layer_of(numbers)
-        self._version += 1
-        counts = np.bincount((layer.records & _NUMBER_MASK) - numbers[0], minlength=numbers[-1] + 1 - numbers[0])
-        self._distinct.set_each(numbers, counts[numbers - numbers[0]])
-        np.add.at(self.having.items, layer.records >> _NUMBER_BITS, np.int32(1))
-        self.records += len(layer.records)
-        self._push(layer)
-
-    def _seal(self) -> None:
-        layer = self._layer_of(to_array(self._recent))
-        self._recent, self._recent_terms = BitMap(), 0
-        self._version += 1
-        self._push(layer)
+        return list(set(removed[having[removed] == 0].tolist()))
 
     def _layer_of(self, numbers: Array) -> _Layer:
         codes, sizes = self.concatenated(numbers)
@@ -140,7 +104,6 @@ class Layers:
         if start < len(layers):
             layer = self._merged([*layers[start:], layer])
         self._layers = [*layers[:start], layer] if len(layer.records) else layers[:start]
-        self._stored = sum([len(each.records) for each in self._layers])
 
     def _merged(self, layers: list[_Layer]) -> _Layer:
         """One layer with the records that are not outdated."""
@@ -163,7 +126,7 @@ class Layers:
 
     def concatenated(self, numbers: Array) -> tuple[Array, Array]:
         """The sequences of `numbers` in one array, and their sizes."""
-        return np.frombuffer(b"".join(self.sequences.items[numbers].tolist()), CODE), self.sizes(numbers)
+        return np.frombuffer(b"".join(self._sequences.items[numbers].tolist()), CODE), self.sizes(numbers)
 
     def find(self, codes: Array, among: Array, check: Check) -> Iterator[Occurrences]:
         """Yields the records with `codes` of the ascending documents `among`.
@@ -212,8 +175,6 @@ class Layers:
             terms_max = min(_READ_TERMS_MAX, self.having.items[codes].sum() // _RECORDS_PER_TERM)
             if self._sizes.items[among].sum() < terms_max:
                 return [self._layer_of(among)]
-        if self._recent:
-            self._seal()
         return self._layers
 
     def _is_current(self, numbers: Array, layer: _Layer) -> Array:
@@ -231,7 +192,3 @@ def _search(
         if np.count_nonzero(counts := edges[1] - edges[0]):
             yield layer, counts, spans(edges[0], edges[1])
         check()
-
-
-def _memory_bytes(sequence: bytes) -> int:
-    return len(sequence) + _SEQUENCE_OVERHEAD_BYTES if sequence else 0

@@ -14,7 +14,7 @@ from respkv.keyspace.suspension import Check
 from respkv.search.arrays import Array, chunks, np, to_array, to_bitmap
 from respkv.search.index import extraction
 from respkv.search.index.column import Column
-from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex
+from respkv.search.index.fields import Analyzed, FieldIndex
 from respkv.search.query.tree import Range
 from respkv.search.schema import NumericField
 
@@ -45,7 +45,7 @@ class NumericIndex(FieldIndex):
 
     def analyze(self, found: list[Any], check: Check) -> Analyzed:
         values = extraction.numbers(found, check)
-        return (None, list(dict.fromkeys(values))) if values else NOTHING
+        return None, values if len(values) < 2 else list(dict.fromkeys(values))
 
     def put(self, number: int, analyzed: Analyzed) -> None:
         first, *further = analyzed[1] or (math.nan,)

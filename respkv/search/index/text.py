@@ -1,16 +1,18 @@
 """The index of a TEXT field.
 
+Changed texts wait until there are enough of them or a query needs them, and are then *flushed* into the postings
+together, because numpy is slow on the few terms of one document.
+
 A field that is not SORTABLE keeps the *head* of each text: its first bytes, and its length if that is all of it.
 Sorting by such a field reads only the documents whose heads are tied.
 """
 
 from __future__ import annotations
 
-from array import array
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import count
-from typing import Any, Final, NamedTuple
+from itertools import chain, count
+from typing import Any, Final
 
 import msgspec
 from pyroaring import BitMap
@@ -34,26 +36,23 @@ _AFTER_STEM: Final = b"\0"
 EMPTY: Final = b"\2"
 """The term of an empty string in a field with INDEXEMPTY."""
 
+_TERMS_TOGETHER: Final = 20_000
 _STEMMED_BYTES_MIN: Final = 4  # Redis's default for MINSTEMLEN
 _HEAD_TEXT_BYTES: Final = 15
 _HEAD: Final = np.dtype(f"S{_HEAD_TEXT_BYTES + 1}")
 
-
-class _Text(NamedTuple):
-    """An analyzed text. `positions` has an index into its distinct terms for each term. `sort_value` may be a head."""
-
-    positions: array[int]
-    length: int
-    sort_value: bytes | None
+_WAITING_BYTES_MAX: Final = 1 << 19
+_TEXT_BYTES: Final = 41
+_RECORD_BYTES: Final = 10  # with a share of the outdated ones
 
 
 class _Exported(msgspec.Struct, array_like=True):
-    """The texts of several documents. `positions`, `sizes` and `lengths` are arrays of the type `CODE`."""
+    """The texts of several documents. `positions`, `sizes` and `text_bytes` are arrays of the type `CODE`."""
 
     terms: list[bytes]
     positions: bytes
     sizes: bytes
-    lengths: bytes
+    text_bytes: bytes
     sort_values: list[bytes | None]
 
 
@@ -68,8 +67,11 @@ class TextIndex(FieldIndex):
         self.lengths = Column(CODE, 0)
         self.length = 0
         self.sort_values = Column() if field.sortable else Column(_HEAD, b"")
-        self.columns = [self.lengths, self.sort_values, *self.layers.columns]
-        self._no_text = _Text(array("I"), 0, None if field.sortable else b"")
+        self._text_bytes = Column(CODE, 0)  # the memory of each document's sequence and records
+        self.columns = [self.lengths, self.sort_values, self._text_bytes, *self.layers.columns]
+        self._no_text: Analyzed = ([], None if field.sortable else b""), ()
+        self._waiting: dict[int, list[bytes]] = {}
+        self._waiting_bytes = 0
         self._language = language
         self._terms = Dictionary(summarized=False)
         # An ordered set of "stem NUL term", for each term that differs from its stem.
@@ -77,8 +79,7 @@ class TextIndex(FieldIndex):
 
     @property
     def memory_bytes(self) -> int:
-        parts = self.layers, self._terms, self._inflections
-        return self._object_bytes + sum(part.memory_bytes for part in parts)
+        return self._object_bytes + self._terms.memory_bytes + self._inflections.memory_bytes
 
     @property
     def terms(self) -> int:
@@ -92,40 +93,64 @@ class TextIndex(FieldIndex):
 
     def analyze(self, found: list[Any], check: Check) -> Analyzed:
         field = self.field
+        if self.needs_flush:  # here, because `put` cannot be suspended between fields
+            self.flush()
+            check()
         texts = extraction.strings(found, accepts_booleans=False)
         if not field.sortable:
             sort_value: bytes | None = _head(found[0])
         else:
             sort_value = (texts[0] if field.unnormalized else fold(texts[0])) if texts else None
         terms: list[bytes] = []
-        length = 0
         for text in () if field.no_index else texts:
             if terms:
                 terms.append(_BETWEEN_STRINGS)
                 check()
-            own = [EMPTY] if field.index_empty and not text else self._language.terms(text, check)
-            terms += own
-            length += len(own)
-        distinct: defaultdict[bytes, int] = defaultdict(count().__next__)
-        positions = array("I")
-        for chunk in in_chunks(terms, check):
-            positions.extend(map(distinct.__getitem__, chunk))
+            terms += [EMPTY] if field.index_empty and not text else self._language.terms(text, check)
+        distinct = set(terms[:_TERMS_TOGETHER])
+        for start in range(_TERMS_TOGETHER, len(terms), _TERMS_TOGETHER):
             extraction.check_count(len(distinct) - 1)
-        return _Text(positions, length, sort_value), distinct
-
-    def count_values(self, analyzed: Analyzed) -> int:
-        return len(analyzed[1]) - (_BETWEEN_STRINGS in analyzed[1])
+            check()
+            distinct.update(terms[start : start + _TERMS_TOGETHER])
+        distinct.discard(_BETWEEN_STRINGS)
+        return (terms, sort_value), distinct
 
     def put(self, number: int, analyzed: Analyzed) -> None:
-        positions, length, sort_value = self._no_text if analyzed is NOTHING else analyzed[0]
+        if self.needs_flush:
+            self.flush()
+        (terms, sort_value), distinct = self._no_text if analyzed is NOTHING else analyzed
         previous = self.sort_values.replace(number, sort_value)
         if self.field.sortable:
             self._object_bytes += size_of(sort_value) - size_of(previous)
-        self.length += length - self.lengths.replace(number, length)
-        codes = self._assign_codes(analyzed[1])
-        sequence = codes.take(np.frombuffer(positions, np.uint32)).tobytes()
-        if unused := self.layers.replace(number, sequence, codes):
-            self._inflections.remove(self._with_stems([self._terms.remove(code) for code in unused]), 0)
+        text_bytes = _TEXT_BYTES + CODE.itemsize * len(terms) + _RECORD_BYTES * len(distinct) if terms else 0
+        previous_bytes = self._text_bytes.replace(number, text_bytes)
+        self._object_bytes += text_bytes - previous_bytes
+        self._waiting[number] = terms
+        self._waiting_bytes += _TEXT_BYTES + text_bytes + previous_bytes
+
+    @property
+    def needs_flush(self) -> bool:
+        return self._waiting_bytes > _WAITING_BYTES_MAX
+
+    def flush(self) -> None:
+        """Call it before `layers`, the lengths or the terms are read."""
+        if self._waiting:
+            numbers = sorted(self._waiting)
+            texts = [self._waiting[number] for number in numbers]
+            self._waiting, self._waiting_bytes = {}, 0
+            distinct: defaultdict[bytes, int] = defaultdict(count().__next__)
+            positions = np.fromiter(map(distinct.__getitem__, chain.from_iterable(texts)), np.intp)
+            self._replace(np.array(numbers), self._assign_codes(distinct)[positions], np.array(list(map(len, texts))))
+
+    def _replace(self, numbers: Array, codes: Array, sizes: Array) -> None:
+        lengths = sizes
+        for marker in self.codes_of([_BETWEEN_STRINGS]):
+            owners = sizes.cumsum().searchsorted(np.flatnonzero(codes == marker), "right")
+            lengths = sizes - np.bincount(owners, minlength=len(sizes))
+        self.length += int(lengths.sum()) - int(self.lengths.reserve(numbers[-1] + 1)[numbers].sum())
+        self.lengths.items[numbers] = lengths
+        unused = [self._terms.remove(code) for code in self.layers.replace(numbers, codes, sizes)]
+        self._inflections.remove(self._with_stems(unused), 0)
 
     def _assign_codes(self, terms: Iterable[bytes]) -> Array:
         """The codes of distinct terms. New ones are added to the dictionary."""
@@ -152,29 +177,31 @@ class TextIndex(FieldIndex):
     # --- saving
 
     def export_bytes(self, numbers: Array) -> Array:
-        sizes: Array = self.layers.sizes(numbers) * CODE.itemsize
+        sizes: Array = self._text_bytes.items[numbers].astype(np.intp) // 3
         sizes += [size_of(value) for value in self.sort_values.items[numbers].tolist()]
         return sizes
 
     def export(self, numbers: Array) -> _Exported:
         """Terms are exported by name, because a code may be given to another term before the export ends."""
+        self.flush()
         text, sizes = self.layers.concatenated(numbers)
         codes, positions = np.unique(text, return_inverse=True)
         return _Exported(
             self._terms.strings.items[codes].tolist(),
             positions.astype(CODE).tobytes(),
             sizes.astype(CODE).tobytes(),
-            self.lengths.items[numbers].tobytes(),
+            self._text_bytes.items[numbers].tobytes(),
             self.sort_values.items[numbers].tolist(),
         )
 
     def restore(self, numbers: Array, data: msgspec.Raw, check: Check) -> None:
         exported = msgspec.msgpack.decode(data, type=_Exported)
+        self.flush()
         codes = np.concatenate([np.empty(0, CODE), *map(self._assign_codes, in_chunks(exported.terms, check))])
-        sizes, lengths = np.frombuffer(exported.sizes, CODE).astype(np.intp), np.frombuffer(exported.lengths, CODE)
-        self.layers.add_new(numbers, codes[np.frombuffer(exported.positions, CODE)], sizes)
-        self.lengths.set_each(numbers, lengths)
-        self.length += int(lengths.sum())
+        sizes, text_bytes = np.frombuffer(exported.sizes, CODE), np.frombuffer(exported.text_bytes, CODE)
+        self._replace(numbers, codes[np.frombuffer(exported.positions, CODE)], sizes.astype(np.intp))
+        self._text_bytes.set_each(numbers, text_bytes)
+        self._object_bytes += int(text_bytes.sum())
         self.sort_values.set_each(numbers, exported.sort_values)
         if self.field.sortable:
             self._object_bytes += sum(map(size_of, exported.sort_values))

@@ -200,11 +200,15 @@ def texts(count: int, words: list[bytes]) -> dict[bytes, dict[bytes, bytes]]:
 @pytest.mark.parametrize(
     "query", ["red", "red|blue|fox", "~red ~blue", "red (red|b*)=>{$weight: 3}", "red|blue=>{$weight: 0}", "foxes -red"]
 )
-@pytest.mark.parametrize("surplus_max", [DEFAULT_TUNABLES.search_surplus_max, 0])
-def test_the_best_documents_do_not_depend_on_the_number_of_shards(query: str, surplus_max: int) -> None:
+@pytest.mark.parametrize(
+    ("surplus_max", "may_repeat"), [(DEFAULT_TUNABLES.search_surplus_max, False), (0, False), (0, True)]
+)
+def test_the_best_documents_do_not_depend_on_the_number_of_shards(
+    query: str, surplus_max: int, may_repeat: bool
+) -> None:
     hashes = texts(300, b"red blue black fox foxes pad".split())
     one, several = (Shards("t TEXT", hashes, count) for count in (1, 4))
-    several.tunables = Tunables(search_surplus_max=surplus_max)
+    several.tunables, several.may_repeat = Tunables(search_surplus_max=surplus_max), may_repeat
     for limit in ("0 1", "0 10", "25 10"):
         line = f"'{query}' WITHSCORES LIMIT {limit} DIALECT 2"
         assert several(line).resp2 == one(line).resp2
@@ -224,6 +228,24 @@ def test_a_shard_returns_documents_that_are_best_only_by_the_combined_statistics
     search = skewed()
     assert keys_of(search("red|blue LIMIT 0 20")) == keys_of(search("blue LIMIT 0 20"))
     assert search.passes == 1
+
+
+def test_a_request_that_can_be_repeated_loads_only_the_best_hits_in_each_pass() -> None:
+    search, line = skewed(), "red|blue WITHSCORES LIMIT 0 2"
+    expected = search(line).resp2
+    search.may_repeat = True
+    assert (search(line).resp2, search.passes, search.reads) == (expected, 2, 2 * 3 * 2)
+
+
+def test_sorting_by_text_reads_only_the_documents_that_begin_alike() -> None:
+    values = [b"", b"a", b"a\0", b"B", b"b" * 15, b"b" * 15 + b"\0", b"b" * 16, b"b" * 20 + b"a", b"b" * 20 + b"c"]
+    hashes = {b"%03d" % key: {b"t": b"short"} for key in range(100)} | {b"missing": {}}
+    hashes |= {b"v%d" % (9 - at): {b"t": value} for at, value in enumerate(values)}
+    search, present = Shards("t TEXT", hashes), sorted(key for key in hashes if hashes[key])
+    for direction, count in product(("ASC", "DESC"), (*range(1, 12), 102, 104, 109, 110)):
+        expected = [*sorted(present, key=lambda key: hashes[key][b"t"], reverse=direction == "DESC"), b"missing"]
+        assert search(f"* NOCONTENT SORTBY t {direction} LIMIT 0 {count}").resp2[1:] == expected[:count]
+        assert search.reads <= count + 4
 
 
 def test_a_shard_loads_few_documents_for_a_small_page() -> None:

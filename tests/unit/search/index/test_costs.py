@@ -22,6 +22,7 @@ def fill(index: Index, count: int) -> Index:
     for number in range(count):
         text = " ".join(f"word{rng.randrange(2000)}s" for _ in range(3))
         put(index, f"doc:{number}", {"id": f"ID{number}", "group": number // 10, "n": rng.random(), "t": text})
+    index.counts()  # flushes the texts
     return index
 
 
@@ -44,6 +45,7 @@ def test_the_memory_estimate_is_close_and_falls_with_removals() -> None:
     for start, remaining in ((0, 0.7), (1, 0)):
         for number in range(start, COUNT, 2):
             index.remove(b"doc:%d" % number)
+        index.counts()
         assert index.memory_bytes <= remaining * full
 
 
