@@ -46,7 +46,9 @@ class Path:
         if self.steps is not None:
             match = follow(document, self.steps)
             return [] if match is None else [match[1]]
-        return [node[0] for node in PathEvaluation(document, check).nodes(self._selectors, document)]
+        values = [node[0] for node in PathEvaluation(document, check).nodes(self._selectors, document)]
+        check()  # each pass over a million matches takes a tenth of a second
+        return values
 
     def matches(self, document: Json, check: Callable[[], None]) -> list[Match]:
         """Like `values`, with the location of each. Locations may repeat, and one may be inside another."""
@@ -54,7 +56,9 @@ class Path:
             match = follow(document, self.steps)
             return [] if match is None else [match]
         evaluation = PathEvaluation(document, check)
-        return [(evaluation.location(node), node[0]) for node in evaluation.nodes(self._selectors, document)]
+        matches = [(evaluation.location(node), node[0]) for node in evaluation.nodes(self._selectors, document)]
+        check()
+        return matches
 
 
 def follow(document: Json, steps: tuple[str | int, ...]) -> Match | None:

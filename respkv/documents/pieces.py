@@ -186,6 +186,8 @@ def _path_to_later(container: Any) -> list[Any]:
 
 def encode(value: Any, check: Callable[[], None]) -> bytes:
     """Prints a value without white space, and calls `check` after each step."""
+    if type(value) not in (dict, list):
+        return _encode(value)
     output = bytearray()
     _print(value, output, check)
     return bytes(output)

@@ -10,7 +10,7 @@ from respkv import errors
 from respkv.commands.core.table import command
 from respkv.commands.documents.plan import Plan
 from respkv.documents.codec import Json, parse
-from respkv.documents.paths import Location, Path, compile_path
+from respkv.documents.paths import Location, Match, Path, compile_path
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import in_chunks
@@ -60,6 +60,16 @@ def existing_plan(db: Db, args: list[bytes]) -> Plan:
     return plan
 
 
+def by_location(matches: list[Match], db: Db) -> dict[Location, Any]:
+    """Like `dict(matches)`, which cannot be suspended."""
+    if len(matches) <= 1:
+        return dict(matches)
+    found: dict[Location, Any] = {}
+    for chunk in in_chunks(matches, db.suspender.check):
+        found.update(chunk)
+    return found
+
+
 def deepest_first(matches: dict[Location, Any], db: Db) -> list[Location]:
     """Orders locations so that a change inside the array at one of them does not move those that follow."""
     by_depth: dict[int, list[Location]] = {}
@@ -78,9 +88,10 @@ def change_each(
     """
     plan = existing_plan(db, args)
     matches = path.matches(plan.content(), db.suspender.check)
-    usable = {location: value for location, value in matches if type(value) in types}
+    usable = by_location([match for match in matches if type(match[1]) in types], db)
     results = {location: change(plan, location, usable[location]) for location in deepest_first(usable, db)}
     plan.apply(args[0].lower())
+    db.suspender.check()
     return [results.get(location) for location, _ in matches]
 
 

@@ -10,6 +10,7 @@ from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import JSON_MSET
 from respkv.commands.documents.common import (
+    by_location,
     deepest_first,
     existing_plan,
     json_rewrite,
@@ -68,7 +69,7 @@ def _plan_set(db: Db, plan: Plan, path: Path, value: Json, condition: bytes = b"
     if path.is_root:  # the old document need not be parsed
         plan.put((), value, ABSENT)
         return True
-    targets = dict(_targets(db, plan, path, condition))
+    targets = by_location(_targets(db, plan, path, condition), db)
     for location, replaced in outermost(targets, plan.budget):
         plan.put(location, value, replaced)
     return bool(targets)
@@ -173,7 +174,7 @@ def _plan_merge(plan: Plan, location: Location, target: Any, patch: Json) -> Non
 )
 def json_merge(db: Db, args: list[bytes], ctx: Context) -> Reply:
     path, patch, plan = compile_path(args[2]), parse_value(db, args[3]), Plan(db, args[1], len(args[3]))
-    targets = dict(_targets(db, plan, path))
+    targets = by_location(_targets(db, plan, path), db)
     for location, target in targets.items():
         if target is ABSENT:  # as in Redis, a new value keeps its nulls
             plan.put(location, patch, ABSENT)
@@ -214,7 +215,7 @@ def json_del(db: Db, args: list[bytes], ctx: Context) -> Reply:
         return 0
     count = 1
     if not path.is_root:
-        matches = list(outermost(dict(path.matches(plan.content(), check)), plan.budget))
+        matches = list(outermost(by_location(path.matches(plan.content(), check), db), plan.budget))
         count = len(matches)
         if not matches:
             return 0
@@ -238,7 +239,7 @@ def json_del(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def json_clear(db: Db, args: list[bytes], ctx: Context) -> Reply:
     path, plan = optional_path(args), existing_plan(db, args)
     count = 0
-    for location, value in outermost(dict(path.matches(plan.content(), db.suspender.check)), plan.budget):
+    for location, value in outermost(by_location(path.matches(plan.content(), db.suspender.check), db), plan.budget):
         if value and type(value) in (dict, list, int, float):
             plan.put(location, 0 if type(value) is float else type(value)(), value)
             count += 1

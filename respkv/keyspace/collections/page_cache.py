@@ -43,6 +43,7 @@ _IN_USE_MAX: Final = 64
 UNPACKED_NEW_MAX: Final = 1024
 """A new hash, set or sorted set is packed once this many newer ones exist."""
 _PAGES_PER_CHECK: Final = 16  # pages written between two calls of `check`
+_UNCOUNTED_BYTES_MAX: Final = 16 << 10
 _TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM, JSON))
 
 
@@ -464,7 +465,8 @@ class PageCache:
         if page.base_bytes > tunables.page_bytes_max and count > 1:
             return page.split_count(tunables)
         batch.put_record(page.key, record)
-        if not page.deltas or type(page) is Document:  # for other pages, recounting at each rewrite is accurate enough
+        # Recounting at each full rewrite is accurate enough, unless parsing multiplies the size of large deltas.
+        if not page.deltas or (page.delta_bytes > _UNCOUNTED_BYTES_MAX and type(page) is Document):
             self._account(root, page)
         return 1
 

@@ -162,3 +162,9 @@ def test_a_small_change_to_a_large_document_logs_little(
         db.append(db.engine.applied + 1, 1, db.now_ms, columns, changes)
     assert sum(sizes) / len(sizes) < average_bytes_max
     assert sum(size > 100 for size in sizes) < len(sizes) / 100
+
+
+def test_values_of_another_shape_count_toward_the_page_cache(shard: OneShard) -> None:
+    shard([b"JSON.SET", b"k", b"$", serialize({"text": "x" * 100_000})])
+    shard([b"JSON.SET", b"k", b"$.objects", serialize([{}] * 20_000)])
+    assert shard.db.pages.used_bytes > 20_000 * 64
