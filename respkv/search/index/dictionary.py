@@ -8,6 +8,7 @@ from typing import Final
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
+from respkv.search.arrays import np
 from respkv.search.index.column import Column
 from respkv.search.index.postings import Postings
 
@@ -41,20 +42,25 @@ class Dictionary:
         string: bytes = self.strings.items[number]
         return string
 
-    def add(self, string: bytes, number: int | None = None) -> int:
-        """Adds a new string, with `number` if that is given. It must be free."""
-        if number is None:
-            number = self._free.min() if self._free else self.end
-        if number < self.end:
+    def add(self, string: bytes) -> int:
+        if self._free:
+            number = self._free.min()
             self._free.remove(number)
         else:
-            if number > self.end:
-                self._free.add_range(self.end, number)
-            self.end = number + 1
+            number, self.end = self.end, self.end + 1
         self.numbers.add(number)
         self.strings.replace(number, string)
         self.postings.add((string,), number)
         return number
+
+    def extend(self, strings: list[bytes], numbers: list[int]) -> None:
+        """Adds new strings with ascending `numbers`, which begin at `end` or later."""
+        added = BitMap(numbers)
+        self._free |= BitMap(range(self.end, numbers[-1])) - added
+        self.end = numbers[-1] + 1
+        self.numbers |= added
+        self.strings.set_each(np.array(numbers), strings)
+        self.postings.add_each(strings, numbers)
 
     def remove(self, number: int) -> bytes:
         string: bytes = self.strings.replace(number, None)

@@ -75,10 +75,14 @@ def restore(
 def _restore_documents(
     part: _Documents, keys: Dictionary, fields: list[FieldIndex], remove: Callable[[bytes], object], check: Check
 ) -> None:
-    for number, key in zip(part.numbers, part.keys, strict=True):
-        remove(key)  # it may have been deleted and written again during the export
-        keys.add(key, number)
-        check()
+    if part.numbers[0] < keys.end:
+        raise ValueError("the parts are not in order")
+    for number in keys.postings.get_each(part.keys):
+        if number is not None:  # the key was deleted and written again during the export
+            remove(keys.string_of(number))
+            check()
+    keys.extend(part.keys, part.numbers)
+    check()
     for field, missing, data in zip(fields, part.missing, part.fields, strict=True):
         field.missing.update(missing)
         field.restore(np.array(part.numbers), data, check)

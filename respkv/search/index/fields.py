@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final
 
@@ -157,12 +158,24 @@ class TagIndex(FieldIndex):
 
     def restore(self, numbers: Array, data: msgspec.Raw, check: Check) -> None:
         exported = msgspec.msgpack.decode(data, type=list[_Strings | None])
-        known: dict[_Strings | None, Analyzed] = {None: NOTHING}
+        self.sort_values.reserve(len(self._strings.reserve(numbers[-1] + 1)))
+        equals: defaultdict[_Strings | None, list[int]] = defaultdict(list)
         for number, strings in zip(numbers.tolist(), exported, strict=True):
-            if strings is not None and strings not in known:
-                known[strings] = strings, self._tags_of(strings)
-            self.put(number, known[strings])
+            equals[strings].append(number)
+        for strings, (first, *others) in equals.items():
+            if strings is not None:
+                self.put(first, (strings, tags := self._tags_of(strings)))
+                if others:
+                    self._copy(first, others, tags)
             check()
+
+    def _copy(self, source: int, numbers: list[int], tags: set[bytes]) -> None:
+        """Gives new documents the strings of `source`, which has `tags`."""
+        for column in self.columns:
+            column.items[numbers] = column.items[source : source + 1]
+        self._object_bytes += len(numbers) * self._own_bytes(self._strings.items[source], tags)
+        for tag in tags:
+            self.postings.add_each([tag] * len(numbers), numbers)
 
     def matching(self, values: tuple[str | Affix, ...], check: Check) -> BitMap:
         postings = []

@@ -103,8 +103,12 @@ class Postings:
 
     def add(self, values: Collection[bytes], number: int) -> None:
         """Adds a document to the postings of distinct `values`."""
+        self.add_each(values, repeat(number))
+
+    def add_each(self, values: Collection[bytes], numbers: Iterable[int]) -> None:
+        """Adds each of `numbers` to the posting of the corresponding value."""
         bounds, leaves, summaries = self._bounds, self._leaves, self._summaries
-        for value in values:
+        for value, number in zip(values, numbers, strict=False):
             at = bisect_right(bounds, value)
             leaf = leaves[at]
             posting = leaf.get(value)
