@@ -128,7 +128,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """After this long, a run leaves its remaining commands to the next entry if possible. Raft heartbeats are then sent
     before those commands execute."""
     slow_arguments: int = 10_000
-    """A command with this many arguments, or a transaction with this many commands, is always a slow command."""
+    """A command or transaction with this many arguments may block the event loop noticeably."""
     slow_request_bytes: int = 32 << 20
     """Copying a request, peer message or log entry of this size blocks the event loop noticeably."""
     slow_entry_records: int = 50_000

@@ -13,6 +13,7 @@ from respkv.keyspace import hyperloglog
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
 from respkv.keyspace.hyperloglog import BYTES_MAX, DENSE_BYTES, EMPTY, HEADER_BYTES, Corrupted, Dense, Sparse
+from respkv.keyspace.suspension import checked
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, Reply, Simple
 
@@ -84,7 +85,8 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key_notes="RW because the computed estimate is cached in the value",
 )
 def pfcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    values = [value for key in dict.fromkeys(args[1:]) if (value := _value(db, key)) is not None]
+    keys = checked(list(dict.fromkeys(args[1:])), db.suspender.check)
+    values = [value for key in keys if (value := _value(db, key)) is not None]
     try:
         if len(args) > 2:
             return hyperloglog.estimate(hyperloglog.union(map(hyperloglog.registers_of, values)))
@@ -121,7 +123,7 @@ def _count(db: Db, key: bytes, value: bytes) -> int:
     syntax="destkey:key sourcekey:key#1...",
 )
 def pfmerge(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    value, *others = [_value(db, key) for key in [args[1], *dict.fromkeys(args[2:])]]
+    value, *others = [_value(db, key) for key in checked([args[1], *dict.fromkeys(args[2:])], db.suspender.check)]
     sources = [other for other in others if other is not None]
     try:
         found = hyperloglog.merged(value or EMPTY, sources, db.encodings.hyperloglog_bytes)

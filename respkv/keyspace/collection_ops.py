@@ -14,7 +14,7 @@ from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.pages import Fields, Items, Page
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.values import C, Collection
-from respkv.keyspace.suspension import CHUNK_ITEMS, CheckedList, Suspender
+from respkv.keyspace.suspension import CHUNK_ITEMS, Suspender, checked
 from respkv.keyspace.values import HASH, TREE_FLAG
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.keyspace.write_txn import WriteTxn
@@ -105,8 +105,8 @@ class CollectionOps(WriteTxn):
         """Replaces `key` with a collection of type `kind` that holds `items`: a list's elements, a set's members, a
         dict of hash values or scores, a stream's content, or a JSON value. Without items the key is deleted, unless it
         is a stream or a document."""
-        is_large = type(items) is list and len(items) >= CHUNK_ITEMS and kind is SetValue
-        page = kind.page_of(key, CheckedList(items, self.suspender.check) if is_large else items)
+        is_member_list = kind is SetValue and type(items) is list
+        page = kind.page_of(key, checked(items, self.suspender.check) if is_member_list else items)
         if len(page) or kind.may_be_empty:
             self._put_root(key, page, expire_at_ms)
             if len(page) >= CHUNK_ITEMS:

@@ -166,6 +166,11 @@ class CheckedList(list[T]):
         return found
 
 
+def checked(items: list[T], check: Check) -> list[T]:
+    """Returns `items`, as a `CheckedList` if there are many."""
+    return items if len(items) < CHUNK_ITEMS else CheckedList(items, check)
+
+
 def in_chunks(items: Iterable[T], check: Check) -> Iterator[list[T]]:
     """Yields `items` in chunks, and calls `check` after each chunk."""
     rest = iter(items)

@@ -238,6 +238,7 @@ class ServerComponents:
             ProcessInfo: self.process,
             RenamedCommands: self.renamed,
             SlotRouter: self.router,
+            Stalls: self.stalls,
             Stats: self.stats,
             Timekeeper: self.timekeeper,
             Tracking: self.tracking,
@@ -426,6 +427,7 @@ class ServerComponents:
     def _unsubscribe(self, connection: Connection) -> None:
         session = connection.session
         if session.subscriptions is not None:
+            self.stalls.before_unsubscribing(session.subscriptions)
             self.channels.leave(connection)
         if session.tracker is not None:
             self.tracking.turn_off(connection)

@@ -15,7 +15,7 @@ from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SET
-from respkv.keyspace.suspension import CheckedList, in_chunks
+from respkv.keyspace.suspension import CheckedList, in_chunks, map_in_chunks
 from respkv.reply import OrderedSet, Reply
 from respkv.reply_limit import Meter
 
@@ -194,7 +194,7 @@ def smove(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 def _sets(db: Db, keys: Iterable[bytes]) -> list[SetValue | None]:
     """Returns the set at each key, or None for a missing key. Raises RespError (WRONGTYPE)."""
-    return [db.collection(SetValue, key) for key in keys]
+    return map_in_chunks(partial(db.collection, SetValue), keys, db.suspender.check)
 
 
 def _intersection(db: Db, keys: list[bytes]) -> Iterable[bytes]:

@@ -15,6 +15,7 @@ from respkv.commands.core.table import command
 from respkv.commands.strings.bits import bit_offset
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import STRING
+from respkv.keyspace.suspension import checked
 from respkv.reply import Reply, RespError
 
 _BAD_TYPE: Final = "Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
@@ -160,7 +161,7 @@ def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     db.string_length(key)  # checks the type
     replies: list[int | None] = []
     is_written = has_changed = False
-    for operation in operations:  # one at a time: two fields may be far apart in a large string
+    for operation in checked(operations, db.suspender.check):  # two fields may be far apart in a large string
         (offset, width, _), is_read = operation.field, operation.name == b"GET"
         start, end = offset >> 3, (offset + width + 7) >> 3
         old = db.string_part(key, start, end)

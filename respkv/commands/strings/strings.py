@@ -22,6 +22,7 @@ from respkv.commands.strings.conditional import CONDITIONS, Condition
 from respkv.commands.strings.conditional import SYNTAX as COMPARED
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import GENERIC, STRING
+from respkv.keyspace.suspension import checked
 from respkv.reply import OK, Reply
 
 # Maps each expiry option to its unit in ms and whether it is relative to now.
@@ -360,7 +361,7 @@ def mget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if len(keys) <= _FEW_KEYS:
         return db.strings(keys)
     distinct = list(dict.fromkeys(keys))  # a large value that is named many times is loaded once
-    values = dict(zip(distinct, db.strings(distinct), strict=True))
+    values = dict(zip(distinct, db.strings(checked(distinct, db.suspender.check)), strict=True))
     return list(map(values.__getitem__, keys))
 
 

@@ -20,6 +20,7 @@ from respkv.commands.zsets.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circ
 from respkv.commands.zsets.sorted_sets import zadd
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import checked
 from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
 from respkv.reply_limit import Meter
 
@@ -117,7 +118,7 @@ def geoadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     scored = []
     for longitude, latitude, member in zip(words[::3], words[1::3], words[2::3], strict=True):
         scored += [b"%d" % geohash.score_of(_parse_point(longitude, latitude)), member]
-    return zadd(db, [b"ZADD", args[1], *options, *scored], ctx)
+    return zadd(db, checked([b"ZADD", args[1], *options, *scored], db.suspender.check), ctx)
 
 
 def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:

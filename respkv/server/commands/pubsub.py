@@ -20,6 +20,7 @@ from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.events.channels import Channels
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.pubsub import Messaging
+from respkv.server.limits.stalls import Stalls
 from respkv.server.routing import SlotRouter
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL, Subscriptions
 
@@ -120,10 +121,11 @@ def subscribe(call: Call, router: SlotRouter, channels: Channels, outbox: Outbox
     complexity="O(N) for N subscribers",
     syntax="[shardchannel...]",
 )
-def unsubscribe(call: Call, channels: Channels, outbox: Outbox) -> Reply | Later:
+def unsubscribe(call: Call, channels: Channels, outbox: Outbox, stalls: Stalls) -> Reply | Later:
     kind, subscriptions = _KINDS[call.spec.name], call.session.subscriptions
     names: Iterable[bytes | None] = call.args[1:]
     if len(call.args) == 1:
+        stalls.before_unsubscribing(subscriptions)
         names = (list(subscriptions.names[kind]) if subscriptions is not None else []) or [None]
     confirmations = []
     for name in names:

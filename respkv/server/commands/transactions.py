@@ -26,6 +26,7 @@ from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.dispatch.shards import check_admission, entrance
 from respkv.server.events.monitor import Monitors
+from respkv.server.limits.stalls import Stalls
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.transaction import Transaction
@@ -83,6 +84,7 @@ def exec_(
     monitors: Monitors,
     timekeeper: Timekeeper,
     handlers: Handlers,
+    stalls: Stalls,
 ) -> Steps[Reply]:
     queue, watched = call.session.transaction, call.session.watched
     if queue is None:
@@ -90,6 +92,7 @@ def exec_(
     _end(call)
     if queue.aborted:
         raise _abort_error(router)
+    stalls.before_routing(queue)
     plan = ExecPlan(
         call.connection,
         queue.requests,

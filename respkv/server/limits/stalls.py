@@ -12,6 +12,8 @@ from typing import Final
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.flow_control import YIELDED
 from respkv.server.limits.fairness import TimeSlices
+from respkv.server.session.subscriptions import Subscriptions
+from respkv.server.session.transaction import ARGUMENT_BYTES, Transaction
 from respkv.shard.handle import ShardHandle, announce_stall
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
 from respkv.system.clock import Clock
@@ -50,6 +52,20 @@ class Stalls:
         """Announces a shorter stall, at most once a second, for a slow command whose next step is unknown."""
         if self._now() >= self._renew_at:
             self.announce(ELECTION_EXTENSION_S)
+
+    def before_routing(self, transaction: Transaction) -> None:
+        """Announces a transaction that is as large as a request that `on_incomplete` would announce."""
+        tunables = self._tunables
+        if transaction.bytes >= tunables.slow_arguments * ARGUMENT_BYTES and (
+            transaction.bytes >= tunables.slow_request_bytes
+            or sum(len(request.args) for request in transaction.requests) >= tunables.slow_arguments
+        ):
+            self.announce()
+
+    def before_unsubscribing(self, subscriptions: Subscriptions | None) -> None:
+        """Announces that all of a client's subscriptions are about to be removed, if it has many."""
+        if subscriptions is not None and sum(map(len, subscriptions.names)) >= self._tunables.slow_arguments:
+            self.announce()
 
     def on_incomplete(self, connection: Connection) -> None:
         """Called after a read that completed no command. A large request is announced once it is complete."""

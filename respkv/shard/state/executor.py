@@ -386,6 +386,8 @@ class Executor:
                 self.count_lookups(reply)
             return reply
         looked_up = lookup_keys(spec, args)
+        if type(args) is CheckedList:
+            looked_up = CheckedList(looked_up, db.suspender.check)
         missed = [*filterfalse(db.exists, looked_up)]
         if observer is not None:
             for key in missed:

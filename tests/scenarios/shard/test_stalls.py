@@ -47,6 +47,27 @@ def test_the_leader_announces_a_large_write(sim, words):
     assert_leaders_survive_a_stall_of(sim, "a")
 
 
+def test_the_node_that_routes_a_long_transaction_keeps_its_shards(sim):
+    client = sim.send("b", "MULTI", *[f"INCR {sim.keys_of_shard(0)[0]}"] * 30)
+    client.outcomes()
+    assert client("EXEC")[-1] == 30
+    assert_leaders_survive_a_stall_of(sim, "b")
+
+
+@pytest.mark.parametrize("disconnects", [False, True])
+def test_removing_many_subscriptions_is_announced(sim, disconnects):
+    client = sim.send("b", [b"SUBSCRIBE", *WORDS])
+    sim.run(0.01)
+    announced = sim.record(EXTEND_TIMEOUT, sources="b")
+    if disconnects:
+        client.socket.close()
+    else:
+        client.send("UNSUBSCRIBE")
+    sim.run(0.01)
+    assert announced
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["bc", "ac", "abc"])
 def test_a_majority_may_stall_while_it_applies_many_records(sim, names):
     sim.call("a", ["MSET", *(word for key in sim.keys_of_shard(0, 10) for word in (key, "v"))])
@@ -64,6 +85,7 @@ def test_a_slow_command_protects_the_other_shards_of_its_node(sim):
     sim.call("b", "SCRIPT KILL")
 
 
+@pytest.mark.slow
 def test_a_leader_steps_down_if_its_followers_stay_silent_after_their_announcement(sim):
     sim.act("c", sim["c"].server.stalls.announce)
     sim.run(0.05)

@@ -65,6 +65,12 @@ def test_copying_a_large_string_is_announced(tmp_path: Path, line: str, count: i
         assert announce.call_count == count
 
 
+@pytest.mark.parametrize("name", [b"MGET", b"SUNION", b"PFCOUNT", b"PFMERGE"])
+def test_the_lookups_of_many_distinct_keys_are_suspended(tmp_path: Path, name: bytes) -> None:
+    with leading(tmp_path) as leader:  # fewer than `slow_arguments`, so only the lookups check
+        assert suspensions(leader, lambda: leader.run(Ops([[name, *WORDS]]))) >= CHUNKS
+
+
 def test_a_read_with_many_arguments_is_left_to_an_execution(tmp_path: Path) -> None:
     with leading(tmp_path, tunables=TUNABLES) as leader, pytest.raises(ReadTooSlow):
         leader.machine.read([b"EXISTS", *WORDS])
