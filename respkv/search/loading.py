@@ -38,7 +38,7 @@ def load(definition: Definition, content: Any, name: bytes, dialect: int, check:
     return b"[%b]" % b",".join(serialize_each(values, _size_bound(content), check))
 
 
-def load_all(definition: Definition, content: Any, dialect: int, check: Check = lambda: None) -> dict[bytes, bytes]:
+def load_all(definition: Definition, content: Any, dialect: int, check: Check) -> dict[bytes, bytes]:
     """All fields of a hash, or the whole of a JSON document under the name `$`."""
     if not definition.on_json:
         return content.read_all() if isinstance(content, LargeHash) else dict(content)

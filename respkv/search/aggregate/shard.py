@@ -244,7 +244,7 @@ class _Aggregation:
 
     def _load(self, step: Load | LoadAll, number: int) -> Properties:
         if isinstance(step, LoadAll):
-            return dict(load_all(self._definition, self._content(number), self._request.dialect))
+            return dict(load_all(self._definition, self._content(number), self._request.dialect, self._view.check))
         properties: Properties = {}
         for identifier, name in step.sources:
             # Steps compute with the first value of a JSON path, also in the dialects that return all of them.

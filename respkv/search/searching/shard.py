@@ -227,5 +227,6 @@ class _Search:
                 yield name, load(self._definition, content, source, request.dialect, view.check)
                 view.check()
         if not request.returned:
-            for chunk in in_chunks(load_all(self._definition, content, request.dialect).items(), view.check):
+            fields = load_all(self._definition, content, request.dialect, view.check)
+            for chunk in in_chunks(fields.items(), view.check):
                 yield from chunk

@@ -21,7 +21,7 @@ def test_a_hash_field_is_loaded_by_its_name_in_the_index_or_in_the_hash() -> Non
     content = {b"stored": b"\xff", b"name": b"hidden", b"other": b""}
     values = [load(HASHES, content, name, 3, check) for name in (b"name", b"stored", b"other", b"absent")]
     assert values == [b"\xff", b"\xff", b"", None]
-    assert load_all(HASHES, content, 3) == content
+    assert load_all(HASHES, content, 3, lambda: None) == content
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,10 @@ def test_a_path_gives_its_first_value_or_from_dialect_3_on_all(
 
 
 def test_a_whole_document_is_named_by_the_root_path() -> None:
-    assert [load_all(DOCUMENTS, {"a": 1}, dialect) for dialect in (2, 3)] == [{b"$": b'{"a":1}'}, {b"$": b'[{"a":1}]'}]
+    assert [load_all(DOCUMENTS, {"a": 1}, dialect, lambda: None) for dialect in (2, 3)] == [
+        {b"$": b'{"a":1}'},
+        {b"$": b'[{"a":1}]'},
+    ]
 
 
 def test_a_malformed_path_is_refused() -> None:
