@@ -52,6 +52,18 @@ def test_only_indexed_writes_and_their_clients_wait(sim: Sim, through: str, load
     assert (waiting.replies(2), transaction.replies(3)[-1]) == ([1, b"OK"], [1])
 
 
+def test_an_unindexed_write_does_not_share_a_batch_with_a_held_one(sim: Sim) -> None:
+    held, other = sim.connect("a"), sim.connect("a")
+    assert (held.pipeline("INCR a"), other.pipeline("INCR b")) == ([1], [1])
+    stall_indexing(sim, "a")
+    add_red(sim, 11)
+    sim.run(0.1)
+    sim["a"].pause(0.05)  # so that both arrive in one loop iteration
+    held.send("HSET doc:x color red")
+    other.send("INCR b")
+    assert (other.reply(), sim.call("a", "EXISTS doc:x")) == (2, 0)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("through", "ab")
 def test_a_write_that_times_out_names_the_cause(sim: Sim, through: str) -> None:

@@ -389,7 +389,11 @@ class BatchedRoute:
             session = connection.session
             handle = self.target(connection, command, args)
             may_span = is_sharded and command.is_script
-            if handle is None or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local):
+            if (
+                handle is None
+                or handle.batcher.before_next_caller is not None  # back-pressure must tell the clients apart
+                or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local)
+            ):
                 declined.append((connection, command, args))
                 continue
             args[0], prepared = command.name, args
