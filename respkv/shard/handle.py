@@ -484,7 +484,7 @@ class ShardHandle:
 
     def before_decoding(self, size_bytes: int) -> None:
         """Announces a stall if decoding a log entry of this size may cause one."""
-        if size_bytes >= self.tunables.slow_request_bytes and self.machine is not None:
+        if 2 * size_bytes >= self.tunables.slow_request_bytes and self.machine is not None:  # it is copied twice
             self.machine.settings.announce_stall()
 
     def announce_stall(self, seconds: int) -> None:

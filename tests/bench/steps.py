@@ -206,6 +206,7 @@ def measure(
 ) -> Iterator[Result]:
     """Runs the cases on one cluster, through the node with the index `via`."""
     options = {"JOURNAL_SEGMENT_BYTES": "64mb", "SEGMENT_BYTES": "128mb", "CLUSTER_FOLLOW_CLIENTS": "no"}
+    options["CLUSTER_TIMEOUT_MS"] = "60000"  # only the election timeout is under test
     with running_cluster(directory, nodes, nodes, start=False, port=port, **options) as cluster:
         for node in cluster.nodes:
             node.launcher = timed_node.__name__

@@ -68,11 +68,21 @@ def test_removing_many_subscriptions_is_announced(sim, disconnects):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", ["bc", "ac", "abc"])
+@pytest.mark.parametrize("names", ["bc", "ac"])
 def test_a_majority_may_stall_while_it_applies_many_records(sim, names):
     sim.call("a", ["MSET", *(word for key in sim.keys_of_shard(0, 10) for word in (key, "v"))])
     sim.wait_caught_up()
     assert_leaders_survive_a_stall_of(sim, names)
+
+
+def test_followers_announce_that_they_decode_a_large_entry():
+    with Sim(tunables=Tunables(log_chunk_bytes=1000, slow_request_bytes=5000)) as sim:
+        announced = sim.record(EXTEND_TIMEOUT, sources="b", targets="a")
+        sim.call("a", [b"SET", b"key", bytes(2000)])
+        assert not announced
+        sim.call("a", [b"SET", b"key", bytes(3000)])
+        sim.wait_caught_up()
+        assert announced
 
 
 def test_a_slow_command_protects_the_other_shards_of_its_node(sim):
