@@ -48,11 +48,11 @@ def _code_version() -> bytes:
 CODE_VERSION: Final = _code_version()  # on import, because an upgrade replaces the files while the old code still runs
 
 
-def content_hash(content: Any, *, on_json: bool) -> int:
-    """Returns the content hash of an `Indexable.content`. It is `UNKNOWN` for a JSON document without its text."""
-    if on_json:
-        return _hash_document(content) if isinstance(content, Document) else UNKNOWN
-    return xxh3_64_intdigest(_encode(content))
+def content_hash(content: Any, names: list[bytes] | None) -> int:
+    """Returns the content hash of a hash whose indexed fields are `names`, or of a JSON document if that is None."""
+    if names is not None:
+        return xxh3_64_intdigest(_encode([*map(content.get, names)]))
+    return _hash_document(content) if isinstance(content, Document) else UNKNOWN  # an uncommitted one has no text
 
 
 def _hash_document(page: Document) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import random
@@ -13,6 +14,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from respkv.keyspace.suspension import Suspender
+from respkv.shard.replica import index_files
 from respkv.shard.replica.quarantine import index_files_in
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
@@ -236,7 +239,9 @@ class Run:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_queries_agree_with_a_scan(seed: int) -> None:
+def test_queries_agree_with_a_scan(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Each check ends a time slice, so that writes and queries run during saves and loads.
+    monkeypatch.setattr(index_files, "Suspender", lambda _now: Suspender(itertools.count().__next__))
     with Sim(shards=3, seed=seed, tunables=TUNABLES) as sim:
         run = Run(sim, random.Random(seed))
         steps = (

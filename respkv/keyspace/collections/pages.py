@@ -572,6 +572,16 @@ def _separator(before: bytes, after: bytes) -> bytes:
     return after[: same + 1]
 
 
+def plain_hash(key: bytes, records: list[Record]) -> dict[bytes, bytes] | None:
+    """The fields in the `records` of `key`, if it is a hash of one page and no field has an expiry; otherwise None."""
+    if records[0].type != HASH:
+        return None
+    if len(records) == 1 and records[0].value[0] != _PAIR:
+        return _decode_hash(records[0].value)
+    page = Fields.load(HASH, key, records)
+    return None if page.expiries else page.data
+
+
 def replayed(page: P, records: list[Record]) -> P:
     """Applies the deltas in `records` to `page`, which was decoded from the first record, and returns it."""
     for record in islice(records, 1, None):

@@ -13,7 +13,6 @@ written under a temporary name. No error here has any effect but a longer build.
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 import threading
 from collections.abc import Awaitable, Callable
@@ -28,7 +27,7 @@ import structlog
 from xxhash import xxh3_64_hexdigest
 
 from respkv.fileio.checksum import crc32
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.suspension import Suspender
 from respkv.printable import printable
 from respkv.search.schema import Definition
@@ -47,6 +46,7 @@ log = structlog.get_logger()
 _POLL_S: Final = 1.0
 _UNSAVED_DIVISOR: Final = 16  # an index is saved when this fraction of it has changed
 _REST_FACTOR: Final = 10  # the pause after saving, as a multiple of the time that it took
+_FULL_DISK_REST_S: Final = 3600.0  # the free space may not reflect a quota, which each attempt would use up again
 _SYNC_BYTES: Final = 4 << 20  # a larger sync would delay those of the journal
 _FRAME_HEAD: Final = Struct("<II")
 
@@ -168,7 +168,10 @@ class IndexFiles:
                 await self._save(indexes, indexer)
                 await self._delete_unwanted(indexes)
                 rest_s = max(self._tunables.index_save_every_s, _REST_FACTOR * (self._now() - began_at))
-                self._save_at = self._now() + rest_s
+                self._rest(rest_s)
+
+    def _rest(self, seconds: float) -> None:
+        self._save_at = max(self._save_at, self._now() + seconds)
 
     def _path(self, definition: Definition) -> Path:
         return self._store.path / (xxh3_64_hexdigest(msgspec.msgpack.encode(definition)) + INDEX_SUFFIX)
@@ -259,6 +262,8 @@ class IndexFiles:
             await self._run_in_slices(save, partial(indexes.is_active, indexer))
         except Exception as error:  # only the cache is lost
             indexer.unsaved_extra = len(indexer.index) + 1  # it stays due
+            if is_out_of_space(error):
+                self._rest(_FULL_DISK_REST_S)
             if repr(error) != self._last_failure:
                 log.warning("index_save_failed", **fields, reason=str(error), exc_info=not isinstance(error, OSError))
             self._last_failure = repr(error)
@@ -272,7 +277,7 @@ class IndexFiles:
 
         def require_space() -> None:  # with a margin, so that the file is not deleted again at once
             if not self._has_space(max(_SYNC_BYTES, 2 * indexer.index.memory_bytes - frames.offset)):
-                raise OSError(errno.ENOSPC, "the disk is nearly full")
+                raise OSError("the disk is nearly full")
 
         def finish() -> None:
             frames.write([*payloads, b""])
@@ -299,6 +304,8 @@ class IndexFiles:
         """Deletes temporary files and those of dropped, failed or small indexes; or all, if disk space is short."""
         if not self._files:
             return
+        if self._lacks_space():
+            self._rest(_FULL_DISK_REST_S)
         wanted = (each for each, indexer in indexes.indexers.items() if indexer is None or self._deserves_file(indexer))
         for path in sorted(self._files.difference(map(self._path, wanted) if self._has_space(0) else ())):
             with suppress(OSError):  # the next pass tries again

@@ -47,11 +47,11 @@ def sim() -> Iterator[Sim]:
 
 
 def wait_saved(sim: Sim) -> None:
-    def is_saved(name: str) -> bool:
-        return not (indexes_of(sim, name).has_work or sim.replica(name).index_files.is_save_pending)
-
     sim.wait_caught_up()
-    sim.run_until(lambda: all(map(is_saved, sim.running)), "the indexes are saved")
+    replicas = [replica for name in sim.running for replica in sim[name].replicas.values()]
+    sim.run_until(
+        lambda: not any(each.machine.indexes.has_work or each.index_files.is_save_pending for each in replicas)
+    )
 
 
 def files(sim: Sim, name: str = "a") -> list[Path]:
@@ -283,7 +283,7 @@ def test_writes_do_not_wait_for_a_load_or_a_save(sim: Sim) -> None:
 
 @pytest.mark.parametrize(
     ("method", "code"),
-    [("create", errno.EMFILE), ("write", errno.ENOSPC), ("sync", errno.EIO), ("rename", errno.EIO)],
+    [("create", errno.EMFILE), ("write", errno.EFBIG), ("sync", errno.EIO), ("rename", errno.EIO)],
 )
 def test_a_failed_save_keeps_the_old_file_and_is_repeated(sim: Sim, method: str, code: int) -> None:
     before = files(sim)
@@ -315,6 +315,26 @@ def test_the_files_give_way_before_the_disk_is_nearly_full() -> None:
         assert not sim.events("disk_nearly_full")
         sim["a"].disk.reported_free_bytes = 1 << 30
         sim.run_until("index_saved")
+
+
+@pytest.mark.parametrize("suffix", [".new", ".data"])
+def test_saving_pauses_after_a_quota_was_reached(suffix: str) -> None:
+    with saved_cluster(3, engine="bitcask") as sim:
+        fault = sim["b"].disk.fail("write", errno.EDQUOT, when=lambda call: call.path.suffix == suffix, times=1)
+        make_blue(sim, KEYS[:5])
+        sim.run(5)
+        assert (fault.hits, len(sim.events("index_saved", on="b"))) == (1, 1)
+        assert len(files(sim, "b")) == (suffix == ".new")  # a halted replica needs the space
+
+
+@pytest.mark.slow
+def test_the_files_of_a_dropped_replica_are_deleted() -> None:
+    with saved_cluster(3, shards=2) as sim:
+        path = sim["a"].disk.root / "shard-1"
+        assert index_files_in(path)
+        sim.operate("REMOVE-SHARD 1")
+        sim.run_until(lambda: not path.exists())
+        assert red(sim) == KEYS
 
 
 @pytest.mark.parametrize("command", ["FT.DROPINDEX docs", "FLUSHALL"])
