@@ -1,8 +1,8 @@
 """Secondary indexes over hashes and JSON documents, and the queries that use them.
 
 An *index definition* (`schema`) names key prefixes and fields. Every shard stores all definitions (`catalog`). An
-*index* (`index`) is what one replica derives from a definition and its own keys. It lives in memory only, and
-`respkv.shard.state.indexes` keeps it current.
+*index* (`index`) is what one replica derives from a definition and its own keys. It lives in memory, where
+`respkv.shard.state.indexes` keeps it current, and a saved copy (`saving`) shortens its next build.
 
 - A *document* is a hash or JSON key of database 0 that a definition covers. A *document's content* is the hash's
   fields as a dict of bytes, or the parsed JSON value.
