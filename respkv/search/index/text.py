@@ -41,7 +41,9 @@ _STEMMED_BYTES_MIN: Final = 4  # Redis's default for MINSTEMLEN
 _HEAD_TEXT_BYTES: Final = 15
 _HEAD: Final = np.dtype(f"S{_HEAD_TEXT_BYTES + 1}")
 
+_WAITING_BYTES_MIN: Final = 1 << 12
 _WAITING_BYTES_MAX: Final = 1 << 19
+_WAITING_DIVISOR: Final = 16
 _TEXT_BYTES: Final = 41
 _RECORD_BYTES: Final = 10  # with a share of the outdated ones
 
@@ -130,7 +132,10 @@ class TextIndex(FieldIndex):
 
     @property
     def needs_flush(self) -> bool:
-        return self._waiting_bytes > _WAITING_BYTES_MAX
+        """Only a small part may wait, because `memory_bytes` follows the dictionary, which a flush updates."""
+        return self._waiting_bytes > min(
+            _WAITING_BYTES_MAX, _WAITING_BYTES_MIN + self._object_bytes // _WAITING_DIVISOR
+        )
 
     def flush(self) -> None:
         """Call it before `layers`, the lengths or the terms are read."""
