@@ -134,9 +134,11 @@ def test_it_catches_up_only_with_the_writes_before_it(sim: Sim) -> None:
 
 @pytest.mark.slow
 def test_it_starts_again_if_a_transaction_needs_the_index(sim: Sim) -> None:
-    slow = begin(sim)
+    slow, (indexer,) = begin(sim), indexes_of(sim, "a").started
+    first_pin = indexer.pin
     assert found(sim.connect("c").pipeline("MULTI", f"HSET {FIRST} color blue", RED, "EXEC")[-1][1]) == KEYS[1:]
-    assert colors(slow.reply()) == ALL_RED | {FIRST: "blue"}
+    assert (first_pin.is_lost, indexer.pin in (None, first_pin)) == (True, False)
+    assert colors(slow.reply()) in (ALL_RED, ALL_RED | {FIRST: "blue"})  # it may start before the commit
 
 
 @pytest.mark.slow
