@@ -73,7 +73,7 @@ class Matcher:
                 self.close()
                 raise
             self.close()
-        raise errors.generic(f"the process that matches regular expressions has failed ({cause}); try again")
+        raise errors.try_again(f"the process that matches regular expressions has failed ({cause})")
 
     def _running(self) -> tuple[subprocess.Popen[bytes], socket.socket]:
         if self._child is None:

@@ -46,6 +46,7 @@ _NUMBER_MASK: Final = (1 << _NUMBER_BITS) - 1
 _DOCUMENT_BYTES: Final = 18  # its slot, its due time and its content hash
 _DUE_BYTES: Final = 48
 _KEY_BYTES: Final = 120  # of a key that is pending or has failed
+_TRANSIENT_CODES: Final = ("OOM", "TRYAGAIN")  # other replicas may index the document, so no result may omit it
 _SCAN_STEP_KEYS: Final = 500
 _STEP_BYTES: Final = 256 << 10  # a slow query begins only between two steps
 _HIDDEN_STEP_DOCUMENTS: Final = 20_000
@@ -82,7 +83,7 @@ class Indexer:
         self._scanned: dict[bytes, int] = {}  # found by the scan, and not indexed yet
         self._examined = 0  # by the scan
         self._in_progress: tuple[bytes, int] | None = None  # the key whose indexing is suspended, and its size
-        self._unreadable: set[bytes] = set()  # keys with a corrupt record
+        self._unreadable: set[bytes] = set()  # keys with a corrupt record, or whose indexing has failed for now
         self._staged: set[bytes] = set()  # large hashes of hidden slots, whose pages may be missing
         self._hashes = ContentHashes()
         self._slots = array("H")  # by document number
@@ -219,7 +220,7 @@ class Indexer:
             keys_left -= 1
             try:
                 bytes_left -= (is_loaded and self._confirm_unchanged(key)) or self._index_applied(key, contents, check)
-            except Damaged:  # the engine has reported it to the replica
+            except (Damaged, RespError):  # a query tries again, and fails if that does
                 self._unreadable.add(key)
             except BaseException:
                 self.mark([key], [size_bytes])
@@ -262,6 +263,9 @@ class Indexer:
         try:
             entry = self._analyze(found.content, contents, check)
         except (NotIndexable, RespError) as reason:
+            if isinstance(reason, RespError) and reason.code in _TRANSIENT_CODES:
+                cause = reason.text.partition(" ")[2]
+                raise RespError(f"{reason.code} cannot index `{errors.quoted(key)}`: {cause}") from None
             if self._in_progress is work:
                 self._remove(key)
                 self.failures[key] = str(reason)
@@ -346,6 +350,7 @@ class Indexer:
         Raises:
             ReadNeedsLog: a document has expired after the timestamp of the last applied entry.
             Damaged: a document is corrupt.
+            RespError: a document cannot be indexed for now.
         """
         applied = Contents(db.engine, before_parsing)
         self._finish_build(applied, check)

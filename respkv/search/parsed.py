@@ -52,5 +52,5 @@ class ParsedDocuments:
 def _parse(page: Document, before_parsing: Callable[[int], None], earlier: Document | None) -> None:
     try:
         page.parse(before_parsing, earlier)
-    except MemoryError:  # only this document fails, and not its index
+    except MemoryError:  # unlike a bug, this must not fail the index for good
         raise errors.out_of_memory() from None

@@ -15,6 +15,7 @@ from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import SLICE_S, Suspender
 from respkv.keyspace.system import PAGES_BUCKET, buckets_of, client_key
 from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
+from respkv.reply import RespError
 from respkv.search import catalog
 from respkv.search.contents import Contents
 from respkv.search.schema import Definition
@@ -183,7 +184,7 @@ def failing_on_bugs(indexer: Indexer) -> Iterator[None]:
     """Confines a bug in indexing to its index. Every replica would hit it, so stopping the node would stop them all."""
     try:
         yield
-    except (ReadNeedsLog, StorageError, OSError):
+    except (ReadNeedsLog, RespError, StorageError, OSError):
         raise
     except Exception as bug:  # noqa: BLE001 - logged by `fail`
         indexer.fail(bug)

@@ -86,11 +86,10 @@ def test_returning_one_field_reads_few_pages_of_a_large_hash(shard: OneShard, mo
     assert reads.call_count <= 6
 
 
-def test_a_document_that_does_not_fit_fails_alone(shard: OneShard, monkeypatch) -> None:
+def test_queries_fail_only_while_a_document_does_not_fit(shard: OneShard, monkeypatch) -> None:
     store(shard, "red")
     with monkeypatch.context() as patched:
         patched.setattr(document_pages, "decode", Mock(side_effect=MemoryError))
-        assert count(shard, "*") == 0
-        assert "not enough memory" in str(shard("FT.INFO docs"))
-    store(shard, "tan")
+        shard.indexes.advance()
+        assert str(shard("FT.SEARCH docs *")).startswith("OOM cannot index `doc`: not enough memory")
     assert count(shard, "*") == 1
