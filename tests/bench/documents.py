@@ -7,7 +7,9 @@ it causes. Commands that are compared alternate for `ROUNDS` rounds, and medians
 from __future__ import annotations
 
 import json
+import os
 import random
+import signal
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -85,6 +87,12 @@ def _is_indexed(node: Target, *, with_graphs: bool = True) -> bool:
 
 def _wait_until_indexed(node: Target, *, with_graphs: bool = True) -> None:
     wait_until(partial(_is_indexed, node, with_graphs=with_graphs), "indexing has finished", WAIT_S)
+
+
+def _kill(node: Target) -> None:
+    """Ends a node as a crash does, once it has saved its indexes."""
+    wait_until(lambda: ask_info(node.port, "search")["search_save_pending"] == "0", "the indexes are saved", WAIT_S)
+    os.kill(node.processes[0], signal.SIGKILL)
 
 
 def _index_bytes(node: Target, documents: int) -> float:
@@ -194,7 +202,7 @@ def measure_queries(directory: Path, scale: float) -> Iterator[str]:
             _create_index(node, "doc", ["owner", "created", "body"])
             _wait_until_indexed(node)
         for name, (verb, *words) in QUERY_CASES.items():
-            commands: list[Command] = [[verb, "doc", *words, "TIMEOUT", 0]] * _scaled(REPETITIONS, scale, 2)
+            commands: list[Command] = [[verb, "doc", *words, "TIMEOUT", "0"]] * _scaled(REPETITIONS, scale, 2)
             total = ask(nodes[0].port, *commands[0])[0]
             rounds = [[_cost_us(node, commands, is_pipelined=False) for node in nodes] for _ in range(ROUNDS)]
             one_ms, three_ms = (median(costs) / 1000 for costs in zip(*rounds, strict=True))
@@ -205,7 +213,7 @@ def measure_queries(directory: Path, scale: float) -> Iterator[str]:
 
 
 def measure_vectors(directory: Path, scale: float) -> Iterator[str]:
-    """Measures the rebuild of an HNSW index with default parameters, and then its latency and recall.
+    """Measures the build and the load of an HNSW index with default parameters, and then its latency and recall.
 
     The vectors are synthetic and clustered (see `embeddings`). The queries have the same distribution, but are not
     stored. Recall is the share of the exact nearest neighbours, computed by the client, that a query returns.
@@ -215,22 +223,31 @@ def measure_vectors(directory: Path, scale: float) -> Iterator[str]:
     with _start(directory) as node:
         documents = ({"group": number % FILTER_GROUPS, "v": row.tobytes()} for number, row in enumerate(stored))
         pipeline(node.port, (_hset(f"doc:{number}", document) for number, document in enumerate(documents)))
-    with _start(directory) as node:
-        unindexed_bytes = private_bytes(node)
-        schema = f"group TAG v VECTOR HNSW 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_METRIC COSINE"
-        ask(node.port, *f"FT.CREATE doc PREFIX 1 doc: SCHEMA {schema}".split())
     started = time.monotonic()
     with _start(directory) as node:
+        unindexed_s, unindexed_bytes, started = time.monotonic() - started, private_bytes(node), time.monotonic()
+        schema = f"group TAG v VECTOR HNSW 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_METRIC COSINE"
+        ask(node.port, *f"FT.CREATE doc PREFIX 1 doc: SCHEMA {schema}".split())
         _wait_until_indexed(node, with_graphs=False)
         exact_s = time.monotonic() - started
         pings = ping(node.port, partial(_is_indexed, node), WAIT_S)
         yield (
-            f"{count:,} vectors of {DIMENSIONS} FLOAT32: exact queries {exact_s:.1f} s after a start, graph complete "
+            f"{count:,} vectors of {DIMENSIONS} FLOAT32: exact queries {exact_s:.1f} s after FT.CREATE, graph complete "
             f"after {time.monotonic() - started:.1f} s; PING meanwhile: p99 {pings.p99_ms:.1f} ms, longest "
             f"{pings.max_ms:.0f} ms"
         )
-        resident = (private_bytes(node) - unindexed_bytes) / count
-        yield f"    index bytes per document: {resident:.0f} resident, {_index_bytes(node, count):.0f} in INFO"
+        _kill(node)
+    started = time.monotonic()
+    with _start(directory) as node:
+        _wait_until_indexed(node, with_graphs=False)
+        exact_s = time.monotonic() - started - unindexed_s
+        _wait_until_indexed(node)
+        graph_s, resident = time.monotonic() - started - unindexed_s, (private_bytes(node) - unindexed_bytes) / count
+        yield (
+            f"    after kill -9: queries {exact_s:.1f} s and graph {graph_s:.1f} s later than a start without the "
+            f"index ({unindexed_s:.1f} s); bytes per document: {resident:.0f} resident, "
+            f"{_index_bytes(node, count):.0f} in INFO"
+        )
         similarities = queries @ stored.T
         for ef_runtime in EF_RUNTIMES:
             option = f" EF_RUNTIME {ef_runtime}" if ef_runtime else ""
@@ -257,7 +274,7 @@ def _nearest(node: Target, query: str, vectors: np.ndarray, similarities: np.nda
 
 
 def measure_rebuild(directory: Path, scale: float) -> Iterator[str]:
-    """Restarts a node without and then with an index of all `FIELDS`, and compares its start time and memory."""
+    """Measures the first build of an index of all `FIELDS`, its memory, and what it adds to a start after kill -9."""
     count = _scaled(DOCUMENTS, scale)
     for on, write in (("HASH", _hset), ("JSON", _json_set)):
         rng = random.Random(1)
@@ -267,16 +284,19 @@ def measure_rebuild(directory: Path, scale: float) -> Iterator[str]:
             pipeline(node.port, (write(f"doc:{number}", _record(number, rng)) for number in range(count)))
         started = time.monotonic()
         with _start(directory / on) as node:
-            unindexed_s, unindexed_bytes = time.monotonic() - started, private_bytes(node)
+            unindexed_s, unindexed_bytes, started = time.monotonic() - started, private_bytes(node), time.monotonic()
             _create_index(node, "doc", FIELDS, on)
+            _wait_until_indexed(node)
+            build_s, resident = time.monotonic() - started, (private_bytes(node) - unindexed_bytes) / count
+            _kill(node)
         started = time.monotonic()
         with _start(directory / on) as node:
             _wait_until_indexed(node)
             yield (
-                f"{count:,} {on} documents: queries {time.monotonic() - started:.1f} s after a start ({unindexed_s:.1f}"
-                f" s to start without the index); bytes per document: key {(unindexed_bytes - empty_bytes) / count:.0f}"
-                f", index {(private_bytes(node) - unindexed_bytes) / count:.0f} resident, "
-                f"{_index_bytes(node, count):.0f} in INFO"
+                f"{count:,} {on} documents: first build {build_s:.1f} s; after kill -9, queries "
+                f"{time.monotonic() - started - unindexed_s:.1f} s later than a start without the index "
+                f"({unindexed_s:.1f} s); bytes per document: key {(unindexed_bytes - empty_bytes) / count:.0f}, index "
+                f"{resident:.0f} resident, {_index_bytes(node, count):.0f} in INFO"
             )
 
 
