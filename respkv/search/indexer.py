@@ -10,6 +10,7 @@ ever be committed, so those keys stay pending.
 
 from __future__ import annotations
 
+import random
 from array import array
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
@@ -62,6 +63,7 @@ class Indexer:
         is_broken: indexing has hit a bug, so the index cannot be trusted.
         is_loading: the build waits for `restore`, unless a query finishes it first.
         unsaved_extra: is added to `unsaved`, and reset by `export`.
+        version: the `View.version`, which grows whenever a key is indexed.
         queries: the number of queries that are using the index. It must not change while there are any.
         pin: that of the slow query that is using the index in the background. Only that query may change the index.
     """
@@ -75,6 +77,7 @@ class Indexer:
         self.is_broken = self.is_loading = False
         self.unsaved_extra = 0
         self.queries = 0
+        self.version = random.getrandbits(62)  # to differ from other replicas and builds
         self.pin: Pin | None = None
         self._db = db
         self._names = None if definition.on_json else [field.identifier for field in definition.fields]
@@ -126,6 +129,7 @@ class Indexer:
         staged, self._staged = self._staged, set()
         self.mark(staged)
         self._hidden = None
+        self.version += 1
         self.unpin()
 
     def unpin(self) -> None:
@@ -252,6 +256,7 @@ class Indexer:
 
     def _index(self, key: bytes, found: Indexable | None, contents: Contents | Pin, check: Check) -> None:
         """Replaces what the index holds for `key`. Whoever indexes during a `check` takes that over."""
+        self.version += 1
         if found is None:
             self._remove(key)
             return

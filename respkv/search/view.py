@@ -22,7 +22,8 @@ class View:
         content: returns the content of the visible document with the given key. Do not modify it.
         check: suspends a slow command, and raises once it has exceeded its time limit.
         is_only_shard: whether the reply is built from this shard's result alone.
-        may_repeat: whether the client's node can send the request again, which it cannot in a transaction or script.
+        may_repeat: whether the client's node can send the request again, which it cannot for a query in place.
+        version: two views have the same only if no document, definition or slot has changed between them.
     """
 
     index: Index
@@ -31,6 +32,7 @@ class View:
     check: Check
     is_only_shard: bool = False
     may_repeat: bool = False
+    version: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import EVERYWHERE, FanOut, Part, SlotOf
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import IndexHeader, IndexRead, definition_to_read, final_reply
+from respkv.commands.search.reads import IndexHeader, IndexRead, check_version, definition_to_read, final_reply
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import OrderedSet, Reply
@@ -57,6 +57,7 @@ class _TagValues(IndexRead):
         self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
     ) -> Reply:
         with ctx.indexes.open(db, definition) as view:
+            check_version(view, header)
             tags = list(islice(view.index.tag_values(args[2], view.visible, view.check), TAG_VALUES_MAX + 1))
             _check_tag_count(len(tags))
             return final_reply(OrderedSet(tags), header, ctx, view.check)

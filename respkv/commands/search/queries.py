@@ -13,7 +13,7 @@ import msgspec
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import NextPass, Part, SlotOf
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import IndexHeader, IndexRead, final_reply
+from respkv.commands.search.reads import IndexHeader, IndexRead, check_version, final_reply
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
@@ -47,6 +47,7 @@ class _QueryCommand(IndexRead):
         request = self._parse(args, header, db.tunables)
         is_only_shard = header is None or header.protocol is not None
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
+            check_version(view, header)
             result = module.run(request, replace(view, is_only_shard=is_only_shard))
             if not is_only_shard:
                 return msgspec.msgpack.encode(result)

@@ -17,14 +17,18 @@ import msgspec
 from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import FanOut, NextPass, Part, SlotOf, last_pass
+from respkv.commands.core.table import Spec
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check
 from respkv.printable import printable
 from respkv.reply import Encoded, Reply, RespError
 from respkv.search import catalog
 from respkv.search.schema import Definition
+from respkv.search.view import View
 
 _MARK: Final = b"\0part"
+ASK_VERSION: Final = -1
+NO_VERSION: Final = -2  # no index has it
 
 
 class IndexHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -33,20 +37,27 @@ class IndexHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
     Attributes:
         statistics: in the second pass of FT.SEARCH, the encoded statistics of all shards.
         checksum: that of the definition to which `statistics` belong.
-        protocol: for the only shard, the RESP version in which to encode the final reply. The nodes then pass on one
-            string, however many elements the reply has. It needs cluster version 4.
+        protocol: the RESP version in which the only shard, or a transaction's coordinator, encodes the final reply.
+            The nodes then pass on one string, however many elements the reply has.
+        version: the query fails unless the index has this version. With `ASK_VERSION`, the reply is that version.
+
+    The last two need cluster version 4.
     """
 
     index: bytes
     statistics: bytes | None = None
     checksum: int | None = None
     protocol: int | None = None
+    version: int | None = None
 
-    def parts(self, args: list[bytes], shards: Sequence[int]) -> list[Part]:
+    def command(self, args: list[bytes]) -> list[bytes]:
         fields = list(msgspec.structs.astuple(self))
         while fields[-1] is None:  # older releases refuse fields that they do not know
             fields.pop()
-        part = [args[0], _MARK + msgspec.msgpack.encode(fields), *args[2:]]
+        return [args[0], _MARK + msgspec.msgpack.encode(fields), *args[2:]]
+
+    def parts(self, args: list[bytes], shards: Sequence[int]) -> list[Part]:
+        part = self.command(args)
         return [(shard, part) for shard in shards]
 
 
@@ -65,6 +76,20 @@ def definition_to_read(db: Db, name: bytes, args: list[bytes], ctx: Context) -> 
     definition = catalog.find(db, name)
     ctx.indexes.authorize(definition, args)
     return definition
+
+
+def with_version(part: Part, version: int | None) -> Part:
+    shard, args = part
+    return shard, msgspec.structs.replace(header_of(args) or IndexHeader(args[1]), version=version).command(args)
+
+
+def check_version(view: View, header: IndexHeader | None) -> None:
+    if header is not None and header.version not in (None, view.version):
+        raise errors.index_changed(printable(header.index))
+
+
+def is_query(spec: Spec) -> bool:
+    return isinstance(spec.fan_out, IndexRead) and spec.fan_out.is_query
 
 
 def final_reply(reply: Reply, header: IndexHeader | None, ctx: Context, check: Check) -> Reply:
@@ -91,7 +116,15 @@ class IndexRead(FanOut, ABC):
 
     def execute(self, db: Db, args: list[bytes], ctx: Context) -> Reply:
         header = header_of(args)
-        definition = definition_to_read(db, args[1] if header is None else header.index, args, ctx)
+        try:
+            definition = definition_to_read(db, args[1] if header is None else header.index, args, ctx)
+        except RespError:
+            if header is None or header.version in (None, ASK_VERSION):
+                raise
+            raise errors.index_changed(printable(header.index)) from None
+        if header is not None and header.version == ASK_VERSION:
+            with ctx.indexes.open(db, definition) as view:
+                return view.version
         if header is None or header.protocol is not None:
             return self.read(db, definition, args, ctx, header)
         checksum = crc32(msgspec.msgpack.encode(definition))

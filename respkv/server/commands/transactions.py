@@ -14,6 +14,7 @@ from respkv import errors
 from respkv.commands.core.table import COMMANDS, command
 from respkv.config.live import Live
 from respkv.keyspace.system import prefix_of
+from respkv.peers.capabilities import Capabilities
 from respkv.reply import OK, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import Call
@@ -85,6 +86,7 @@ def exec_(
     timekeeper: Timekeeper,
     handlers: Handlers,
     stalls: Stalls,
+    capabilities: Capabilities,
 ) -> Steps[Reply]:
     queue, watched = call.session.transaction, call.session.watched
     if queue is None:
@@ -114,7 +116,8 @@ def exec_(
                 monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
-    return (yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run())
+    has_queries = plan.reads_indexes and len(plan.work) == 1 and capabilities.has_query_options()
+    return (yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run(has_queries=has_queries))
 
 
 def _abort_error(router: SlotRouter) -> RespError:

@@ -13,10 +13,11 @@ from respkv.reply import Encoded, Reply, RespError
 from respkv.reply_limit import ALLOWANCE_BYTES, backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import encode, encode_checked
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
-from respkv.server.dispatch.exec_plan import ExecPlan
+from respkv.server.dispatch.exec_plan import ExecPlan, ShardWork
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.multi_step import MultiStepCall, Step, Steps
+from respkv.server.dispatch.query_transaction import QueryTransaction
 from respkv.server.dispatch.shards import entrance
 from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
 from respkv.shard.pipeline.callers import Caller, Entrance
@@ -42,11 +43,12 @@ class ExecCall:
         self._protocol = call.session.protocol
         self._protocols: dict[int, int] = {}  # by position: the RESP version after a server command
 
-    def run(self) -> Steps[Reply]:
+    def run(self, *, has_queries: bool) -> Steps[Reply]:
+        """`has_queries` says that the plan is one atomic operation, which `QueryTransaction` may execute."""
         call, plan, others = self._call, self._plan, self._plan.others
-        if plan.is_cross_shard:
+        if has_queries or plan.is_cross_shard:
             [(shard, work)] = plan.work.items()
-            self._keep(shard, (yield from plan.cross_shard.transact(call, work.commands, work.watched)))
+            self._keep(shard, (yield from self._with_queries(work) if has_queries else self._transact(work)))
         else:
             if others:
                 call.gate.unsubmitted.add(self)
@@ -78,12 +80,27 @@ class ExecCall:
             return (yield from call.in_slices(lambda check: self._encoded(partial(encode_checked, check=check))))
         return self._encoded(encode)
 
+    def _transact(self, work: ShardWork) -> Steps[Any]:
+        return self._plan.cross_shard.transact(self._call, work.commands, work.watched)
+
+    def _with_queries(self, work: ShardWork) -> Steps[Reply]:
+        return QueryTransaction(self._call, work, self._timekeeper, may_encode=not self._plan.local).run(self._execute)
+
+    def _execute(self, work: ShardWork) -> Steps[Any]:
+        """Executes `work`, which may use all shards, atomically. Slots may have moved since it was planned."""
+        call = self._call
+        yield from call.begin()
+        shard, *others = call.router.ownership.owning
+        if self._plan.is_cross_shard or others:
+            return (yield from self._transact(work))
+        return (yield call.gather([self._operation(shard, work)], size=self._size))[0]
+
     def _submit(self, shards: list[int]) -> Step:
-        operations = [self._operation(shard) for shard in shards]
+        operations = [self._operation(shard, self._plan.work[shard]) for shard in shards]
         return self._call.gather(operations, lambda index, result: self._keep(shards[index], result), self._size)
 
-    def _operation(self, shard: int) -> tuple[Entrance, list[bytes]]:
-        call, work, timekeeper = self._call, self._plan.work[shard], self._timekeeper
+    def _operation(self, shard: int, work: ShardWork) -> tuple[Entrance, list[bytes]]:
+        call, timekeeper = self._call, self._timekeeper
         handle, args = call.router.handles[shard], exec_args(work.watched, work.commands)
         handle.command_counts[call.session.cluster_view] += 1
         if entrance(call, handle, needs_log=bool(work.watched) or work.is_write) == handle.write:

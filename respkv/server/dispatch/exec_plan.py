@@ -59,6 +59,7 @@ class ExecPlan:
 
     Attributes:
         is_cross_shard: the transaction takes the cross-shard route. All its commands are then the work of shard 0.
+        reads_indexes: a command reads a search index.
         work: the commands and watched keys of each shard, by shard ID.
         first: the shards that execute first. If one of them aborts, nothing else is executed.
         keyed: (position, shard, index in the shard's result) for each command with keys.
@@ -86,6 +87,7 @@ class ExecPlan:
         self.cross_shard = cross_shard
         self._view = view
         self._config = config
+        self.reads_indexes = False
         self.requests = requests
         self.work: dict[int, ShardWork] = {}
         self.keyed: list[tuple[int, int, int]] = []
@@ -162,6 +164,8 @@ class ExecPlan:
         if spec.kind == "server":
             self.local.append(position)
             return
+        if spec.routing.is_polled:
+            self.reads_indexes = True
         if spec.routing.names_database:
             check_databases(self._config, self._session, request)
         if spec.routing.flushes:

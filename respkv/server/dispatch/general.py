@@ -355,7 +355,8 @@ class GeneralRoute:
             handle = router.handles[self._view.default_shard(session)]
         elif spec.routing.is_polled:
             call = MultiStepCall.of(call, router, self._gate)
-            return call.start(IndexQuery(call, self._timekeeper, self._documents.has_query_options()).run())
+            query = IndexQuery(call, self._timekeeper, has_options=self._documents.has_query_options())
+            return call.start(query.run())
         else:
             self._view.check(session, call)
             return self._fan_out(call, *self._view.split(session, call))

@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.commands.core.fanout import NextPass, Part
-from respkv.commands.search.reads import IndexHeader, IndexRead
+from respkv.commands.search.reads import ASK_VERSION, NO_VERSION, IndexHeader, is_query, with_version
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.suspension import Check
 from respkv.reply import Encoded, Reply, RespError
 from respkv.resp.encoder import encode_checked
-from respkv.server.dispatch.multi_step import MultiStepCall, Steps
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.shard.protocol.runs import QUERY_RUNNING, query_args
 from respkv.shard.state.slow_queries import NAME_BYTES
@@ -25,18 +25,26 @@ from respkv.shard.state.slow_queries import NAME_BYTES
 POLL_S_MIN: Final = 0.005
 POLL_S_MAX: Final = 0.05
 
+Versions = dict[int, int | None]
+"""The version that an index must have on each shard, or None for any."""
+
 
 class IndexQuery:
     """One read of an index. It splits the command itself, because each attempt may find other shards.
 
-    `has_options` says whether the shards understand all fields of `IndexHeader`.
+    `has_options` says whether the shards understand all fields of `IndexHeader`. With `may_encode`, the reply is
+    encoded in the client's current RESP version.
     """
 
-    def __init__(self, call: MultiStepCall, timekeeper: Timekeeper, has_options: bool) -> None:
+    def __init__(
+        self, call: MultiStepCall, timekeeper: Timekeeper, *, has_options: bool, may_encode: bool = True
+    ) -> None:
         assert call.spec.fan_out is not None
         self._call = call
-        self._strategy = strategy = call.spec.fan_out
-        self._has_options = has_options and isinstance(strategy, IndexRead) and strategy.is_query
+        self._strategy = call.spec.fan_out
+        self._has_options = has_options and is_query(call.spec)
+        self._protocol = call.session.protocol if may_encode else None
+        self._versions: Versions | None = None
         self._timekeeper = timekeeper
         self._began_at = timekeeper.clock.now()
         self._name, self._attempts = b"", 0  # the parts of a ticket
@@ -54,12 +62,35 @@ class IndexQuery:
         self._timekeeper.waited(call.connection, call.spec, call.args, self._waited_s)
         return reply
 
+    @property
+    def index(self) -> bytes:
+        return self._call.args[1]
+
+    def versions(self) -> Steps[Versions | RespError]:
+        """Returns the index's current version on each shard."""
+
+        def attempt() -> Steps[Versions | RespError]:
+            shards = self._call.router.ownership.owning
+            replies = yield from self._ask(IndexHeader(self.index, version=ASK_VERSION).parts(self._call.args, shards))
+            return first_error(replies) or dict(zip(shards, replies, strict=True))
+
+        return self._call.repeating(attempt)
+
+    def run_at(self, versions: Versions) -> Steps[Reply]:
+        """Works like `run`, but returns `errors.index_changed` for other `versions`, and does not wait for a build."""
+        call, self._versions, self._began_at = self._call, versions, self._timekeeper.clock.now()
+        reply = yield from call.repeating(self._attempt)
+        self._timekeeper.waited(call.connection, call.spec, call.args, self._waited_s)
+        return reply
+
     def _attempt(self) -> Steps[Reply]:
         call, strategy = self._call, self._strategy
         parts = call.router.split(strategy, call.args, call.router.owning_handles)
         if len(parts) == 1 and self._has_options:
-            parts = IndexHeader(call.args[1], protocol=call.session.protocol).parts(call.args, [parts[0][0]])
+            parts = IndexHeader(call.args[1], protocol=self._protocol).parts(call.args, [parts[0][0]])
         while True:
+            if self._versions is not None:
+                parts = [with_version(part, self._versions.get(part[0], NO_VERSION)) for part in parts]
             replies = yield from self._ask(parts)
             merged = yield from call.in_slices(partial(self._merge, parts, replies))
             if not isinstance(merged, NextPass):
@@ -69,9 +100,9 @@ class IndexQuery:
 
     def _merge(self, parts: list[Part], replies: list[Any], check: Check) -> Reply | NextPass:
         merged = self._strategy.merge_pass(self._call.args, parts, replies, slot_of, check)
-        if isinstance(merged, (NextPass, RespError, Encoded)):
+        if self._protocol is None or isinstance(merged, (NextPass, RespError, Encoded)):
             return merged
-        return Encoded(encode_checked(merged, self._call.session.protocol, check))
+        return Encoded(encode_checked(merged, self._protocol, check))
 
     def _ask(self, parts: list[Part]) -> Steps[list[Any]]:
         """Returns each shard's result, or only the errors as soon as there is one."""

@@ -11,10 +11,12 @@ from dataclasses import dataclass, replace
 from respkv.commands.core.fanout import Part, last_pass
 from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.commands.keys.sort import indirect_key_option
+from respkv.commands.search.reads import header_of, is_query
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import client_key
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import Meter
+from respkv.resp.encoder import encode_checked
 from respkv.shard.cross_shard import commands
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
@@ -225,6 +227,9 @@ class _ClientShards:
         strategy = spec.fan_out
         assert strategy is not None
         ownership, suspender = self.transaction.ownership, self.transaction.suspender
+        protocol = None
+        if is_query(spec) and (header := header_of(args)) is not None:
+            args, protocol = [args[0], header.index, *args[2:]], header.protocol
         parts: list[Part] = []
         for number, chunk in enumerate(_in_chunks(args) if spec.key_specs and strategy.is_chunked else [args]):
             parts += strategy.split(chunk, slot_of, ownership.shard_of_slot, ownership.owning)
@@ -236,9 +241,15 @@ class _ClientShards:
             if len(args) > CHUNK_ARGUMENTS:
                 suspender.check()
         check: Callable[[list[Reply]], list[Reply]] = commands.all_or_nothing if changes_data(spec) else list
-        return lambda: last_pass(
-            strategy.merge_pass(args, parts, check([each() for each in submitted]), slot_of, suspender.check)
-        )
+
+        def merge() -> Reply:
+            replies = check([each() for each in submitted])
+            reply = last_pass(strategy.merge_pass(args, parts, replies, slot_of, suspender.check))
+            if protocol is None or isinstance(reply, RespError):
+                return reply
+            return encode_checked(reply, protocol, suspender.check)
+
+        return merge
 
     def are_needed(self, args: list[bytes]) -> bool:
         spec, transaction = resolve(args), self.transaction

@@ -4,7 +4,7 @@ A query uses an index in one of three ways:
 
 - *Briefly*, if the client's node can poll for it (`respkv.shard.state.slow_queries`). It gives up rather than wait.
 - *In the background*, after that. It pins the index (`respkv.search.pin`).
-- *In place*, in a transaction or a script. Like any slow command, it then delays the shard's writes.
+- *In place*, in a script or a transaction that writes. Like any slow command, it then delays the shard's writes.
 """
 
 from __future__ import annotations
@@ -132,6 +132,7 @@ class IndexAccess:
                 partial(contents.whole, check=limited),
                 limited,
                 may_repeat=self._brief is not None,
+                version=indexer.version,
             )
         finally:
             indexer.queries -= 1
@@ -144,7 +145,8 @@ class IndexAccess:
                 indexer.catch_up_pinned(pin)
             indexer.require_intact()
             visible, limited = indexer.visible(db.hidden, pin.check), self._limited(pin.check, timeout_ms)
-            yield View(indexer.index, visible, partial(pin.content, check=limited), limited, may_repeat=True)
+            content = partial(pin.content, check=limited)
+            yield View(indexer.index, visible, content, limited, may_repeat=True, version=indexer.version)
         finally:
             indexer.unpin()
 

@@ -69,6 +69,8 @@ class Indexes:
             indexers = {each: intact.get(each) for each in catalog.definitions(self._db)}
             self._release([each for each in self.started if indexers.get(each.definition) is not each])
             self.indexers = indexers
+            for indexer in self.started:  # an alias may have pointed elsewhere between two views
+                indexer.version += 1
 
     def before_apply(self, columns: Columns) -> None:
         """Lets each pin keep the documents that the entry with the records `columns` is about to change."""

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from respkv.shard.protocol.messages import READ_DONE
+from respkv.shard.protocol.messages import FORWARDED, READ_DONE
 from tests.scenarios.search.support import CREATE, add_red
 from tests.sim.cluster import Sim
 
@@ -37,13 +37,15 @@ def test_a_slow_merge_lets_the_event_loop_run(protocol: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protocol", [2, 3])
-def test_the_only_shard_sends_one_encoded_string(protocol: int) -> None:
-    with Sim(shards=1) as sim:
+@pytest.mark.parametrize(("shards", "protocol"), [(1, 2), (1, 3), (3, 3)])
+def test_a_final_reply_is_forwarded_as_one_string(shards: int, protocol: int) -> None:
+    with Sim(shards=shards) as sim:
         wire = sim.connect("b")
         wire.pipeline(CREATE, f"HELLO {protocol}")
         add_red(sim, 20)
-        in_place = [wire.pipeline("MULTI", "DEL other", query, "EXEC")[-1][1] for query in QUERIES]
-        responses = sim.record(READ_DONE, targets="b")
-        assert [wire(query) for query in QUERIES] == in_place
-        assert [type(reply) for each in responses for reply in each[4]] == [bytes] * len(QUERIES)
+        unencoded = wire.pipeline("MULTI", *QUERIES, "PING", "DEL other", "EXEC")[-1][:3]
+        responses = sim.record(FORWARDED, READ_DONE, targets="b")
+        assert [wire(query) for query in QUERIES] == unencoded
+        assert wire.pipeline("MULTI", *QUERIES, "DEL other", "EXEC")[-1][:3] == unencoded
+        assert responses
+        assert "ByProtocol" not in repr(responses)

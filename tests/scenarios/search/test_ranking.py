@@ -44,8 +44,13 @@ def test_both_passes_may_be_slow_and_keep_their_place_in_a_pipeline(sim: Sim) ->
 
 
 @pytest.mark.slow
-def test_a_transaction_or_script_fails_instead_of_ranking_wrongly(sim: Sim) -> None:
-    (queued,) = sim.connect("b").pipeline("MULTI", SEARCH, "EXEC")[-1]
+def test_a_read_only_transaction_takes_the_second_pass(sim: Sim) -> None:
+    assert sim.connect("b").pipeline("MULTI", SEARCH, "GET other", "EXEC")[-1] == [BEST, None]
+
+
+@pytest.mark.slow
+def test_a_transaction_that_writes_or_a_script_fails_instead_of_ranking_wrongly(sim: Sim) -> None:
+    queued, _ = sim.connect("b").pipeline("MULTI", SEARCH, "DEL other", "EXEC")[-1]
     scripted = sim.call("b", ["EVAL", "return redis.call(unpack(ARGV))", 0, *SEARCH.split()])
     for reply in (queued, scripted):
         assert "a transaction or script cannot do; send it as a separate command" in str(reply)
