@@ -1,7 +1,6 @@
 """Keeps large requests and slow commands from causing elections.
 
-A *stall* is a step of the event loop that cannot be split and may outlast the election timeout. A node *announces* one
-by asking the other replicas of all its shards to wait (`ShardHandle.announce_stall`).
+A node announces a stall by asking the other replicas of all its shards to wait (`ShardHandle.announce_stall`).
 """
 
 from __future__ import annotations
