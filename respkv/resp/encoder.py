@@ -69,6 +69,7 @@ INTEGERS: Final = tuple(b":%d\r\n" % value for value in range(1024))
 
 
 _BATCH_ITEMS: Final = 1000
+_NESTED_BATCH_ITEMS: Final = 50
 _MANY_ITEMS: Final = 16  # from this length on, an array of strings is encoded faster without a Python loop
 LARGE_ITEMS: Final = 4000
 _STRINGS: Final = {bytes}
@@ -98,11 +99,11 @@ class _CheckedList(list[bytes]):
 
     def __init__(self, check: Callable[[], None]) -> None:
         super().__init__()
-        self.check = check
+        self._check = check
 
     def append(self, part: bytes, /) -> None:
         super().append(part)
-        self.check()
+        self._check()
 
 
 def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) -> Reply:
@@ -115,7 +116,7 @@ def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) ->
 
 
 def encode_checked(reply: Reply, protocol: int, check: Callable[[], None]) -> bytes:
-    """Works like `encode`, but calls `check` for each nested collection and each batch of items."""
+    """Works like `encode`, but calls `check` for each batch of items."""
     parts = _CheckedList(check)
     _write(parts, reply, protocol)
     return b"".join(parts)
@@ -296,11 +297,12 @@ def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> N
     """Appends one part for each batch of items, so that `encode_checked` can yield between batches."""
     items = iter(items)
     while batch := list(islice(items, _BATCH_ITEMS)):
-        wire: list[bytes] = []
-        if isinstance(parts, _CheckedList) and not _NESTED.isdisjoint(map(type, batch)):
-            wire = _CheckedList(parts.check)  # each item may be long
-        _write_array(wire, batch, protocol)
-        parts.append(b"".join(wire))
+        is_nested = isinstance(parts, _CheckedList) and not _NESTED.isdisjoint(map(type, batch))
+        size = _NESTED_BATCH_ITEMS if is_nested else _BATCH_ITEMS  # each nested item may be long
+        for start in range(0, len(batch), size):
+            wire: list[bytes] = []
+            _write_array(wire, batch[start : start + size], protocol)
+            parts.append(b"".join(wire))
 
 
 def _write_each_pair(parts: list[bytes], pairs: Iterable[tuple[Any, Any]], header: bytes, protocol: int) -> None:

@@ -169,10 +169,10 @@ def test_a_reply_with_many_items_is_encoded_in_pieces(make: Any, protocol: int) 
     assert reply == make()  # it may share its lists with cached pages
 
 
-def test_each_nested_collection_of_a_long_array_is_a_piece() -> None:
+def test_a_long_array_of_collections_is_encoded_in_small_batches() -> None:
     checks, page = [], [b"key", {b"field": b"value"}] * 600
     assert encode_checked(page, 2, lambda: checks.append(None)) == encode(page, 2)
-    assert len(checks) >= 600
+    assert len(checks) >= 20
 
 
 def test_the_items_of_a_large_reply_are_freed_in_batches() -> None:
