@@ -1,8 +1,8 @@
 """Keeps large parsed values from blocking the event loop when they are freed or garbage collected.
 
-Freeing a document at the size limit takes up to a second. Its large arrays and objects are therefore *held*: this
-module keeps a reference to each, and empties it in steps once that is the only one left. So it does not matter who
-drops a value, or whether an exception does.
+Freeing a document at the size limit takes up to a second. Its large arrays and objects are therefore *held values*:
+this module keeps a reference to each, and empties it in steps once that is the only one left. So it does not matter
+who drops a value, or whether an exception does.
 """
 
 from __future__ import annotations

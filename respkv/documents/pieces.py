@@ -1,6 +1,6 @@
 """Parses and prints large JSON values in steps of a few milliseconds, whatever their shape.
 
-Text is cut at commas. Each *piece* is completed with the brackets that are open at its ends, and with placeholders for
+Text is cut at commas. Each piece is completed with the brackets that are open at its ends, and with placeholders for
 what lies beyond them, so that msgspec can parse and validate it alone. The pieces are then joined along those brackets.
 Two steps cannot be split: parsing one string, and growing the hash table of one object.
 """

@@ -1,7 +1,7 @@
 """Keeps one index in step with the keys of one replica.
 
 Applying an entry only marks the keys that it writes as *pending*. They are indexed in the background, and a query first
-indexes those that are left. They are the index's *backlog*. A new index is *built* by scanning all keys, also
+indexes those that are left. They are the *index backlog*. A new index is *built* by scanning all keys, also
 if it was loaded from a file (`respkv.search.saving`).
 
 A query inside an execution also indexes what that execution has written, and what has expired by its time. Neither may

@@ -179,6 +179,7 @@ class Server(ServerComponents):
             limits=self.limits,
             cluster_view=cluster_view,
             on_incomplete=self.stalls.on_incomplete,
+            announce_stall=self.stalls.announce,
         )
         if cluster_view:
             self.cluster_view.connected(connection.session)

@@ -132,12 +132,11 @@ class ShardHandle:
         self._commands_taken = 0  # the sum of what `take_command_counts` has returned
 
         self.state = state = LocalState(self._bind_read_path, self._on_slot_epoch)
-        self.batcher = batcher = Batcher(clock, tunables, self._on_first_write, owner=self)
+        self.batcher = batcher = Batcher(clock, tunables, self._on_first_write, owner=self, close=self._close_batch)
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
-        self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake)
+        self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake, screen=self._screen)
         self.throttle = IndexThrottle(batcher, inflight, leadership, state)
-        inflight.screen = self.throttle.screen
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
         self.reads = reads = Reads(
             batcher, inflight, leadership, state, backlog, send=send, wake=wake, has_intact_copy=self.has_intact_copy
@@ -380,6 +379,12 @@ class ShardHandle:
     def serves_reads(self) -> bool:
         """Whether a read may be answered locally now: the leader lease holds and no earlier read waits."""
         return self.lease.lease_until > self._now() and not self.reads
+
+    def _close_batch(self) -> None:
+        self.inflight.close(self.batcher)
+
+    def _screen(self, batch: ClientBatch) -> set[bytes] | None:
+        return self.throttle.screen(batch)
 
     def _on_first_write(self) -> None:
         if len(self.inflight.proposals) < IN_FLIGHT_MAX:  # otherwise `wake` is called when an entry completes

@@ -7,7 +7,7 @@
 - The *merge point* is the first step that needs the rows of all shards. Each shard runs the steps before it, and
   returns only its first rows or its partial groups (`shard`). The *merging node*, which is the client's, runs the rest
   (`merge`).
-- A *batch* is a chunk of a shard's rows with one array for each property (`batches`). The *vectorized form* of an
+- A *row batch* is a chunk of a shard's rows with one array for each property (`batches`). The *vectorized form* of an
   expression or a reducer processes a whole batch, with the same result as row by row.
 
 The reply does not depend on how the documents are distributed: ranks are unique, and sums are exact until they are

@@ -77,7 +77,7 @@ class Index:
     def counts(self) -> Counts:
         indexes = self._fields.values()
         for text in self._texts:
-            text.flush()
+            text.post_waiting()
         return Counts(
             terms=sum(index.terms for index in self._texts),
             records=sum(each.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)),
@@ -136,13 +136,15 @@ class Index:
     @property
     def has_upkeep(self) -> bool:
         """Whether background work is left. Queries are correct without it, but slower."""
-        return any(text.needs_flush for text in self._texts) or any(vectors.has_upkeep for vectors in self._vectors)
+        return any(text.has_many_waiting for text in self._texts) or any(
+            vectors.has_upkeep for vectors in self._vectors
+        )
 
     def keep_up(self) -> None:
         """Does a few milliseconds of background work."""
         for text in self._texts:
-            if text.needs_flush:
-                text.flush()
+            if text.has_many_waiting:
+                text.post_waiting()
                 return
         for vectors in self._vectors:
             if vectors.has_upkeep:
@@ -184,7 +186,7 @@ class Index:
         all documents have the same score.
         """
         for text in self._texts:
-            text.flush()
+            text.post_waiting()
             check()
         is_scored = scorer is not None and scoring.uses_terms(scorer)
         rules = self._language if language is None else Language(replace(self.definition, language=language))

@@ -1,6 +1,6 @@
 """The index of a TEXT field.
 
-Changed texts wait until there are enough of them or a query needs them, and are then *flushed* into the postings
+Changed texts wait until there are enough of them or a query needs them, and are then added to the postings
 together, because numpy is slow on the few terms of one document.
 
 A field that is not SORTABLE keeps the *head* of each text: its first bytes, and its length if that is all of it.
@@ -95,8 +95,8 @@ class TextIndex(FieldIndex):
 
     def analyze(self, found: list[Any], check: Check) -> Analyzed:
         field = self.field
-        if self.needs_flush:  # here, because `put` cannot be suspended between fields
-            self.flush()
+        if self.has_many_waiting:  # here, because `put` cannot be suspended between fields
+            self.post_waiting()
             check()
         texts = extraction.strings(found, accepts_booleans=False)
         if not field.sortable:
@@ -118,8 +118,8 @@ class TextIndex(FieldIndex):
         return (terms, sort_value), distinct
 
     def put(self, number: int, analyzed: Analyzed) -> None:
-        if self.needs_flush:
-            self.flush()
+        if self.has_many_waiting:
+            self.post_waiting()
         (terms, sort_value), distinct = self._no_text if analyzed is NOTHING else analyzed
         previous = self.sort_values.replace(number, sort_value)
         if self.field.sortable:
@@ -131,13 +131,13 @@ class TextIndex(FieldIndex):
         self._waiting_bytes += _TEXT_BYTES + text_bytes + previous_bytes
 
     @property
-    def needs_flush(self) -> bool:
-        """Only a small part may wait, because `memory_bytes` follows the dictionary, which a flush updates."""
+    def has_many_waiting(self) -> bool:
+        """Only a small part may wait, because `memory_bytes` follows the dictionary, which `post_waiting` updates."""
         return self._waiting_bytes > min(
             _WAITING_BYTES_MAX, _WAITING_BYTES_MIN + self._object_bytes // _WAITING_DIVISOR
         )
 
-    def flush(self) -> None:
+    def post_waiting(self) -> None:
         """Call it before `layers`, the lengths or the terms are read."""
         if self._waiting:
             numbers = sorted(self._waiting)
@@ -188,7 +188,7 @@ class TextIndex(FieldIndex):
 
     def export(self, numbers: Array) -> _Exported:
         """Terms are exported by name, because a code may be given to another term before the export ends."""
-        self.flush()
+        self.post_waiting()
         text, sizes = self.layers.concatenated(numbers)
         codes, positions = np.unique(text, return_inverse=True)
         return _Exported(
@@ -201,7 +201,7 @@ class TextIndex(FieldIndex):
 
     def restore(self, numbers: Array, data: msgspec.Raw, check: Check) -> None:
         exported = msgspec.msgpack.decode(data, type=_Exported)
-        self.flush()
+        self.post_waiting()
         codes = np.concatenate([np.empty(0, CODE), *map(self._assign_codes, in_chunks(exported.terms, check))])
         sizes, text_bytes = np.frombuffer(exported.sizes, CODE), np.frombuffer(exported.text_bytes, CODE)
         self._replace(numbers, codes[np.frombuffer(exported.positions, CODE)], sizes.astype(np.intp))

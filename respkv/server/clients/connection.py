@@ -102,11 +102,11 @@ class Connection(asyncio.Protocol):
     """The connection of one client. `cluster_view` is true if it connected to the Redis Cluster listener.
 
     `writer` writes the replies of all clients together, and `limits` holds the size limits for requests.
-    `on_incomplete` is called after a read that completed no command.
+    `on_incomplete` is called after a read that completed no command. If it returns true, the request is large, and
+    `announce_stall` is called before it is executed.
 
     Attributes:
         batchable: the client's commands may take the batched route.
-        before_executing: if set, it is called before commands are executed, until none is left.
         chunk: received bytes that will be executed in this loop iteration.
         closing: no further command is executed.
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
@@ -123,9 +123,11 @@ class Connection(asyncio.Protocol):
         access: Authenticator,
         limits: Limits,
         cluster_view: bool,
-        on_incomplete: Callable[[Connection], None] = lambda _: None,
+        on_incomplete: Callable[[Connection], bool] = lambda _: False,
+        announce_stall: Callable[[], None] = lambda: None,
     ) -> None:
         self._on_incomplete = on_incomplete
+        self._announce_stall = announce_stall
         self.executor = executor
         self.writer = writer
         self._registry = registry
@@ -138,7 +140,7 @@ class Connection(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.direct_fd = -1
         self.chunk = b""
-        self.before_executing: Callable[[], None] | None = None
+        self._has_large_request = False
         self.blocked: BlockedCommand | None = None
         self.protocol_error: str | None = None
         self.closing = self.half_closed = self.flush_scheduled = self.batchable = self.has_defaults = False
@@ -226,8 +228,8 @@ class Connection(asyncio.Protocol):
             self._execute(commands, size)
             if self.flow.reasons and not self.reply_queue:  # no batch is in flight whose completion would resume
                 self.resume()
-        if not commands:
-            self._on_incomplete(self)
+        if not commands and self._on_incomplete(self):
+            self._has_large_request = True
         if self.protocol_error is not None and not flow.backlog:
             self._close_with_protocol_error()
 
@@ -252,9 +254,9 @@ class Connection(asyncio.Protocol):
 
     def _execute(self, commands: list[list[bytes]], size: int | None) -> None:
         """Executes commands and puts the remainder in the backlog. `size` is None if they come from the backlog."""
-        if announce := self.before_executing:
-            announce()
-            self.before_executing = None
+        if is_large := self._has_large_request:
+            self._announce_stall()
+            self._has_large_request = False
         self._executing = True
         try:
             if size is None:
@@ -264,7 +266,7 @@ class Connection(asyncio.Protocol):
         finally:
             self._executing = False
         if rest and not self.closing:
-            self.flow.backlog, self.before_executing = rest, announce
+            self.flow.backlog, self._has_large_request = rest, is_large
             self.flow.pause(BUSY)
         elif not self.reply_queue and (self.closing or (self.half_closed and self.protocol_error is None)):
             self._close()

@@ -66,12 +66,11 @@ class Stalls:
         if subscriptions is not None and sum(map(len, subscriptions.names)) >= self._tunables.slow_arguments:
             self.announce()
 
-    def on_incomplete(self, connection: Connection) -> None:
-        """Called after a read that completed no command. A large request is announced once it is complete."""
+    def on_incomplete(self, connection: Connection) -> bool:
+        """Called after a read that completed no command. Returns whether the request is large."""
         parser, tunables = connection.parser, self._tunables
         has_many_arguments = parser.argument_count >= tunables.slow_arguments
-        if has_many_arguments or parser.pending_bytes >= tunables.slow_request_bytes:
-            connection.before_executing = self.announce
         if has_many_arguments and not connection.flow.reasons:  # or the loop would parse megabytes in one iteration
             connection.flow.pause(YIELDED)
             self._shares.defer_commands(connection)
+        return has_many_arguments or parser.pending_bytes >= tunables.slow_request_bytes

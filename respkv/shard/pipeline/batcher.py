@@ -163,12 +163,19 @@ class Batcher:
     extend the lists directly. Their provisional reply is the object `ok`. All other commands go through `write`.
 
     `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
-    `Caller.handles`, so that the server can tell which shards hold writes of a caller.
+    `Caller.handles`, so that the server can tell which shards hold writes of a caller. While `separates_callers` is
+    set, `close` is called to end the open batch before a caller joins.
     """
 
     def __init__(
-        self, clock: Clock, tunables: Tunables, on_first_write: Callable[[], None] = lambda: None, owner: object = None
+        self,
+        clock: Clock,
+        tunables: Tunables,
+        on_first_write: Callable[[], None] = lambda: None,
+        owner: object = None,
+        close: Callable[[], None] = lambda: None,
     ) -> None:
+        self._close = close
         self.owner = owner
         self._on_first_write = on_first_write
         self.ok = bytes(bytearray(b"+OK\r\n"))  # a distinct object, compared by identity
@@ -176,7 +183,7 @@ class Batcher:
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
         self.caller: Caller | None = None  # the caller that joined last
-        self.before_next_caller: Callable[[], None] | None = None  # if set, ends a batch that has a caller
+        self.separates_callers = False
         self.timeout_s = 5.0
         self.slot_epoch = 0  # of this shard, in the map by which this node routes commands
         self.size = 0  # of the open batch, in bytes
@@ -213,8 +220,8 @@ class Batcher:
 
     def join(self, caller: Caller) -> None:
         """Registers `caller` for the outcome of the open batch. Call it before adding plain SETs."""
-        if self.before_next_caller is not None:
-            self.before_next_caller()
+        if self.separates_callers:
+            self._close()
         if not self.callers:
             self._since = self.now()
             self._on_first_write()

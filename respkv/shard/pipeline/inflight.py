@@ -193,18 +193,27 @@ def _protect_next_leader(forward: ForwardedBatch) -> None:
 class InFlightBatches:
     """Holds the batches of one shard that have no outcome yet, and makes their transitions.
 
+    `screen` returns None to queue a new batch, or the indexes that it waits for (`respkv.shard.pipeline.throttle`).
+
     Attributes:
         queue: the batches that wait to be proposed or forwarded, oldest first.
         held: the batches that wait for search indexes, oldest first, with the names of those indexes.
-        screen: returns those names for a new batch, or None to queue it (`respkv.shard.pipeline.throttle`).
         proposals: the entries that this node has proposed and not yet applied, by log index.
         forwards: the batches sent to the leader, by request number.
     """
 
-    def __init__(self, shard: Shard, leadership: LeaderHint, *, send: Send, wake: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        shard: Shard,
+        leadership: LeaderHint,
+        *,
+        send: Send,
+        wake: Callable[[], None],
+        screen: Callable[[ClientBatch], set[bytes] | None] = lambda _batch: None,
+    ) -> None:
         self.queue: list[ClientBatch] = []
         self.held: dict[ClientBatch, set[bytes]] = {}
-        self.screen: Callable[[ClientBatch], set[bytes] | None] = lambda _batch: None
+        self._screen = screen
         self.proposals: dict[int, Proposal] = {}
         self.forwards: dict[int, ForwardedBatch] = {}
         self.pending_bytes = 0
@@ -267,7 +276,7 @@ class InFlightBatches:
     def add(self, batch: ClientBatch) -> None:
         """Appends a new batch to the queue, or holds it."""
         self.pending_bytes += batch.size
-        if (indexes := self.screen(batch)) is None:
+        if (indexes := self._screen(batch)) is None:
             self._enqueue(batch)
         else:
             self.held[batch] = indexes

@@ -76,11 +76,11 @@ class IndexThrottle:
         """Returns None if a new batch may be queued, or else the names of the indexes that it writes to."""
         machine, held = self._state.writer, self._inflight.held
         if not held and (machine is None or not machine.indexes.indexers):
-            self._batcher.before_next_caller = None
+            self._batcher.separates_callers = False
             return None
         backlogs, backlog_max = self._backlogs(), 1 if batch.origin is None else _FORWARDED_BACKLOG_MAX
         is_active = bool(held) or max(backlogs.values(), default=0) > 1
-        self._batcher.before_next_caller = self._close_batch if is_active else None
+        self._batcher.separates_callers = is_active
         if not is_active or batch.has_only(NEVER_HELD) or len(set(batch.callers)) > 1:
             return None
         commands = [args for run in batch.runs if type(run) is Ops for args in run.commands]
@@ -93,14 +93,11 @@ class IndexThrottle:
         follows = ((batch.origin is None and names & held[each]) or senders & _senders(each) for each in held)
         return names if is_behind or any(follows) else None
 
-    def _close_batch(self) -> None:
-        self._inflight.close(self._batcher)
-
     def on_indexed(self) -> None:
         """Call it after each slice of background indexing."""
-        if self._batcher.before_next_caller is None and max(self._backlogs().values(), default=0) > 1:
-            self._close_batch()
-            self._batcher.before_next_caller = self._close_batch
+        if not self._batcher.separates_callers and max(self._backlogs().values(), default=0) > 1:
+            self._inflight.close(self._batcher)
+            self._batcher.separates_callers = True
         self._release()
 
     def _release(self) -> None:

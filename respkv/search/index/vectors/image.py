@@ -1,4 +1,4 @@
-"""The *image* of a graph is its file in usearch's format: a matrix with the vector of each node, and then the links.
+"""A *graph image* is a graph's file in usearch's format: a matrix with the vector of each node, and then the links.
 
 usearch writes and loads an image in one call that holds the GIL, at about a millisecond per megabyte, and cannot leave
 out the vectors. A large image is therefore written by a child process, like an RDB file in Redis. An image is never

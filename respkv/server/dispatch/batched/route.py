@@ -391,7 +391,7 @@ class BatchedRoute:
             may_span = is_sharded and command.is_script
             if (
                 handle is None
-                or handle.batcher.before_next_caller is not None  # back-pressure must tell the clients apart
+                or handle.batcher.separates_callers  # back-pressure must tell the clients apart
                 or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local)
             ):
                 declined.append((connection, command, args))

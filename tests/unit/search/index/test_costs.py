@@ -22,7 +22,7 @@ def fill(index: Index, count: int) -> Index:
     for number in range(count):
         text = " ".join(f"word{rng.randrange(2000)}s" for _ in range(3))
         put(index, f"doc:{number}", {"id": f"ID{number}", "group": number // 10, "n": rng.random(), "t": text})
-    index.counts()  # flushes the texts
+    index.counts()  # posts the waiting texts
     return index
 
 
