@@ -37,7 +37,9 @@ def to_array(numbers: BitMap) -> Array:
 
 
 def to_bitmap(numbers: Array) -> BitMap:
-    return BitMap(array("I", numbers.astype(np.uint32).tobytes()), optimize=False)
+    found = BitMap()
+    found.update(array("I", numbers.astype(np.uint32).tobytes()))  # faster than the constructor
+    return found
 
 
 def mask(numbers: Array, end: int) -> Array:

@@ -30,7 +30,7 @@ _OUTDATED_RECORDS_MIN: Final = 1 << 15
 
 
 class Occurrences(NamedTuple):
-    """Index records: for each, which of the wanted terms it has, its document, and the term's frequency there."""
+    """Index records: for each, the label of its term, its document, and the term's frequency there."""
 
     terms: Array
     numbers: Array
@@ -128,16 +128,20 @@ class Layers:
         """The sequences of `numbers` in one array, and their sizes."""
         return np.frombuffer(b"".join(self._sequences.items[numbers].tolist()), CODE), self.sizes(numbers)
 
-    def find(self, codes: Array, among: Array, check: Check) -> Iterator[Occurrences]:
-        """Yields the records with `codes` of the ascending documents `among`.
+    def find(self, codes: Array, terms: Array, among: Array, check: Check) -> Iterator[Occurrences]:
+        """Yields the records with `codes` of the ascending documents `among`. `terms` has a label for each code.
 
         All records of one document are yielded together, in the order of `codes`.
         """
-        terms, is_wanted = np.arange(len(codes)), mask(among, among[-1] + 1)
+        is_wanted = mask(among, among[-1] + 1)
         for layer, counts, at in _search(self._layers_for(codes, among), codes, among[0], among[-1], check):
             found = Occurrences(terms.repeat(counts), layer.records[at] & _NUMBER_MASK, layer.frequencies[at])
             is_kept = is_wanted.take(found.numbers) & self._is_current(found.numbers, layer)
-            yield found if is_kept.all() else Occurrences(*[each.compress(is_kept) for each in found])
+            yield (
+                found
+                if np.count_nonzero(is_kept) == len(is_kept)
+                else Occurrences(*[each.compress(is_kept) for each in found])
+            )
 
     def with_any(self, codes: Array, among: BitMap, check: Check) -> BitMap:
         found = BitMap()
@@ -186,9 +190,12 @@ def _search(
     layers: list[_Layer], codes: Array, low: int, high: int, check: Check
 ) -> Iterator[tuple[_Layer, Array, Array | slice]]:
     """Yields each layer with `codes` in documents from `low` to `high`, with a count per code and the positions."""
-    bounds = (codes.astype(np.int64) << _NUMBER_BITS) + np.array([[low], [high + 1]])
+    order = codes.argsort()  # searching in order is several times faster
+    bounds = (codes[order, None].astype(np.int64) << _NUMBER_BITS) + [low, high + 1]
+    edges = np.empty_like(bounds)
     for layer in layers:
-        edges = layer.records.searchsorted(bounds)
-        if np.count_nonzero(counts := edges[1] - edges[0]):
-            yield layer, counts, spans(edges[0], edges[1])
+        edges[order] = layer.records.searchsorted(bounds)
+        starts, ends = edges[:, 0], edges[:, 1]
+        if np.count_nonzero(counts := ends - starts):
+            yield layer, counts, spans(starts, ends)
         check()

@@ -89,20 +89,20 @@ class QueryTerms:
 
 def _combined(lookups: list[_Lookup], numbers: Array, check: Check) -> Occurrences:
     """One record for each name and document, whose frequency is weighted by field."""
-    keys, weighted = [np.empty(0, np.int64)], [np.empty(0)]
+    parts = [(np.empty(0, np.intp), np.empty(0, np.intp), np.empty(0))]
     for text, codes, names in lookups:
-        for found in text.layers.find(codes, numbers, check):
-            keys.append((names << _NUMBER_BITS)[found.terms] | found.numbers)
+        for found in text.layers.find(codes, names, numbers, check):
             with np.errstate(all="ignore"):
-                weighted.append(np.multiply(text.field.weight, found.frequencies, dtype=np.float64))
-    key = np.concatenate(keys)
-    frequencies: Array = np.concatenate(weighted)
-    if not (key[1:] > key[:-1]).all():
-        order = key.argsort(kind="stable")
-        key, frequencies = key[order], frequencies[order]
-        if not (is_first := np.concatenate([[True], key[1:] > key[:-1]])).all():
-            key, frequencies = key[is_first], np.bincount(is_first.cumsum() - 1, frequencies)
-    return Occurrences(key >> _NUMBER_BITS, key & ((1 << _NUMBER_BITS) - 1), frequencies)
+                parts.append((*found[:2], np.multiply(text.field.weight, found.frequencies, dtype=np.float64)))
+    found = Occurrences(*map(np.concatenate, zip(*parts, strict=True)))
+    if sum([len(lookup.codes) for lookup in lookups]) <= 1:
+        return found
+    keys = found.terms << _NUMBER_BITS | found.numbers
+    order = keys.argsort(kind="stable")
+    keys, frequencies = keys[order], found.frequencies[order]
+    if not (is_first := np.concatenate([[True], keys[1:] > keys[:-1]])).all():
+        keys, frequencies = keys[is_first], np.bincount(is_first.cumsum() - 1, frequencies)
+    return Occurrences(keys >> _NUMBER_BITS, keys & ((1 << _NUMBER_BITS) - 1), frequencies)
 
 
 class Selection:
@@ -125,7 +125,9 @@ class Selection:
         self.statistics = statistics
         self._terms = terms
         position = {name: at for at, name in enumerate(terms.names)}
-        self._clauses = [(clause, np.array([position[name] for name in clause.names], np.intp)) for clause in clauses]
+        self._clauses = [
+            (clause, np.array([position[name] for name in clause.names], np.intp)) for clause in clauses if clause.names
+        ]
 
     def by_score(self, check: Check, statistics: Statistics | None = None) -> list[Order]:
         """The order from the highest score down. The default `statistics` are the index's."""
@@ -162,9 +164,8 @@ class Selection:
         for part, found, weights in self._hits(numbers, check):
             with np.errstate(all="ignore"):
                 lengths = self._lengths(found.numbers)
-                shares = scoring.share(weights, rarities[found.terms], found.frequencies, lengths, statistics)
-                totals = np.bincount(found.numbers - part[0], shares, part[-1] + 1 - part[0])[part - part[0]]
-                totals = totals * statistics.document_score
+                shares = scoring.share(weights, rarities.take(found.terms), found.frequencies, lengths, statistics)
+                totals = np.bincount(found.numbers, shares, part[-1] + 1).take(part) * statistics.document_score
             totals[np.isnan(totals)] = 0.0
             scores.append(totals)
         return np.concatenate(scores)
@@ -190,5 +191,5 @@ class Selection:
         total = np.zeros(len(numbers))
         with np.errstate(all="ignore"):
             for text in self._terms.texts:
-                total += np.multiply(text.field.weight, text.lengths.items[numbers], dtype=np.float64)
+                total += np.multiply(text.field.weight, text.lengths.items.take(numbers), dtype=np.float64)
         return total

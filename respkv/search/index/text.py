@@ -38,7 +38,7 @@ EMPTY: Final = b"\2"
 
 _TERMS_TOGETHER: Final = 20_000
 _STEMMED_BYTES_MIN: Final = 4  # Redis's default for MINSTEMLEN
-_HEAD_TEXT_BYTES: Final = 15
+_HEAD_TEXT_BYTES: Final = 31
 _HEAD: Final = np.dtype(f"S{_HEAD_TEXT_BYTES + 1}")
 
 _WAITING_BYTES_MIN: Final = 1 << 12

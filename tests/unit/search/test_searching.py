@@ -238,7 +238,7 @@ def test_a_request_that_can_be_repeated_loads_only_the_best_hits_in_each_pass() 
 
 
 def test_sorting_by_text_reads_only_the_documents_that_begin_alike() -> None:
-    values = [b"", b"a", b"a\0", b"B", b"b" * 15, b"b" * 15 + b"\0", b"b" * 16, b"b" * 20 + b"a", b"b" * 20 + b"c"]
+    values = [b"", b"a", b"a\0", b"B", b"b" * 31, b"b" * 31 + b"\0", b"b" * 32, b"b" * 40 + b"a", b"b" * 40 + b"c"]
     hashes = {b"%03d" % key: {b"t": b"short"} for key in range(100)} | {b"missing": {}}
     hashes |= {b"v%d" % (9 - at): {b"t": value} for at, value in enumerate(values)}
     search, present = Shards("t TEXT", hashes), sorted(key for key in hashes if hashes[key])
