@@ -12,7 +12,7 @@ from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.document_pages import Loan
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.hashes import HashValue
-from respkv.keyspace.collections.pages import earliest
+from respkv.keyspace.collections.pages import earliest, plain_hash
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, in_chunks
@@ -83,6 +83,8 @@ class Contents:
 
     def indexable(self, definition: Definition, key: bytes) -> Indexable | None:
         """Returns None if `key` is not a document of the definition's type."""
+        if self._db is None and not definition.on_json and (plain := self._plain_hash(definition, key)) is not None:
+            return plain
         value, expire_ms = self._find(key)
         if definition.on_json:
             if not isinstance(value, DocumentValue):
@@ -104,6 +106,15 @@ class Contents:
             return None
         content = {name: text for name, text in content.items() if not 0 < expiries.get(name, 0) <= now_ms}
         return Indexable(content, size_bytes, earliest([expire_ms, *remaining]))
+
+    def _plain_hash(self, definition: Definition, key: bytes) -> Indexable | None:
+        """Reads the usual hash, of one page and without expiring fields, in half the time. Returns None for others."""
+        engine = self._engine
+        records, expire_ms = engine.versions(key, engine.bucket_of(key)), engine.expiry(key) or 0
+        if not records or 0 < expire_ms <= engine.clock_ms or (data := plain_hash(key, records)) is None:
+            return None
+        content = {name: data[name] for field in definition.fields if (name := field.identifier) in data}
+        return Indexable(content, sum(map(len, content.values())), expire_ms)
 
     def whole(self, key: bytes, check: Check) -> Any:
         """Returns the content of the document `key`, which must exist, for `respkv.search.loading`.

@@ -23,7 +23,6 @@ from sortedcontainers import SortedList
 
 from respkv import errors
 from respkv.keyspace.collections.document_pages import Document
-from respkv.keyspace.collections.pages import plain_hash
 from respkv.keyspace.db import Db
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import SlotSet
@@ -217,30 +216,18 @@ class Indexer:
     def _index_some(self, keys: dict[bytes, int], contents: Contents, check: Check) -> None:
         """Takes one step's worth of `keys`, and indexes them as of the last applied entry."""
         keys_left, bytes_left = self._db.tunables.index_step_keys, _STEP_BYTES
-        is_loaded = keys is self._scanned and bool(self._hashes.unconfirmed) and not self.definition.on_json
         while keys and keys_left and bytes_left > 0:
             key, size_bytes = keys.popitem()
             self.pending_bytes -= size_bytes
             keys_left -= 1
             try:
-                bytes_left -= (is_loaded and self._confirm_unchanged(key)) or self._index_applied(key, contents, check)
+                bytes_left -= self._index_applied(key, contents, check)
             except (Damaged, RespError):  # a query tries again, and fails if that does
                 self._unreadable.add(key)
             except BaseException:
                 self.mark([key], [size_bytes])
                 raise
             check()
-
-    def _confirm_unchanged(self, key: bytes) -> int:
-        """A shortcut of `_index_applied` for a loaded hash of one page that is unchanged. Returns 0 for other keys."""
-        engine, number = self._db.engine, self.index.number_of(key)
-        records = [] if number is None else engine.versions(key, slot_of(key))
-        if number is None or not records or (data := plain_hash(key, records)) is None:
-            return 0
-        if not self._hashes.confirm(number, content_hash(data, self._names)):
-            return 0
-        self._track(number, key, engine.expiry(key) or 0)
-        return len(records[0].value)
 
     def _index_applied(self, key: bytes, contents: Contents | Pin, check: Check) -> int:
         """Indexes `key` as `contents` has it, and returns the size of what was indexed. Raises `Damaged`."""

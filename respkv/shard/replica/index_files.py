@@ -192,7 +192,7 @@ class IndexFiles:
         try:
             has_ended = not is_wanted() or suspender.begin(work)
             while not has_ended:
-                await (self._awaited() if suspender.is_waiting else self._worker.pause())
+                await (self._awaited() if suspender.is_waiting else self._worker.pause_unless_idle(self._now))
                 has_ended = not is_wanted() or suspender.resume()
         except Exception:  # not `finally`, which the garbage collector may run in another greenlet
             suspender.abandon()
