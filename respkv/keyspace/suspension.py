@@ -33,7 +33,7 @@ Check = Callable[[], None]
 
 
 class ReadTooSlow(ReadNeedsLog):
-    """A read outside a log entry has exceeded its time limit of `READ_S` seconds."""
+    """A read outside a log entry has exceeded its time limit, which is usually `READ_S` seconds."""
 
 
 class Abandoned(BaseException):
@@ -50,8 +50,9 @@ class Suspender:
     """Suspends and resumes the executions of one shard. `now` is a clock in seconds; if it never advances, nothing is
     suspended."""
 
-    def __init__(self, now: Callable[[], float] = lambda: 0.0) -> None:
+    def __init__(self, now: Callable[[], float] = lambda: 0.0, read_s: float = READ_S) -> None:
         self.now = now
+        self._read_s = read_s
         self.is_waiting = False
         """Whether the execution is suspended in `wait`, and not because its time slice is over."""
         self.expects_stall = False
@@ -66,7 +67,7 @@ class Suspender:
             return
         now = self.now()
         if self._deadline == _START_AT_FIRST_CHECK:
-            self._deadline = now + READ_S
+            self._deadline = now + self._read_s
         elif now >= self._deadline:
             self._suspend()
 

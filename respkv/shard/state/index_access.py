@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 TIMEOUT_MS: Final = 2000
 """The time limit of a query that sets none."""
 TIMEOUT_MS_MAX: Final = 60_000
+BRIEF_S: Final = 0.02
+"""Enough to rank 100,000 matches. A query that exceeds it starts again, which more than doubles its cost."""
 
 
 class IndexAccess:
@@ -49,7 +51,7 @@ class IndexAccess:
     @contextmanager
     def briefly(self, db: Db) -> Iterator[None]:
         """Within the block, a query that would be slow raises `ReadTooSlow`, even in an execution."""
-        self._brief = Suspender(db.suspender.now)
+        self._brief = Suspender(db.suspender.now, BRIEF_S)
         self._brief.begin_read()
         try:
             yield

@@ -1,6 +1,6 @@
 """Runs a leader's slow queries in the background, one at a time, so that they delay neither writes nor other reads.
 
-The client's node sends a query in `QUERY_OP`. Without a ticket, the shard tries it for `READ_S`, and otherwise replies
+The client's node sends a query in `QUERY_OP`. Without a ticket, the shard tries it briefly, and otherwise replies
 `QUERY_RUNNING`. The node then polls with a *ticket* until it gets the reply. The first poll starts the query on
 the applied state. That is recent enough, because a poll is a linearizable read.
 
