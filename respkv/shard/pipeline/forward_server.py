@@ -20,7 +20,7 @@ from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.outcome_server import OutcomeServer
-from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.reads import BURST_S, Reads
 from respkv.shard.protocol.messages import (
     APPLIED,
     FAILED,
@@ -220,6 +220,7 @@ class ForwardServer:
         return message.slot_epoch == self._batcher.slot_epoch
 
     def _read_all(self, caller: Forwarded, commands: list[list[bytes]]) -> None:
+        until = self._batcher.now() + BURST_S
         for token, args in enumerate(commands):
             if caller.value_bytes > REPLY_BYTES_MAX:
                 caller.cut(token)
@@ -228,6 +229,8 @@ class ForwardServer:
                 self._batcher.write(caller, token, args)
             elif (value := self._plain_value(args)) is not False:
                 caller.put(token, value)
+            elif self._batcher.now() > until:
+                self._reads.wait(caller, token, args)
             else:
                 self._reads.add(caller, token, args)
 

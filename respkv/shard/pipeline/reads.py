@@ -58,6 +58,8 @@ from respkv.storage.errors import Damaged
 
 log = structlog.get_logger()
 
+BURST_S: Final = 0.05
+"""After this long, the remaining reads of many clients wait for the next loop iteration."""
 
 READ_PIECES = 4  # pieces of a large value, 1 MiB each, that are read per loop iteration
 _SLOT_EPOCH: Final = attrgetter("slot_epoch")
@@ -292,13 +294,17 @@ class Reads:
         kept: list[Read] = []
         need_log: list[Read] = []
         held_in: dict[Any, list[Read]] = {}  # by client: the list that holds its unanswered reads
-        applied = machine.applied
+        applied, now = machine.applied, self._batcher.now
+        until = now() + BURST_S
         for read in reads:
             client = read.caller.client
             if client in held_in:
                 held_in[client].append(read)
                 continue
             must_wait = read.asked_at > confirmed or read.deferred_at == applied
+            if not must_wait and now() > until:
+                must_wait = True
+                self._wake()
             if read.slot_epoch in mismatched:
                 result = self._refuse_or_hold(read)
             else:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from respkv.raft.messages import EXTEND_TIMEOUT
@@ -118,3 +120,26 @@ def test_a_command_with_many_arguments_is_parsed_one_read_per_loop_iteration(sim
     sim.act("a", lambda: [connection.transport.arrive(part) for part in (request[:-20], request[-20:])])
     assert connection.parser.pending_bytes == len(request) - 20
     assert client.reply() == len(WORDS)
+
+
+def test_the_reads_that_a_node_forwards_together_are_spread_over_loop_iterations() -> None:
+    with Sim() as sim:
+        sim.call("a", "HSET h f v")
+        wires, batcher, machine = (
+            [sim.connect("b") for _ in range(30)],
+            sim.handle("a").batcher,
+            sim.replica("a").machine,
+        )
+        bursts, read, now = [0], machine.read, batcher.now
+
+        def slow_read(*args, **options):
+            bursts[-1] += 1
+            asyncio.get_running_loop().call_soon(bursts.append, 0)
+            return read(*args, **options)
+
+        machine.read, batcher.now = slow_read, lambda: now() + 0.02 * sum(bursts)
+        sim["b"].pause(0.05)  # so that it forwards all reads in one request
+        for wire in wires:
+            wire.send("HGETALL h")
+        assert [wire.reply() for wire in wires] == [[b"f", b"v"]] * len(wires)
+        assert 1 < max(bursts) <= 6
