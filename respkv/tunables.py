@@ -127,7 +127,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     slow_run_s: float = 0.05
     """After this long, a run leaves its remaining commands to the next entry if possible. Raft heartbeats are then sent
     before those commands execute."""
-    slow_arguments: int = 10_000
+    slow_arguments: int = 25_000
     """A command or transaction with this many arguments may block the event loop noticeably."""
     slow_request_bytes: int = 32 << 20
     """Copying a request, peer message or log entry of this size blocks the event loop noticeably."""

@@ -365,7 +365,7 @@ class Link(asyncio.Protocol):
 
     def expect_stall(self, seconds: float) -> None:
         """Keeps `check` from closing the link for `seconds`, because the peer has announced a stall."""
-        self._stalled_until = self._now() + seconds
+        self._stalled_until = max(self._stalled_until, self._now() + seconds)
 
     def check(self, dead_after_s: float) -> None:
         """Closes the link if the peer has sent nothing, or read nothing, for `dead_after_s`."""

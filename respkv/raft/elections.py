@@ -6,7 +6,8 @@ nor a pre-vote within the minimum election timeout of hearing from a leader or o
 only exception is an election that the leader requested after giving up its lease (`TIMEOUT_NOW`; thesis, 3.10).
 
 A leader that expects to be silent for longer than the election timeout asks for an extension (`EXTEND_TIMEOUT`). Its
-followers do not campaign during the extension as long as their links to it stay up.
+followers do not campaign during the extension as long as their links to it stay up. A follower may ask its leader for
+one too, which then does not step down.
 
 Only a voter campaigns, and it counts only the votes of the voters in its latest configuration. A replica votes for any
 node that asks, whatever its own configuration says, because the candidate's may be newer (thesis, 4.1). A
@@ -66,7 +67,7 @@ class Elections:
         self._send = send
         self._votes: set[str] = set()
         self._held: list[tuple[str, Vote | Voted]] = []
-        self._extension = "", -1, NEVER  # the leader that asked, its term, and the end of the extension
+        self._extensions: dict[str, tuple[int, float]] = {}  # by the peer that asked: its term, and the end
         self._forced_term = -1
         self._transferred_by = ""
         self._first_interval_s: float | None = None
@@ -95,21 +96,20 @@ class Elections:
             self._send(name, ExtendTimeout(EXTEND_TIMEOUT, self._shard, self._core.term, seconds))
 
     def on_extend_timeout(self, name: str, message: ExtendTimeout) -> None:
-        self._extension = name, message.term, self._core.now() + message.seconds
+        extension = message.term, self._core.now() + message.seconds
+        self._extensions[name] = max(extension, self._extensions.get(name, extension))
 
     def link_down(self, name: str) -> None:
         self.stopping_peers.discard(name)
-        if self._extension[0] == name:
-            self._extension = "", -1, NEVER
+        self._extensions.pop(name, None)
 
     @property
     def _is_timeout_extended(self) -> bool:
-        _, term, until = self._extension
-        return term == self._core.term and self._core.now() < until
+        return any(term == self._core.term and self._core.now() < until for term, until in self._extensions.values())
 
     @property
     def is_deferred(self) -> bool:
-        """Whether the election timeout has passed, but the extension that the leader asked for has not."""
+        """Whether the election timeout has passed, but the extension that a peer asked for has not."""
         return self._is_timeout_extended and self._core.election_deadline <= self._core.now()
 
     @property

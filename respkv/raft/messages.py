@@ -205,7 +205,7 @@ class Introduced(NamedTuple):
 
 
 class ExtendTimeout(NamedTuple):
-    """Extends the followers' election timeout, because their leader may be silent for `seconds`."""
+    """Extends the receiver's election timeout, because the sender may be silent for `seconds`."""
 
     kind: Literal[14]
     shard: Count

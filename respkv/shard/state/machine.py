@@ -311,7 +311,7 @@ class Machine:
                 time, but not yet by the last applied entry's timestamp. With `stale`, an expired key does not cause
                 this, but a false `serves_stale_reads` does.
         """
-        if len(args) >= self._slow_arguments and may_check_arguments(args):
+        if len(args) >= self._slow_arguments and not stale and may_check_arguments(args):
             raise ReadTooSlow
         db = self.db
         db.now_ms = self.time.now_ms()

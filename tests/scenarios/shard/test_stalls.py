@@ -143,3 +143,18 @@ def test_the_reads_that_a_node_forwards_together_are_spread_over_loop_iterations
             wire.send("HGETALL h")
         assert [wire.reply() for wire in wires] == [[b"f", b"v"]] * len(wires)
         assert 1 < max(bursts) <= 6
+
+
+def test_a_shorter_announcement_does_not_end_a_longer_one(sim) -> None:
+    sim.act("a", sim["a"].server.stalls.announce)
+    sim.act("a", lambda: sim["a"].server.stalls.announce(1))
+    sim.run(0.05)
+    assert_leaders_survive_a_stall_of(sim, "a")
+
+
+def test_a_replica_serves_a_stale_read_with_many_arguments(sim) -> None:
+    wire = sim.connect("c", cluster_view=True)
+    assert wire("READONLY") == b"OK"
+    sim.kill("a")
+    sim.kill("b")
+    assert wire([b"MGET", *(b"{k}" + word for word in WORDS)]) == [None] * len(WORDS)
