@@ -50,6 +50,11 @@ class LargeHash(NamedTuple):
         return _fields(*self)
 
 
+def is_staged(db: Db, key: bytes) -> bool:
+    """Whether `key` is a large collection of a hidden slot. It must not be read, because its pages may be missing."""
+    return bool(db.hidden and db.hidden.covers(key) and db.engine.type_of(key) & TREE_FLAG)
+
+
 class Contents:
     """Reads the applied state, or if `db` is given, that state with the changes of its open write transaction.
 

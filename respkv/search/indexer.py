@@ -28,10 +28,10 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import SlotSet
 from respkv.keyspace.suspension import Check, map_in_chunks
 from respkv.keyspace.system import buckets_of, client_key
-from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
+from respkv.keyspace.values import ReadNeedsLog
 from respkv.printable import printable
 from respkv.reply import RespError
-from respkv.search.contents import Contents, Indexable
+from respkv.search.contents import Contents, Indexable, is_staged
 from respkv.search.index import Entry, Index, NotIndexable
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
@@ -227,12 +227,11 @@ class Indexer:
             except BaseException:
                 self.mark([key], [size_bytes])
                 raise
-            check()
+            self.index.after_change(check)
 
     def _index_applied(self, key: bytes, contents: Contents | Pin, check: Check) -> int:
         """Indexes `key` as `contents` has it, and returns the size of what was indexed. Raises `Damaged`."""
-        hidden = self._db.hidden
-        if hidden and hidden.covers(key) and self._db.engine.type_of(key) & TREE_FLAG:
+        if self._db.hidden and is_staged(self._db, key):
             self._staged.add(key)
             found = None
         else:
@@ -377,10 +376,10 @@ class Indexer:
             self._index_applied(key, contents, check)
             if key not in written:
                 self.pending_bytes -= self.pending.pop(key)
-            check()
+            self.index.after_change(check)
         while (due := next(self._due_keys(contents.now_ms), None)) is not None:
             self._index_applied(due, contents, check)
-            check()
+            self.index.after_change(check)
 
     def _index_uncommitted(self, db: Db, keys: list[bytes], contents: Contents, check: Check) -> None:
         """Indexes `keys` as the execution sees them. They stay pending, because its entry may never be committed."""
@@ -389,7 +388,7 @@ class Indexer:
             if key.startswith(prefixes) and client_key(key)[0] == 0 and not (db.hidden and db.hidden.covers(key)):
                 self.mark([key])
                 self._index(key, contents.indexable(self.definition, key), contents, check)
-                check()
+                self.index.after_change(check)
 
     def visible(self, hidden: SlotSet, check: Check) -> BitMap:
         """Returns the numbers of the documents outside the `hidden` slots."""

@@ -9,14 +9,14 @@ from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, Suspender
 from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
-from respkv.search.contents import Contents, Indexable
+from respkv.search.contents import Contents, Indexable, is_staged
 from respkv.search.schema import Definition
 
 if TYPE_CHECKING:
     from respkv.search.index import Index
 
 KEPT_BYTES_MAX: Final = 16 << 20
-KEPT_HASH_BYTES_MAX: Final = 1 << 20  # of one hash, which is read in one step
+KEPT_HASH_BYTES_MAX: Final = 1 << 20  # of the hashes of several pages that one entry writes
 _KEY_BYTES: Final = 300  # what keeping a document costs besides its value
 _FIELD_BYTES: Final = 100
 
@@ -73,10 +73,12 @@ class Pin:
         """
         fresh = [key for key in dict.fromkeys(keys) if key not in self.written] if self._has_begun else []
         self.written.update(fresh)
-        reads_left = self._db.tunables.index_pending_keys_max
+        reads_left, large_bytes_left = self._db.tunables.index_pending_keys_max, KEPT_HASH_BYTES_MAX
         for key in fresh:
             if not reads_left:
                 return
+            if is_staged(self._db, key):
+                continue
             if is_stale(key):
                 found = self._unindexed[key] = self._contents.indexable(self._index.definition, key)
                 if found is None:
@@ -84,18 +86,24 @@ class Pin:
             elif self._index.number_of(key) is None:
                 continue
             reads_left -= 1
-            self._keep_content(key)
+            if self._db.engine.type_of(key) & TREE_FLAG:
+                large_bytes_left -= self._keep_large_hash(key, large_bytes_left)
+            else:
+                measure = self._db.engine.measure(key, self._db.engine.bucket_of(key))
+                self._keep_content(
+                    key, self._db.tunables.large_string_bytes if measure is None else measure.value_bytes
+                )
 
-    def _keep_content(self, key: bytes) -> None:
-        engine = self._db.engine
-        if engine.type_of(key) & TREE_FLAG:
-            value = Applied(engine).find(key)
-            if value is None or value.is_larger_than(min(self._room_bytes, KEPT_HASH_BYTES_MAX)):
-                return
-            size_bytes = sum(len(name) + len(text) + _FIELD_BYTES for name, text in value.items())
-        else:
-            measure = engine.measure(key, engine.bucket_of(key))
-            size_bytes = self._db.tunables.large_string_bytes if measure is None else measure.value_bytes
+    def _keep_large_hash(self, key: bytes, bytes_max: int) -> int:
+        """Returns the bytes that it has read, which are about `bytes_max` at most."""
+        value = Applied(self._db.engine).find(key) if bytes_max > 0 else None
+        if value is None or value.is_larger_than(min(self._room_bytes, bytes_max)):
+            return 0
+        size_bytes = sum(len(name) + len(text) + _FIELD_BYTES for name, text in value.items())
+        self._keep_content(key, size_bytes)
+        return size_bytes
+
+    def _keep_content(self, key: bytes, size_bytes: int) -> None:
         if size_bytes <= self._room_bytes:
             self._room_bytes -= size_bytes + _KEY_BYTES
             self._kept[key] = self._contents.load(key, lambda: None)
@@ -110,13 +118,15 @@ class Pin:
 
     def content(self, key: bytes, check: Check) -> Any:
         """Returns the content that the document `key` has in the pinned state."""
+        check()
         if key in self._kept:
             return self._kept[key]()
 
         def check_unchanged() -> None:
             check()
-            if key in self.written and key not in self._kept:
+            if key in self.written:  # a large hash is read on demand, so keeping it now would come too late
                 raise PinLost
 
-        check_unchanged()
-        return self._kept[key]() if key in self._kept else self._contents.whole(key, check_unchanged)
+        if key in self.written:
+            raise PinLost
+        return self._contents.whole(key, check_unchanged)

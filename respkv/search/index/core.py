@@ -133,19 +133,21 @@ class Index:
             self._keys.remove(number)
         return number
 
-    @property
-    def has_upkeep(self) -> bool:
-        """Whether background work is left. Queries are correct without it, but slower."""
-        return any(text.has_many_waiting for text in self._texts) or any(
-            vectors.has_upkeep for vectors in self._vectors
-        )
-
-    def keep_up(self) -> None:
-        """Does a few milliseconds of background work."""
+    def after_change(self, check: Check) -> None:
+        """Does the work that `put` or `remove` has left, in steps. Otherwise the next change does it in one."""
+        check()
         for text in self._texts:
             if text.has_many_waiting:
                 text.post_waiting()
-                return
+                check()
+
+    @property
+    def has_upkeep(self) -> bool:
+        """Whether background work is left. Queries are correct without it, but slower."""
+        return any(vectors.has_upkeep for vectors in self._vectors)
+
+    def keep_up(self) -> None:
+        """Does a few milliseconds of background work."""
         for vectors in self._vectors:
             if vectors.has_upkeep:
                 vectors.keep_up()

@@ -95,9 +95,6 @@ class TextIndex(FieldIndex):
 
     def analyze(self, found: list[Any], check: Check) -> Analyzed:
         field = self.field
-        if self.has_many_waiting:  # here, because `put` cannot be suspended between fields
-            self.post_waiting()
-            check()
         texts = extraction.strings(found, accepts_booleans=False)
         if not field.sortable:
             sort_value: bytes | None = _head(found[0])

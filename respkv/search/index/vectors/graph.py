@@ -4,7 +4,7 @@ usearch keeps a pointer to each row, so a row must not change while a graph has 
 
 Rows with equal vectors share one node. As separate nodes they would link only to each other, and trap searches.
 
-A restored graph is *sealed*: usearch searches its image in place, and cannot add to it.
+A restored graph is a *sealed graph*: usearch searches its image in place, and cannot add to it.
 """
 
 from __future__ import annotations

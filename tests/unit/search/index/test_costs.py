@@ -84,3 +84,10 @@ def test_an_index_is_released_in_steps() -> None:
     for number in range(10_000):
         index.put(b"%d" % number, index.analyze({b"n": b"%d" % number}, no_check))
     assert sum(1 for _ in index.release()) >= empty_steps + 5
+
+
+def test_the_long_texts_of_a_document_are_posted_one_field_at_a_time() -> None:
+    index = new_index("SCHEMA a TEXT b TEXT c TEXT", large=dict.fromkeys("abc", "word " * 5000))
+    posted = []
+    index.after_change(lambda: posted.append(sum(text.length > 0 for text in index._texts)))
+    assert posted == [0, 1, 2, 3]
