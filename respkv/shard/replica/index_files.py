@@ -186,13 +186,15 @@ class IndexFiles:
 
         await self._worker.run(guarded, is_slow=is_slow)
 
-    async def _run_in_slices(self, work: Callable[[], None], is_wanted: Callable[[], bool]) -> None:
+    async def _run_in_slices(
+        self, work: Callable[[], None], is_wanted: Callable[[], bool], pause: Callable[[], Awaitable[None]]
+    ) -> None:
         """Runs `work`, which may call `_wait_for`, until it ends or is no longer wanted. Raises its errors."""
         suspender = self._suspender
         try:
             has_ended = not is_wanted() or suspender.begin(work)
             while not has_ended:
-                await (self._awaited() if suspender.is_waiting else self._worker.pause_unless_idle(self._now))
+                await (self._awaited() if suspender.is_waiting else pause())
                 has_ended = not is_wanted() or suspender.resume()
         except Exception:  # not `finally`, which the garbage collector may run in another greenlet
             suspender.abandon()
@@ -217,13 +219,17 @@ class IndexFiles:
 
         def load() -> None:
             if read() != _header(indexer.definition):
-                raise ValueError("it was written by another version of respkv or of a library")
+                raise ValueError("it was written for another index, or by another version of respkv or of a library")
             indexer.restore(iter(read, b""), self._suspender.check)
             duration_ms = round(1000 * (self._now() - began_at))
             log.info("index_loaded", **fields, documents=len(indexer.index), duration_ms=duration_ms)
 
         try:
-            await self._run_in_slices(load, lambda: indexer.is_loading and indexes.is_active(indexer))
+            await self._run_in_slices(
+                load,
+                lambda: indexer.is_loading and indexes.is_active(indexer),
+                partial(self._worker.pause_unless_idle, self._now),
+            )
         except Exception as error:  # noqa: BLE001 - whatever is wrong with the file, a build replaces it
             log.info("index_file_ignored", **fields, file=str(path), reason=str(error))
         indexer.is_loading = False
@@ -259,7 +265,7 @@ class IndexFiles:
             log.info("index_saved", **fields, bytes=size_bytes, duration_ms=round(1000 * (self._now() - began_at)))
 
         try:
-            await self._run_in_slices(save, partial(indexes.is_active, indexer))
+            await self._run_in_slices(save, partial(indexes.is_active, indexer), self._worker.pause)
         except Exception as error:  # only the cache is lost
             indexer.unsaved_extra = len(indexer.index) + 1  # it stays due
             if is_out_of_space(error):

@@ -166,8 +166,8 @@ def test_a_saved_write_that_was_never_committed_is_undone() -> None:
         stall_indexing(sim, "a")
         sim.isolate("a")
         sim.send("a", "MULTI", *(f"HSET {key} color blue" for key in KEYS[:5]), RED, "EXEC")
-        sim.run_until("index_saved", on="a")
         sim.elect("b")
+        sim.run_until(lambda: not sim.replica("a").index_files.is_save_pending)
         sim.kill("a")
         sim.heal()
         assert restart(sim) == 5
