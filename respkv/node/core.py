@@ -431,6 +431,8 @@ class NodeCore:
         if not (self._shard_count.is_open or self.vetting.is_suspended):
             for replica in self.replicas.values():
                 replica.tick()
+                if replica.is_storing_large_command:
+                    self.server.stalls.renew()
         for service in self.server.services:
             if self._ticks % round(service.tick_interval_s / TICK_S) == 0:
                 service.tick()

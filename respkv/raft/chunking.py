@@ -123,6 +123,15 @@ def chunks_before(log: ShardLog, entries: list[Entry], position: int, new_from: 
     return chunks
 
 
+def ends_in_chunks(log: ShardLog, index: int, size_bytes: int) -> bool:
+    """Returns whether the entries up to `index` end with at least `size_bytes` of consecutive chunks."""
+    position = index - log[0][1]
+    while size_bytes > 0 and position > 0 and (command := log[position][0])[0] == PIECE:
+        size_bytes -= len(command)
+        position -= 1
+    return size_bytes <= 0
+
+
 def collect(log: list[Entry], index: int) -> tuple[bytes, list[memoryview]]:
     """Returns the head and body of the large command whose last entry is `index`.
 

@@ -483,6 +483,7 @@ class Group:
         """
         self.core.election_deadline = max(self.core.election_deadline, self.core.now() + self.timing.election_min / 2)
         self.core.discount_stall(stalled_s)
+        self.confirm()  # or a series of short stalls would silence a leader
 
     # -- the pump, which runs once in every loop iteration in which the replica has work
 

@@ -48,7 +48,7 @@ class Stalls:
         self._flush()
 
     def renew(self) -> None:
-        """Announces a shorter stall, at most once a second, for a slow command whose next step is unknown."""
+        """Announces a shorter stall, at most once a second, for slow work whose next step is unknown."""
         if self._now() >= self._renew_at:
             self.announce(ELECTION_EXTENSION_S)
 
@@ -60,6 +60,13 @@ class Stalls:
             or sum(len(request.args) for request in transaction.requests) >= tunables.slow_arguments
         ):
             self.announce()
+
+    def before_encoding(self, reply_bytes: int) -> None:
+        """Announces a large reply. One from another node is encoded and freed in a single step."""
+        if reply_bytes >= self._tunables.slow_response_bytes:
+            self.announce()
+        elif reply_bytes >= self._tunables.slow_response_bytes // 4:  # up to a million short elements
+            self.renew()
 
     def before_unsubscribing(self, subscriptions: Subscriptions | None) -> None:
         """Announces that all of a client's subscriptions are about to be removed, if it has many."""
@@ -73,4 +80,7 @@ class Stalls:
         if has_many_arguments and not connection.flow.reasons:  # or the loop would parse megabytes in one iteration
             connection.flow.pause(YIELDED)
             self._shares.defer_commands(connection)
-        return has_many_arguments or parser.pending_bytes >= tunables.slow_request_bytes
+        if parser.pending_bytes < tunables.slow_request_bytes:
+            return has_many_arguments
+        self.renew()  # a later read may copy the whole buffer to grow it
+        return True

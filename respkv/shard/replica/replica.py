@@ -12,6 +12,7 @@ from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import SystemRecord
+from respkv.raft.chunking import ends_in_chunks
 from respkv.raft.configuration import Indexed
 from respkv.raft.group import Group
 from respkv.raft.identity import Identity
@@ -108,6 +109,7 @@ class Replica:
         known = prepare_start(journal.logs[shard.id], identity, shard.replicas if epoch == 1 else None, invitation)
         self.store = store = self._make_store(disk, known.configuration.voters.keys() == {node})
         self.engine = store.open()
+        self._large_index = 0  # of a chunk of the latest large command
         self.indexing = IndexingTask(handle, worker, hooks.announce_stall, fatal)
         machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
         self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
@@ -313,7 +315,18 @@ class Replica:
                 raise
             self.space.on_error(error)
 
+    @property
+    def is_storing_large_command(self) -> bool:
+        """Whether a large command is between its first chunks and the sync of the data files that it has written.
+
+        Meanwhile the kernel may block writes and syncs of the journal, and the trim after the sync frees its chunks.
+        """
+        group = self.group
+        return self.machine.engine.synced < self._large_index and bool(group.leader_id) and not group.is_apply_paused
+
     def tick(self) -> None:
+        if ends_in_chunks(self.group.log, self.group.applied, self.group.tunables.slow_request_bytes):
+            self._large_index = self.group.applied
         self.installer.tick()
         self.machine.tick()
         self.indexing.start()

@@ -37,7 +37,7 @@ def test_the_node_that_receives_a_large_request_keeps_its_shards(sim, words):
     announced = sim.record(EXTEND_TIMEOUT, sources="b", targets="c")
     client.socket.sendall(request[:-1])
     sim.run(0.05)
-    assert not announced
+    assert bool(announced) == (len(words) == 1)  # the buffer of a large argument may have to be copied as it grows
     client.socket.sendall(request[-1:])
     sim.run(0.05)
     assert_leaders_survive_a_stall_of(sim, "b")
@@ -85,6 +85,49 @@ def test_followers_announce_that_they_decode_a_large_entry():
         sim.call("a", [b"SET", b"key", bytes(3000)])
         sim.wait_caught_up()
         assert announced
+
+
+@pytest.mark.slow
+def test_replicas_announce_stalls_until_a_large_value_is_synced():
+    with Sim(tunables=Tunables(log_chunk_bytes=1000, slow_request_bytes=200_000)) as sim:
+        sim.run(stalls.RENEW_AFTER_S)
+        leader, follower = (sim.record(EXTEND_TIMEOUT, sources=name) for name in "ab")
+        sim.send("a", [b"SET", b"key", bytes(600_000)])
+        sim.run_until(lambda: follower)
+        assert sim.replica("a").group.appending
+        for is_synced, seconds in (False, 2), (True, Tunables().data_sync_every_s):
+            sim.run(seconds)
+            leader.clear()
+            follower.clear()
+            sim.run(1.5)
+            assert bool(leader) == bool(follower) == (not is_synced)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit_bytes", [100_000, 400_000])
+def test_the_node_that_encodes_a_large_reply_keeps_its_shards(limit_bytes):
+    with Sim(shards=2, tunables=Tunables(slow_response_bytes=limit_bytes)) as sim:
+        key = sim.keys_of_shard(0)[0].encode()
+        sim.call("a", [b"RPUSH", key, *WORDS * 40])
+        assert len(sim.call("b", [b"LPOP", key, b"4000"])) == 4000
+        assert_leaders_survive_a_stall_of(sim, "b")
+
+
+@pytest.mark.slow
+def test_a_short_announcement_does_not_end_a_longer_one(sim):
+    sim.act("a", sim["a"].server.stalls.announce)
+    sim.act("a", lambda: sim["a"].server.stalls.announce(1))
+    sim.run(0.05)
+    assert_leaders_survive_a_stall_of(sim, "a")
+
+
+@pytest.mark.slow
+def test_a_leader_sends_heartbeats_between_consecutive_short_stalls(sim):
+    term = sim.replica("c").group.term
+    for _ in range(10):
+        sim["a"].pause(0.3)
+        sim.run(0.305)
+    assert (sim.leaders, sim.replica("c").group.term) == ("ab", term)
 
 
 def test_a_slow_command_protects_the_other_shards_of_its_node(sim):
