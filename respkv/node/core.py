@@ -459,6 +459,7 @@ class NodeCore:
         self._prepared_log.poll(
             {shard: replica.machine.locks.held_s for shard, replica in self.replicas.items() if replica.group.leader}
         )
+        self.server.stalls.before_deleting(self.journal.releasable_bytes)
         self.journal.release()
         self.journal_sync.retry()
         self._idle_journal.poll()

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable
+from itertools import takewhile
 from pathlib import Path
 
 import structlog
@@ -371,6 +372,11 @@ class Journal:
             return {}
         top = self._files.segments[0].top
         return {shard: index for shard, index in top.items() if index > self.logs[shard].base_index}
+
+    @property
+    def releasable_bytes(self) -> int:
+        """The size of the segments that `release` would free."""
+        return sum(segment.size for segment in takewhile(self._is_free, self._files.segments[:-1]))
 
     def release(self) -> None:
         """Frees the oldest segments that no log needs any more, keeping one for reuse."""

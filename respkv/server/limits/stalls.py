@@ -68,6 +68,11 @@ class Stalls:
         elif reply_bytes >= self._tunables.slow_response_bytes // 4:  # up to a million short elements
             self.renew()
 
+    def before_deleting(self, file_bytes: int) -> None:
+        """Announces the deletion of more journal segments than a steady load frees at once."""
+        if file_bytes > 4 * self._tunables.slow_request_bytes:
+            self.renew()
+
     def before_unsubscribing(self, subscriptions: Subscriptions | None) -> None:
         """Announces that all of a client's subscriptions are about to be removed, if it has many."""
         if subscriptions is not None and sum(map(len, subscriptions.names)) >= self._tunables.slow_arguments:

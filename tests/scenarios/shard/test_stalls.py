@@ -114,6 +114,19 @@ def test_the_node_that_encodes_a_large_reply_keeps_its_shards(limit_bytes):
 
 
 @pytest.mark.slow
+def test_deleting_many_journal_segments_is_announced():
+    with Sim(tunables=Tunables(slow_request_bytes=5000), journal_segment_bytes=8192) as sim:
+        sim.run(stalls.RENEW_AFTER_S)
+        announced, journal = sim.record(EXTEND_TIMEOUT, sources="a"), sim["a"].core.journal
+        for _ in range(100):
+            sim.call("a", [b"SET", b"key", bytes(1000)])
+        announced.clear()
+        sim.run_until(lambda: journal.file_bytes < 50_000, seconds=120)
+        sim.run(0.01)
+        assert announced
+
+
+@pytest.mark.slow
 def test_a_short_announcement_does_not_end_a_longer_one(sim):
     sim.act("a", sim["a"].server.stalls.announce)
     sim.act("a", lambda: sim["a"].server.stalls.announce(1))
