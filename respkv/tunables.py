@@ -133,8 +133,9 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Copying a request, peer message or log entry of this size blocks the event loop noticeably."""
     slow_entry_records: int = 50_000
     """Applying an entry with this many records blocks the event loop noticeably."""
-    slow_response_bytes: int = 32 << 20
-    """Encoding a response of this size to a forwarded request blocks the event loop noticeably."""
+    slow_response_bytes: int = 6 << 20
+    """Encoding or decoding a response of this size to a forwarded request blocks the event loop noticeably, if it
+    consists of short elements."""
 
     data_sync_every_s: float = 10.0
     data_sync_every_bytes: int = 8 << 20

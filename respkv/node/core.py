@@ -49,6 +49,7 @@ from respkv.server.components import NodeParts
 from respkv.server.host.process import NodeControl
 from respkv.server.server import Server, drop_connection
 from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
 from respkv.shard.replica import shard_count
@@ -343,7 +344,8 @@ class NodeCore:
     def _register_handlers(self) -> None:
         self._handlers.register(raft_messages.SHAPES.keys() - {EXTEND_TIMEOUT}, self._to_replica)
         self._handlers.register([EXTEND_TIMEOUT], self._on_stall_announced)
-        self._handlers.register(shard_messages.SHAPES, self._to_shard_handle)
+        self._handlers.register(shard_messages.SHAPES.keys() - {shard_messages.LATER}, self._to_shard_handle)
+        self._handlers.register([shard_messages.LATER], self._on_response_delayed)
         for service in self.server.services:
             self._handlers.add(service)
 
@@ -377,6 +379,13 @@ class NodeCore:
         assert isinstance(extension, ExtendTimeout)
         self.peers.expect_stall(peer, extension.seconds)
         self._to_replica(peer, message)
+
+    def _on_response_delayed(self, peer: str, message: Any) -> None:
+        delayed = shard_messages.parse(message)
+        assert isinstance(delayed, shard_messages.Delayed)
+        if delayed.value_bytes != TRANSFER_BYTES_PER_S:  # this value only postpones a deadline by one second
+            self.server.stalls.before_response(delayed.value_bytes)
+        self._to_shard_handle(peer, message)
 
     def _to_shard_handle(self, peer: str, message: Any) -> None:
         self.handles[message[1]].receive(peer, message)

@@ -179,7 +179,6 @@ class Server(ServerComponents):
             limits=self.limits,
             cluster_view=cluster_view,
             on_incomplete=self.stalls.on_incomplete,
-            on_large_reply=self.stalls.before_encoding,
             announce_stall=self.stalls.announce,
         )
         if cluster_view:

@@ -103,8 +103,7 @@ class Connection(asyncio.Protocol):
 
     `writer` writes the replies of all clients together, and `limits` holds the size limits for requests.
     `on_incomplete` is called after a read that completed no command. If it returns true, the request is large, and
-    `announce_stall` is called before it is executed. `on_large_reply` is called with the size of a large reply before
-    that is encoded.
+    `announce_stall` is called before it is executed.
 
     Attributes:
         batchable: the client's commands may take the batched route.
@@ -126,9 +125,7 @@ class Connection(asyncio.Protocol):
         cluster_view: bool,
         on_incomplete: Callable[[Connection], bool] = lambda _: False,
         announce_stall: Callable[[], None] = lambda: None,
-        on_large_reply: Callable[[int], None] = lambda _: None,
     ) -> None:
-        self._on_large_reply = on_large_reply
         self._on_incomplete = on_incomplete
         self._announce_stall = announce_stall
         self.executor = executor
@@ -293,7 +290,6 @@ class Connection(asyncio.Protocol):
 
         Returns False if the reply must be replaced by an error. The reply to a write is always admitted.
         """
-        self._on_large_reply(size)
         if is_read:
             return self.writer.memory.admit(self, size)
         self.writer.memory.add(self, size)

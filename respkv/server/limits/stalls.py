@@ -61,11 +61,11 @@ class Stalls:
         ):
             self.announce()
 
-    def before_encoding(self, reply_bytes: int) -> None:
-        """Announces a large reply. One from another node is encoded and freed in a single step."""
-        if reply_bytes >= self._tunables.slow_response_bytes:
+    def before_response(self, reply_bytes: int) -> None:
+        """Announces a leader's large response, which is decoded, encoded for the client and freed in one step."""
+        if reply_bytes >= self._tunables.slow_request_bytes:
             self.announce()
-        elif reply_bytes >= self._tunables.slow_response_bytes // 4:  # up to a million short elements
+        elif reply_bytes >= self._tunables.slow_response_bytes:
             self.renew()
 
     def before_deleting(self, file_bytes: int) -> None:

@@ -9,6 +9,7 @@ import pytest
 from respkv.raft.messages import EXTEND_TIMEOUT
 from respkv.resp.encoder import encode_commands
 from respkv.server.limits import stalls
+from respkv.shard.protocol.messages import READ_DONE
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.executions import ENDLESS, slow_scripts
@@ -104,12 +105,15 @@ def test_replicas_announce_stalls_until_a_large_value_is_synced():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("limit_bytes", [100_000, 400_000])
-def test_the_node_that_encodes_a_large_reply_keeps_its_shards(limit_bytes):
-    with Sim(shards=2, tunables=Tunables(slow_response_bytes=limit_bytes)) as sim:
+@pytest.mark.parametrize("slow_request_bytes", [100_000, 1 << 20])
+def test_a_node_announces_a_large_response_before_it_arrives(slow_request_bytes):
+    with Sim(shards=2, tunables=Tunables(slow_response_bytes=50_000, slow_request_bytes=slow_request_bytes)) as sim:
         key = sim.keys_of_shard(0)[0].encode()
         sim.call("a", [b"RPUSH", key, *WORDS * 40])
-        assert len(sim.call("b", [b"LPOP", key, b"4000"])) == 4000
+        sim.run(stalls.STALL_S)
+        sim.hold(READ_DONE, targets="b")
+        sim.send("b", [b"LRANGE", key, b"0", b"-1"])
+        sim.run(0.05)
         assert_leaders_survive_a_stall_of(sim, "b")
 
 
