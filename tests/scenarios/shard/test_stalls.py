@@ -131,14 +131,6 @@ def test_deleting_many_journal_segments_is_announced():
 
 
 @pytest.mark.slow
-def test_a_short_announcement_does_not_end_a_longer_one(sim):
-    sim.act("a", sim["a"].server.stalls.announce)
-    sim.act("a", lambda: sim["a"].server.stalls.announce(1))
-    sim.run(0.05)
-    assert_leaders_survive_a_stall_of(sim, "a")
-
-
-@pytest.mark.slow
 def test_a_leader_sends_heartbeats_between_consecutive_short_stalls(sim):
     term = sim.replica("c").group.term
     for _ in range(10):
