@@ -365,6 +365,9 @@ class InlineWorker:
 
     submit_slow = submit
 
+    async def pause(self) -> None:
+        pass
+
 
 class Listener:
     """A stub connection that only receives messages."""
