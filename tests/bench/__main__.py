@@ -643,7 +643,7 @@ def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) 
 
 @app.command(name="documents")
 def measure_documents(*, scale: PositiveFloat = 1.0, only: str = ",".join(documents.PARTS)) -> int:
-    """Measure JSON commands, and the queries, memory and rebuilds of search indexes: about 7 minutes.
+    """Measure JSON commands, and the queries, memory and builds of search indexes: about 17 minutes.
 
     Parameters
     ----------
