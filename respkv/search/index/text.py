@@ -42,7 +42,7 @@ _HEAD_TEXT_BYTES: Final = 31
 _HEAD: Final = np.dtype(f"S{_HEAD_TEXT_BYTES + 1}")
 
 _WAITING_BYTES_MIN: Final = 1 << 12
-_WAITING_BYTES_MAX: Final = 1 << 19
+_WAITING_BYTES_MAX: Final = 1 << 17  # about 9,000 terms, all of which may be new to the dictionary
 _WAITING_DIVISOR: Final = 16
 _TEXT_BYTES: Final = 41
 _RECORD_BYTES: Final = 10  # with a share of the outdated ones
@@ -135,7 +135,7 @@ class TextIndex(FieldIndex):
         )
 
     def post_waiting(self) -> None:
-        """Call it before `layers`, the lengths or the terms are read."""
+        """Adds the waiting texts to the postings. Call it before `layers`, the lengths or the terms are read."""
         if self._waiting:
             numbers = sorted(self._waiting)
             texts = [self._waiting[number] for number in numbers]
@@ -179,7 +179,7 @@ class TextIndex(FieldIndex):
     # --- saving
 
     def export_bytes(self, numbers: Array) -> Array:
-        sizes: Array = self._text_bytes.items[numbers].astype(np.intp) // 3
+        sizes: Array = self._text_bytes.items[numbers].astype(np.intp) // 3  # the records are not exported
         sizes += [size_of(value) for value in self.sort_values.items[numbers].tolist()]
         return sizes
 
@@ -232,7 +232,7 @@ class TextIndex(FieldIndex):
         return [value[len(prefix) :] for value, _ in self._inflections.expand(prefix, "prefix", check)]
 
     def is_short(self, number: int) -> bool:
-        """Whether the head of a document is all that it has."""
+        """Whether a document's text is missing, or fits into its head."""
         head: bytes = self.sort_values.items.item(number)
         return not head or head[-1] <= 1 + _HEAD_TEXT_BYTES
 

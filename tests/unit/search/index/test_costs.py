@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import random
 import tracemalloc
+from itertools import pairwise
 
 import pytest
 
@@ -91,3 +92,14 @@ def test_the_long_texts_of_a_document_are_posted_one_field_at_a_time() -> None:
     posted = []
     index.after_change(lambda: posted.append(sum(text.length > 0 for text in index._texts)))
     assert posted == [0, 1, 2, 3]
+
+
+@pytest.mark.slow
+def test_one_step_adds_a_bounded_number_of_new_terms() -> None:
+    index = new_index("SCHEMA t TEXT NOSTEM")
+    (text,), terms = index._texts, [0]
+    for number in range(1000):
+        put(index, str(number), {"t": " ".join(f"{number}x{word}" for word in range(400))})
+        index.after_change(no_check)
+        terms.append(text.terms)
+    assert 0 < max(after - before for before, after in pairwise(terms)) <= 10_000
