@@ -21,8 +21,8 @@ CODE: Final = np.dtype("<u4")
 LAYER_RECORDS_MAX: Final = 1 << 19
 """Bounds the time of a merge, which cannot be suspended."""
 
-_NUMBER_BITS: Final = 32
-_NUMBER_MASK: Final = (1 << _NUMBER_BITS) - 1
+NUMBER_BITS: Final = 32
+NUMBER_MASK: Final = (1 << NUMBER_BITS) - 1
 _FEW_DOCUMENTS: Final = 2000
 _RECORDS_PER_TERM: Final = 4  # reading this many records costs as much as sorting one term of a sequence
 _READ_TERMS_MAX: Final = 1 << 18
@@ -30,7 +30,7 @@ _OUTDATED_RECORDS_MIN: Final = 1 << 15
 
 
 class Occurrences(NamedTuple):
-    """Index records: for each, the label of its term, its document, and the term's frequency there."""
+    """Index records: for each, the caller's id of its term, its document, and the term's frequency there."""
 
     terms: Array
     numbers: Array
@@ -74,12 +74,12 @@ class Layers:
         is_changed = sequences != self._sequences.items[numbers]
         if not len(numbers := numbers[is_changed]):
             return []
-        removed = self._layer_of(numbers).records >> _NUMBER_BITS
+        removed = self._layer_of(numbers).records >> NUMBER_BITS
         self._version += 1
         for column, items in zip(self.columns, (sequences[is_changed], sizes[is_changed], self._version), strict=True):
             column.items[numbers] = items
         layer, having = self._layer_of(numbers), self.having.items
-        np.add.at(having, layer.records >> _NUMBER_BITS, np.int32(1))
+        np.add.at(having, layer.records >> NUMBER_BITS, np.int32(1))
         np.subtract.at(having, removed, np.int32(1))
         self.records += len(layer.records) - len(removed)
         self._push(layer)
@@ -90,7 +90,7 @@ class Layers:
 
     def _layer_of(self, numbers: Array) -> _Layer:
         codes, sizes = self.concatenated(numbers)
-        records = codes.astype(np.int64) << _NUMBER_BITS | numbers.repeat(sizes)
+        records = codes.astype(np.int64) << NUMBER_BITS | numbers.repeat(sizes)
         records, frequencies = np.unique(records, return_counts=True)
         return _Layer(records, frequencies.astype(np.min_scalar_type(frequencies.max(initial=0))), self._version)
 
@@ -107,7 +107,7 @@ class Layers:
 
     def _merged(self, layers: list[_Layer]) -> _Layer:
         """One layer with the records that are not outdated."""
-        current = [self._is_current(layer.records & _NUMBER_MASK, layer) for layer in layers]
+        current = [self._is_current(layer.records & NUMBER_MASK, layer) for layer in layers]
         records = np.concatenate([layer.records[kept] for layer, kept in zip(layers, current, strict=True)])
         frequencies = np.concatenate([layer.frequencies[kept] for layer, kept in zip(layers, current, strict=True)])
         order = records.argsort(kind="stable")  # this merges the sorted parts
@@ -129,13 +129,13 @@ class Layers:
         return np.frombuffer(b"".join(self._sequences.items[numbers].tolist()), CODE), self.sizes(numbers)
 
     def find(self, codes: Array, terms: Array, among: Array, check: Check) -> Iterator[Occurrences]:
-        """Yields the records with `codes` of the ascending documents `among`. `terms` has a label for each code.
+        """Yields the records with `codes` of the ascending documents `among`. `terms` has an id for each code.
 
         All records of one document are yielded together, in the order of `codes`.
         """
         is_wanted = mask(among, among[-1] + 1)
         for layer, counts, at in _search(self._layers_for(codes, among), codes, among[0], among[-1], check):
-            found = Occurrences(terms.repeat(counts), layer.records[at] & _NUMBER_MASK, layer.frequencies[at])
+            found = Occurrences(terms.repeat(counts), layer.records[at] & NUMBER_MASK, layer.frequencies[at])
             is_kept = is_wanted.take(found.numbers) & self._is_current(found.numbers, layer)
             yield (
                 found
@@ -148,7 +148,7 @@ class Layers:
         if among:
             layers = self._layers_for(codes, to_array(among) if len(among) <= _FEW_DOCUMENTS else None)
             for layer, _, at in _search(layers, codes, among.min(), among.max(), check):
-                numbers = layer.records[at] & _NUMBER_MASK
+                numbers = layer.records[at] & NUMBER_MASK
                 found |= to_bitmap(numbers[self._is_current(numbers, layer)])
         return found & among
 
@@ -191,7 +191,7 @@ def _search(
 ) -> Iterator[tuple[_Layer, Array, Array | slice]]:
     """Yields each layer with `codes` in documents from `low` to `high`, with a count per code and the positions."""
     order = codes.argsort()  # searching in order is several times faster
-    bounds = (codes[order, None].astype(np.int64) << _NUMBER_BITS) + [low, high + 1]
+    bounds = (codes[order, None].astype(np.int64) << NUMBER_BITS) + [low, high + 1]
     edges = np.empty_like(bounds)
     for layer in layers:
         edges[order] = layer.records.searchsorted(bounds)

@@ -12,13 +12,12 @@ from pyroaring import BitMap
 from respkv.keyspace.suspension import Check, in_chunks
 from respkv.search.arrays import Array, chunks, mask, np, spans, to_array
 from respkv.search.index import scoring
-from respkv.search.index.layers import Occurrences
+from respkv.search.index.layers import NUMBER_BITS, NUMBER_MASK, Occurrences
 from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.index.text import TextIndex
 
 RECORDS_TOGETHER: Final = 200_000
-_NUMBER_BITS: Final = 32
 
 Names = dict[bytes, tuple[list[TextIndex], list[bytes]]]
 """For each name in the statistics, the fields and the terms that count as that one term."""
@@ -97,12 +96,12 @@ def _combined(lookups: list[_Lookup], numbers: Array, check: Check) -> Occurrenc
     found = Occurrences(*map(np.concatenate, zip(*parts, strict=True)))
     if sum([len(lookup.codes) for lookup in lookups]) <= 1:
         return found
-    keys = found.terms << _NUMBER_BITS | found.numbers
+    keys = found.terms << NUMBER_BITS | found.numbers
     order = keys.argsort(kind="stable")
     keys, frequencies = keys[order], found.frequencies[order]
     if not (is_first := np.concatenate([[True], keys[1:] > keys[:-1]])).all():
         keys, frequencies = keys[is_first], np.bincount(is_first.cumsum() - 1, frequencies)
-    return Occurrences(keys >> _NUMBER_BITS, keys & ((1 << _NUMBER_BITS) - 1), frequencies)
+    return Occurrences(keys >> NUMBER_BITS, keys & NUMBER_MASK, frequencies)
 
 
 class Selection:

@@ -4,10 +4,11 @@
 - The *result page* is the part of the ordered documents that LIMIT asks for.
 - A *contender* is a document that is among the best of its shard for some statistics (`contenders`).
 - A *second pass* repeats the request with the statistics of all shards, by which each shard can rank its documents.
-  It is needed if a shard has too many contenders to return, and one that it has left out could be on the page.
+  It is needed if a document that a shard has left out could be on the page.
 
-Each shard returns every hit that could be on the page (`shard`), and the client's node orders these (`merge`). Ties are
-broken by key. A request that exceeds a limit (`limits`) fails; its result is never truncated.
+Each shard returns its best hits, or in a query that cannot take a second pass its contenders (`shard`). The client's
+node orders these (`merge`). Ties are broken by key.
+A request that exceeds a limit (`limits`) fails; its result is never truncated.
 """
 
 from respkv.search.searching.merge import Undecided, reply

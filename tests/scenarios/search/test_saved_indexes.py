@@ -339,7 +339,7 @@ def test_the_files_of_a_dropped_replica_are_deleted() -> None:
 
 @pytest.mark.parametrize("command", ["FT.DROPINDEX docs", "FLUSHALL"])
 def test_the_file_of_a_dropped_index_is_deleted(sim: Sim, command: str) -> None:
-    sim.call("a", command)
+    assert (len(files(sim)), sim.call("a", command)) == (1, b"OK")
     sim.run_until(lambda: not files(sim))
 
 

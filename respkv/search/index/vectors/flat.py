@@ -13,7 +13,7 @@ import usearch
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
-from respkv.search.arrays import CHUNK_ITEMS, Array, np, to_array, to_bitmap
+from respkv.search.arrays import CHUNK_ITEMS, Array, mask, np, to_array, to_bitmap
 from respkv.search.index.vectors import saved
 from respkv.search.index.vectors.base import Vector, Vectors
 from respkv.search.index.vectors.rows import Rows, take
@@ -26,8 +26,7 @@ class Mask:
     """A set of document numbers that looks up a whole array at once."""
 
     def __init__(self, numbers: BitMap) -> None:
-        self._flags = np.zeros(numbers.max() + 2 if numbers else 1, bool)
-        self._flags[to_array(numbers)] = True
+        self._flags = mask(to_array(numbers), numbers.max() + 2 if numbers else 1)  # higher ones clip to the last
 
     def has(self, numbers: Array) -> Array:
         return self._flags.take(numbers, mode="clip")
