@@ -170,7 +170,7 @@ class Postings:
         if self._summaries:
             self._summaries[start:stop] = [unite(leaf.values(), no_check) for leaf in leaves]
 
-    def expand(self, text: bytes, kind: str, check: Check) -> Iterator[tuple[bytes, Posting]]:
+    def expand(self, text: bytes, kind: str, check: Check, distance: int = 0) -> Iterator[tuple[bytes, Posting]]:
         """The values that have `text` as their prefix, suffix or infix, with their postings, in no particular order."""
         for at in self._leaves_with_prefix(text if kind == "prefix" else b""):
             yield from self._matches_in(at, text, kind)

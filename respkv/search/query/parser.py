@@ -54,8 +54,19 @@ _DIALECT_2: Final = _Precedence(
 )
 
 
-def parse_query(text: bytes, params: dict[bytes, bytes], dialect: int, fields: tuple[bytes, ...] = ()) -> Query:
-    """Parses a query whose words are searched only in `fields`, if any are given. Raises RespError."""
+def parse_query(
+    text: bytes,
+    params: dict[bytes, bytes],
+    dialect: int,
+    fields: tuple[bytes, ...] = (),
+    *,
+    slop: int | None = None,
+    in_order: bool = False,
+) -> Query:
+    """Parses a query whose words are searched only in `fields`, if any are given. Raises RespError.
+
+    `slop` and `in_order` are the options SLOP and INORDER, which apply to every intersection.
+    """
     if len(text) > QUERY_BYTES_MAX:
         raise _too_long()
     parts: list[Any] = parse_tree(_decode(text), dialect).children  # a part that is left out is None
@@ -66,7 +77,22 @@ def parse_query(text: bytes, params: dict[bytes, bytes], dialect: int, fields: t
             raise syntax_error(0, _decode(text), "KNN must follow a filter or *")
         return _NOTHING
     node = tree.Everything() if _is_star(expression) else builder.group(expression, fields)
+    slop = None if slop is None or slop < 0 else slop
+    if slop is not None or in_order:
+        node = _with_proximity(node, slop, in_order)
     return node if nearest is None else builder.nearest(node, nearest)
+
+
+def read_geo_filter(words: Words) -> tree.Circle:
+    """Consumes the arguments of GEOFILTER."""
+    if not words.peek(4):
+        raise errors.generic("GEOFILTER requires 5 arguments")
+    field = words.take("GEOFILTER")
+    longitude, latitude, radius = map(words.number, ("<lon>", "<lat>", "<radius>"))
+    unit = errors.quoted(words.take("GEOFILTER"))
+    if unit.lower() not in tree.METERS_PER_UNIT:
+        raise errors.generic(f"Unknown distance unit {unit}")
+    return _circle(field, longitude, latitude, radius, unit.lower())
 
 
 def read_params(words: Words) -> dict[bytes, bytes]:
@@ -210,8 +236,11 @@ class _Builder:
             self._require_dialect_2(first, "VECTOR_RANGE")
             radius = self._amount("the radius of VECTOR_RANGE", arguments[1])
             return tree.VectorRange(field, radius, self._vector(arguments[2]))
-        if len(arguments) == 4 or first.upper() in _GEO_PREDICATES:
-            raise unsupported("a GEO or GEOSHAPE filter")
+        if first.upper() in _GEO_PREDICATES:
+            raise unsupported("a GEOSHAPE filter")
+        if len(arguments) == 4:
+            longitude, latitude, radius = (self._number(each, each) for each in arguments[:3])
+            return _circle(field, longitude, latitude, radius, self._value(arguments[3], arguments[3]).lower())
         if len(arguments) == 2:
             low, high = (self._number(each, each.removeprefix("(").lstrip()) for each in arguments)
             return tree.Range(field, low, high, first[0] == "(", arguments[1][0] == "(")
@@ -344,6 +373,30 @@ def _is_star(item: Any) -> bool:
 def _join(operator: type[tree.And | tree.Or], left: Query, right: Query) -> Query:
     first, second = (each.children if isinstance(each, operator) else (each,) for each in (left, right))
     return operator(first + second)
+
+
+def _with_proximity(node: Query, slop: int | None, in_order: bool) -> Query:
+    """Constrains every intersection in `node`. Its own $slop overrides `slop`."""
+    match node:
+        case tree.And() | tree.Or():
+            node = replace(node, children=tuple(_with_proximity(each, slop, in_order) for each in node.children))
+            return tree.Proximity(node, slop, in_order) if isinstance(node, tree.And) else node
+        case tree.Proximity(tree.And()):
+            inner: Any = _with_proximity(node.child, slop, in_order)
+            return tree.Proximity(inner.child, slop if node.slop is None else node.slop, in_order or node.in_order)
+        case tree.Not() | tree.Optional() | tree.Weighted() | tree.Proximity():
+            return replace(node, child=_with_proximity(node.child, slop, in_order))
+    return node
+
+
+def _circle(field: bytes, longitude: float, latitude: float, radius: float, unit: str) -> tree.Circle:
+    if unit not in tree.METERS_PER_UNIT:
+        raise errors.generic("Invalid GeoFilter unit")
+    if abs(longitude) > 180 or abs(latitude) > 90:
+        raise errors.generic("Invalid GeoFilter lat/lon")
+    if radius <= 0:
+        raise errors.generic("Invalid GeoFilter radius")
+    return tree.Circle(field, longitude, latitude, radius * tree.METERS_PER_UNIT[unit], unit)
 
 
 def _attributes(item: Any) -> list[tuple[Token, Token]]:

@@ -6,9 +6,11 @@ neither case-folded nor stemmed yet. `fields` lists the TEXT fields to search, a
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
+
+METERS_PER_UNIT: Final = {"m": 1.0, "km": 1000.0, "ft": 0.3048, "mi": 1609.34}
 
 
 class Query(msgspec.Struct, frozen=True):
@@ -50,6 +52,17 @@ class Weighted(Query, frozen=True):
     weight: float
 
 
+class Proximity(Query, frozen=True):
+    """`(a b) => {$slop: 1; $inorder: true}`: at most `slop` terms lie between the operands, or any number if None.
+
+    As in Redis, it constrains `child` only if that is an `And`, and does not constrain the intersections inside it.
+    """
+
+    child: Query
+    slop: int | None
+    in_order: bool
+
+
 class Term(Query, frozen=True):
     """`word`, which also matches the terms with the same stem. `text` is one term, even if it has punctuation."""
 
@@ -68,11 +81,15 @@ class Phrase(Query, frozen=True):
 
 
 class Affix(Query, frozen=True):
-    """`pre*`, `*suffix` or `*infix*`, as a text term or as one of the values of `Tags`."""
+    """`pre*`, `*suffix`, `*infix*`, `w'wi?d*'` or `%fuzzy%`, which stands for the terms or tags that it matches.
+
+    A wildcard pattern keeps its escapes. A fuzzy word matches within the Levenshtein `distance`, and is never a tag.
+    """
 
     text: str
-    kind: Literal["prefix", "suffix", "infix"]
+    kind: Literal["prefix", "suffix", "infix", "wildcard", "fuzzy"]
     fields: tuple[bytes, ...] = ()
+    distance: int = 0
 
 
 class Tags(Query, frozen=True):
@@ -90,6 +107,16 @@ class Range(Query, frozen=True):
     high: float
     excludes_low: bool = False
     excludes_high: bool = False
+
+
+class Circle(Query, frozen=True):
+    """`@field:[longitude latitude radius unit]`. `unit` is the one that the query used."""
+
+    field: bytes
+    longitude: float
+    latitude: float
+    radius_m: float
+    unit: str = "m"
 
 
 class Missing(Query, frozen=True):

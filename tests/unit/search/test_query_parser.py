@@ -143,7 +143,6 @@ def test_newer_syntax_says_that_it_needs_dialect_2(text: str) -> None:
         ("%a%", "fuzzy matching (%term%) is not supported"),
         ("w'a?'", "wildcard matching (w'pattern') is not supported"),
         ("@g:{w'a?'}", "wildcard matching (w'pattern') is not supported"),
-        ("@p:[1 2 3 km]", "GEOSHAPE filter is not supported"),
         ("@p:[WITHIN $v]", "GEOSHAPE filter is not supported"),
         ("(a b)=>{$slop: 1}", "$slop is not supported"),
         ("*=>[KNN 1 @e $v HYBRID_POLICY BATCHES]", "HYBRID_POLICY is not supported"),
