@@ -100,7 +100,7 @@ class Contents:
             return Indexable(value.root, value.size_bytes, expire_ms)
         if not isinstance(value, HashValue):
             return None
-        names = [field.identifier for field in definition.fields]
+        names = definition.identifiers
         content = {name: text for name in names if (text := Mapping.get(value, name)) is not None}
         size_bytes = sum(map(len, content.values()))
         if not value.root.due_ms:
@@ -118,7 +118,7 @@ class Contents:
         records, expire_ms = engine.versions(key, engine.bucket_of(key)), engine.expiry(key) or 0
         if not records or 0 < expire_ms <= engine.clock_ms or (data := plain_hash(key, records)) is None:
             return None
-        content = {name: data[name] for field in definition.fields if (name := field.identifier) in data}
+        content = {name: data[name] for name in definition.identifiers if name in data}
         return Indexable(content, sum(map(len, content.values())), expire_ms)
 
     def whole(self, key: bytes, check: Check) -> Any:

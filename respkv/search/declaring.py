@@ -10,7 +10,17 @@ import msgspec
 from respkv import errors
 from respkv.documents.paths import compile_path
 from respkv.printable import printable
-from respkv.search.schema import AnyField, Component, Definition, Metric, NumericField, TagField, TextField, VectorField
+from respkv.search.schema import (
+    AnyField,
+    Component,
+    Definition,
+    GeoField,
+    Metric,
+    NumericField,
+    TagField,
+    TextField,
+    VectorField,
+)
 from respkv.search.words import Words, unsupported
 
 NAME_BYTES_MAX: Final = 1024
@@ -32,25 +42,27 @@ LANGUAGES: Final = (
 
 _UNSUPPORTED_OPTIONS: Final = (
     b"ASYNC", b"FILTER", b"INDEXALL", b"LANGUAGE_FIELD", b"NOFIELDS", b"NOFREQS", b"NOHL", b"NOOFFSETS",
-    b"PAYLOAD_FIELD", b"SCORE_FIELD", b"SKIPINITIALSCAN", b"TEMPORARY",
+    b"PAYLOAD_FIELD", b"SKIPINITIALSCAN", b"TEMPORARY",
 )  # fmt: skip
 _TYPES: Final[dict[bytes, type[AnyField]]] = {
     b"TAG": TagField,
     b"NUMERIC": NumericField,
+    b"GEO": GeoField,
     b"TEXT": TextField,
     b"VECTOR": VectorField,
 }
-_UNSUPPORTED_TYPES: Final = (b"GEO", b"GEOSHAPE")
+_UNSUPPORTED_TYPES: Final = (b"GEOSHAPE",)
 _TYPE_WORDS: Final = (*_TYPES, *_UNSUPPORTED_TYPES)
+_SORTABLE_TYPES: Final = (TagField, NumericField, GeoField, TextField)
 _FLAGS: Final[dict[bytes, tuple[str, tuple[type[AnyField], ...]]]] = {
     b"CASESENSITIVE": ("case_sensitive", (TagField,)),
     b"NOSTEM": ("no_stem", (TextField,)),
     b"WITHSUFFIXTRIE": ("suffix_trie", (TagField, TextField)),
     b"INDEXEMPTY": ("index_empty", (TagField, TextField)),
     b"INDEXMISSING": ("index_missing", tuple(_TYPES.values())),
-    b"SORTABLE": ("sortable", (TagField, NumericField, TextField)),
-    b"UNF": ("unnormalized", (TagField, NumericField, TextField)),
-    b"NOINDEX": ("no_index", (TagField, NumericField, TextField)),
+    b"SORTABLE": ("sortable", _SORTABLE_TYPES),
+    b"UNF": ("unnormalized", _SORTABLE_TYPES),
+    b"NOINDEX": ("no_index", _SORTABLE_TYPES),
 }
 """For each field option without a value, its attribute and the field types that have it. Redis accepts this order."""
 
@@ -107,6 +119,8 @@ def _index_option(words: Words) -> dict[str, Any]:
             return {"language": read_language(words)}
         case b"SCORE":
             return {"score": _number(words, "SCORE", 1)}
+        case b"SCORE_FIELD":
+            return {"score_field": checked_name(words.take("SCORE_FIELD"), "SCORE_FIELD")}
         case b"MAXTEXTFIELDS":  # every index has room for further TEXT fields
             return {}
         case known if known in _UNSUPPORTED_OPTIONS:
@@ -152,6 +166,8 @@ def _with_fields(definition: Definition, words: Words) -> Definition:
             raise errors.generic(f"the paths of an index may have at most {PATHS_BYTES_MAX} bytes in all")
         for field in fields.values():
             compile_path(field.identifier)
+        if definition.score_field:
+            compile_path(definition.score_field)
     return msgspec.structs.replace(definition, fields=tuple(fields.values()))
 
 
@@ -254,6 +270,8 @@ def create_command(definition: Definition) -> list[bytes]:
     args = [b"FT.CREATE", definition.name, b"ON", b"JSON" if definition.on_json else b"HASH"]
     args += [b"PREFIX", *_counted(definition.prefixes)]
     args += [b"LANGUAGE", definition.language.encode(), b"SCORE", b"%r" % definition.score]
+    if definition.score_field:
+        args += [b"SCORE_FIELD", definition.score_field]
     if definition.stopwords is not None:
         args += [b"STOPWORDS", *_counted(definition.stopwords)]
     return [*args, b"SCHEMA", *(word for field in definition.fields for word in _field_args(field))]

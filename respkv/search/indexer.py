@@ -79,7 +79,7 @@ class Indexer:
         self.version = random.getrandbits(62)  # to differ from other replicas and builds
         self.pin: Pin | None = None
         self._db = db
-        self._names = None if definition.on_json else [field.identifier for field in definition.fields]
+        self._names = None if definition.on_json else definition.identifiers
         self._parsed = ParsedDocuments()
         self._scan = None if is_empty else db.engine.scan(buckets_of(0))
         self._scanned: dict[bytes, int] = {}  # found by the scan, and not indexed yet

@@ -1,7 +1,7 @@
 """Index definitions, as FT.CREATE and FT.ALTER declare them.
 
 Definitions are stored as MessagePack maps with these attribute names, so an attribute is never renamed, and a new one
-needs a default and a new cluster version.
+needs a new cluster version. Its default is UNSET, so that other definitions keep their encoding.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 Metric = Literal["COSINE", "L2", "IP"]
 Component = Literal["FLOAT16", "BFLOAT16", "FLOAT32", "FLOAT64", "INT8", "UINT8"]
@@ -38,6 +39,10 @@ class NumericField(Field, frozen=True, kw_only=True, tag="NUMERIC"):
     """Numbers, compared as doubles."""
 
 
+class GeoField(Field, frozen=True, kw_only=True, tag="GEO"):
+    """Positions on Earth, written as `longitude,latitude`."""
+
+
 class TextField(Field, frozen=True, kw_only=True, tag="TEXT"):
     """Natural language, split into terms. `weight` multiplies the field's term frequencies."""
 
@@ -58,11 +63,16 @@ class VectorField(Field, frozen=True, kw_only=True, tag="VECTOR"):
     epsilon: float = 0.01
 
 
-AnyField = TagField | NumericField | TextField | VectorField
+AnyField = TagField | NumericField | GeoField | TextField | VectorField
 
 
 class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
-    """An index definition. Equal definitions yield equal indexes. `stopwords` is None for the default list."""
+    """An index definition. Equal definitions yield equal indexes.
+
+    Attributes:
+        stopwords: None for the default list.
+        score_field: the hash field or JSON path whose number replaces `score` for a document.
+    """
 
     name: bytes
     on_json: bool = False
@@ -71,6 +81,12 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     language: str = "english"
     score: float = 1.0
     stopwords: tuple[bytes, ...] | None = None
+    score_field: bytes | UnsetType = UNSET
+
+    @property
+    def identifiers(self) -> list[bytes]:
+        """The hash fields or JSON paths that an index reads."""
+        return [field.identifier for field in self.fields] + ([self.score_field] if self.score_field else [])
 
     def field_named(self, name: bytes) -> AnyField | None:
         return next((field for field in self.fields if field.name == name), None)

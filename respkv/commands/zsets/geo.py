@@ -15,11 +15,11 @@ from respkv.commands.core.args import double, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command
-from respkv.commands.zsets import geohash
-from respkv.commands.zsets.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Point, Polygon, Shape
 from respkv.commands.zsets.sorted_sets import zadd
+from respkv.keyspace import geohash
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
+from respkv.keyspace.geohash import LATITUDE_MAX, LONGITUDE_MAX, Box, Circle, Point, Polygon, Shape
 from respkv.keyspace.suspension import checked
 from respkv.reply import NULL_ARRAY, Decimal, Reply, RespError
 from respkv.reply_limit import Meter

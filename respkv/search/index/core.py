@@ -19,16 +19,17 @@ from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.evaluation import QueryEvaluation, find_field
 from respkv.search.index.extraction import NotIndexable, check_count
 from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex, TagIndex, VectorIndex
+from respkv.search.index.geo import GeoIndex
 from respkv.search.index.language import Language
-from respkv.search.index.numeric import NumericIndex
+from respkv.search.index.numeric import NumericIndex, ScoreIndex
 from respkv.search.index.ordering import Order
 from respkv.search.index.selection import QueryTerms, Selection
 from respkv.search.index.text import TextIndex
 from respkv.search.query.tree import Query
-from respkv.search.schema import AnyField, Definition, NumericField, TagField, TextField, VectorField
+from respkv.search.schema import AnyField, Definition, GeoField, NumericField, TagField, TextField, VectorField
 
 Entry = list[Analyzed | None]
-"""One element for each field of the definition; None if the document lacks the field."""
+"""One element for each field of the definition, and then for its SCORE_FIELD; None if the document lacks the field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,16 +55,21 @@ class Index:
         self._keys = Dictionary(summarized=True)
         self.numbers = self._keys.numbers
         self._fields = {field.name: self._open(field) for field in definition.fields}
+        self._indexes = list(self._fields.values())
+        if source := definition.score_field:
+            self._indexes.append(ScoreIndex(NumericField(identifier=source, name=source)))
         self._texts = [index for index in self._fields.values() if isinstance(index, TextIndex)]
         self._vectors = [index.vectors for index in self._fields.values() if isinstance(index, VectorIndex)]
-        self._column_bytes = sum(each.items.itemsize for index in self._fields.values() for each in index.columns)
-        self._paths = [compile_path(field.identifier) if definition.on_json else None for field in definition.fields]
+        self._column_bytes = sum(each.items.itemsize for index in self._indexes for each in index.columns)
+        self._paths = [compile_path(each.field.identifier) if definition.on_json else None for each in self._indexes]
 
     def _open(self, field: AnyField) -> FieldIndex:
         if isinstance(field, TagField):
             return TagIndex(field)
         if isinstance(field, NumericField):
             return NumericIndex(field)
+        if isinstance(field, GeoField):
+            return GeoIndex(field)
         return TextIndex(field, self._language) if isinstance(field, TextField) else VectorIndex(field)
 
     def __len__(self) -> int:
@@ -72,15 +78,14 @@ class Index:
     @property
     def memory_bytes(self) -> int:
         own_bytes = self._keys.memory_bytes + len(self) * self._column_bytes
-        return own_bytes + sum(index.memory_bytes for index in self._fields.values())
+        return own_bytes + sum(index.memory_bytes for index in self._indexes)
 
     def counts(self) -> Counts:
-        indexes = self._fields.values()
         for text in self._texts:
             text.post_waiting()
         return Counts(
             terms=sum(index.terms for index in self._texts),
-            records=sum(each.records for each in indexes if isinstance(each, TextIndex | TagIndex | NumericIndex)),
+            records=sum(getattr(index, "records", 0) for index in self._fields.values()),
             key_bytes=self._keys.memory_bytes,
             vector_bytes=sum(vectors.memory_bytes for vectors in self._vectors),
         )
@@ -97,7 +102,7 @@ class Index:
         """Prepares a document's content for `put`, and changes nothing. Raises NotIndexable."""
         entry: Entry = []
         values = 0
-        for index, path in zip(self._fields.values(), self._paths, strict=True):
+        for index, path in zip(self._indexes, self._paths, strict=True):
             try:
                 if path is not None:
                     found = path.values(content, check)
@@ -117,7 +122,7 @@ class Index:
         number = self._keys.number_of(key)
         if number is None:
             number = self._keys.add(key)
-        for index, analyzed in zip(self._fields.values(), entry, strict=True):
+        for index, analyzed in zip(self._indexes, entry, strict=True):
             index.put(number, analyzed or NOTHING)
             if index.field.index_missing:
                 (index.missing.add if analyzed is None else index.missing.discard)(number)
@@ -127,7 +132,7 @@ class Index:
         """Removes a document. Returns the number that it had, which a later document may get."""
         number = self._keys.number_of(key)
         if number is not None:
-            for index in self._fields.values():
+            for index in self._indexes:
                 index.put(number, NOTHING)
                 index.missing.discard(number)
             self._keys.remove(number)
@@ -155,7 +160,7 @@ class Index:
 
     def release(self) -> Iterator[None]:
         """Frees the memory in small steps. The index must not be used once this has begun."""
-        for index in self._fields.values():
+        for index in self._indexes:
             yield from index.release()
         yield from self._keys.release()
 
@@ -164,11 +169,11 @@ class Index:
     def export(self, check: Check) -> Iterator[bytes]:
         """Yields the index in parts. It may change meanwhile; a restored index is then wrong only for the keys that
         were put or removed."""
-        return exporting.export(self._keys, list(self._fields.values()), check)
+        return exporting.export(self._keys, self._indexes, check)
 
     def restore(self, parts: Iterable[bytes], check: Check) -> None:
         """Fills an empty index from an export, with the same document numbers. Raises ValueError if it is invalid."""
-        exporting.restore(parts, self._keys, list(self._fields.values()), self.remove, check)
+        exporting.restore(parts, self._keys, self._indexes, self.remove, check)
 
     # --- queries
 
@@ -204,8 +209,15 @@ class Index:
         )
         return Selection(numbers, evaluation.distances, statistics, terms, evaluation.clauses)
 
+    def document_scores(self, numbers: Array) -> Array:
+        """For each document, the number in its SCORE_FIELD, which may be negative, or else the definition's SCORE."""
+        if not self.definition.score_field:
+            return np.full(len(numbers), self.definition.score)
+        scores = self._indexes[-1].sort_values.items[numbers]
+        return np.where(np.isnan(scores), self.definition.score, scores)
+
     def column(self, field: AnyField) -> Array | None:
-        """By document number, the first value in a NUMERIC, TAG or SORTABLE TEXT field, or else NaN or None.
+        """By document number, the first value in a NUMERIC, GEO, TAG or SORTABLE TEXT field, or else NaN or None.
 
         Returns None for any other field. Do not modify the array.
         """

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -14,9 +15,10 @@ from respkv.keyspace.suspension import Check
 from respkv.search.arrays import Array, chunks, np, to_array, to_bitmap
 from respkv.search.index import extraction
 from respkv.search.index.column import Column
-from respkv.search.index.fields import Analyzed, FieldIndex
+from respkv.search.index.extraction import NotIndexable
+from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex
 from respkv.search.query.tree import Range
-from respkv.search.schema import NumericField
+from respkv.search.schema import AnyField
 
 _NUMBER: Final = np.dtype("<f8")
 _SCANNED_TOGETHER: Final = 1 << 18
@@ -28,7 +30,7 @@ _ROWS_OVERHEAD_BYTES: Final = 110
 class NumericIndex(FieldIndex):
     """`sort_values` has the first number of each document. Each further one is in a *number row*, with its owner."""
 
-    def __init__(self, field: NumericField) -> None:
+    def __init__(self, field: AnyField) -> None:
         super().__init__(field)
         self.sort_values = Column(_NUMBER, math.nan)
         self.records = 0
@@ -93,21 +95,36 @@ class NumericIndex(FieldIndex):
             check()
 
     def matching(self, bounds: Range, among: BitMap, check: Check) -> BitMap:
+        return self.having(partial(_is_within, bounds=bounds), check, among) & among
+
+    def having(self, accepts: Callable[[Array], Array], check: Check, among: BitMap | None = None) -> BitMap:
+        """The documents with a number that passes a test, which NaN must fail. It may skip those outside `among`."""
         first, found = self.sort_values.items, BitMap()
-        if len(among) * _SCANNED_PER_LOOKUP < len(first):
+        if among is not None and len(among) * _SCANNED_PER_LOOKUP < len(first):
             for numbers in chunks(to_array(among), check):
-                found |= to_bitmap(numbers[_is_within(first[numbers], bounds)])
+                found |= to_bitmap(numbers[accepts(first[numbers])])
         else:
-            found.update(*map(to_bitmap, _scan(first, bounds, check)))
-        for rows in _scan(self._further.items, bounds, check):
+            found.update(*map(to_bitmap, _scan(first, accepts, check)))
+        for rows in _scan(self._further.items, accepts, check):
             found |= to_bitmap(self._owners.items[rows])
-        return found & among
+        return found
 
 
-def _scan(values: Array, bounds: Range, check: Check) -> Iterator[Array]:
-    """Yields the positions of the values that are within the bounds."""
+class ScoreIndex(NumericIndex):
+    """The numbers of SCORE_FIELD. As in Redis, they have single precision, and any other value is ignored."""
+
+    def analyze(self, found: list[Any], check: Check) -> Analyzed:
+        try:
+            scores = [] if type(found[0]) is list else array("f", extraction.numbers(found[:1], check))
+        except NotIndexable:
+            return NOTHING
+        return None, list(filter(math.isfinite, scores))
+
+
+def _scan(values: Array, accepts: Callable[[Array], Array], check: Check) -> Iterator[Array]:
+    """Yields the positions of the values that pass a test."""
     for at, chunk in enumerate(chunks(values, check, _SCANNED_TOGETHER)):
-        yield np.flatnonzero(_is_within(chunk, bounds)) + at * _SCANNED_TOGETHER
+        yield np.flatnonzero(accepts(chunk)) + at * _SCANNED_TOGETHER
 
 
 def _is_within(values: Array, bounds: Range) -> Array:

@@ -11,10 +11,10 @@ import pytest
 
 from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, spec_keys
-from respkv.commands.zsets import geohash
-from respkv.commands.zsets.geohash import LATITUDE_MAX, Box, Circle, Point
+from respkv.keyspace import geohash
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.events import Observer
+from respkv.keyspace.geohash import LATITUDE_MAX, Box, Circle, Point
 from respkv.reply import Decimal, NullArray, RespError
 from respkv.tunables import Tunables
 from tests.support.error_texts import NOT_FLOAT, SYNTAX, WRONG_TYPE

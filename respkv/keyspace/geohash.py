@@ -9,11 +9,11 @@ stored as the score of a sorted set member.
 from __future__ import annotations
 
 from math import asin, atan2, cos, fabs, hypot, isinf, pi, sin, sqrt
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 LONGITUDE_MAX: Final = 180.0
 LATITUDE_MAX: Final = 85.05112878
-_EARTH_RADIUS_M: Final = 6372797.560856
+EARTH_RADIUS_M: Final = 6372797.560856
 _HALF_EQUATOR_M: Final = 20037726.37
 _RADIAN: Final = pi / 180.0
 _LEVELS: Final = 26
@@ -112,7 +112,7 @@ class Polygon(NamedTuple):
 
 
 def _north(one: Point, other: Point) -> float:
-    return _EARTH_RADIUS_M * fabs(other.latitude * _RADIAN - one.latitude * _RADIAN)
+    return EARTH_RADIUS_M * fabs(other.latitude * _RADIAN - one.latitude * _RADIAN)
 
 
 def distance(one: Point, other: Point) -> float:
@@ -122,7 +122,7 @@ def distance(one: Point, other: Point) -> float:
         return _north(one, other)
     latitude, other_latitude = one.latitude * _RADIAN, other.latitude * _RADIAN
     north = sin((other_latitude - latitude) / 2)
-    return 2.0 * _EARTH_RADIUS_M * asin(sqrt(north * north + cos(latitude) * cos(other_latitude) * east * east))
+    return 2.0 * EARTH_RADIUS_M * asin(sqrt(north * north + cos(latitude) * cos(other_latitude) * east * east))
 
 
 # --- encoding ---
@@ -155,6 +155,16 @@ def _border(number: int, levels: int, end: float) -> float:
     return -end + number / (1 << levels) * (2 * end)
 
 
+def cell_of(point: Point) -> tuple[int, int]:
+    """Returns the column and row of `point` in the finest grid."""
+    return _cell(point, _LEVELS)
+
+
+def middle(number: Any, end: float) -> Any:
+    """Returns the coordinate of the middle of a column or row of the finest grid. It takes a number or an array."""
+    return (_border(number, _LEVELS, end) + _border(number + 1, _LEVELS, end)) / 2
+
+
 def score_of(point: Point) -> int:
     return _interleave(*_cell(point, _LEVELS))
 
@@ -162,9 +172,7 @@ def score_of(point: Point) -> int:
 def point_of(score: float) -> Point:
     """Returns the centre of the cell that `score` encodes. Every score decodes to some point."""
     column, row = _deinterleave(0 if isinf(score) else int(score) & _WORD)
-    longitude = (_border(column, _LEVELS, LONGITUDE_MAX) + _border(column + 1, _LEVELS, LONGITUDE_MAX)) / 2
-    latitude = (_border(row, _LEVELS, LATITUDE_MAX) + _border(row + 1, _LEVELS, LATITUDE_MAX)) / 2
-    return Point(min(longitude, LONGITUDE_MAX), min(latitude, LATITUDE_MAX))
+    return Point(min(middle(column, LONGITUDE_MAX), LONGITUDE_MAX), min(middle(row, LATITUDE_MAX), LATITUDE_MAX))
 
 
 def text_of(score: float) -> str:
@@ -192,9 +200,9 @@ def _levels(center: Point, reach: float) -> int:
 def ranges(center: Point, shape: Shape) -> list[tuple[int, int]]:
     """Returns the half-open score ranges of up to nine cells that cover `shape`, starting with the centre cell."""
     reach_east, reach_north, reach = shape.reach
-    height = reach_north / _EARTH_RADIUS_M / _RADIAN
+    height = reach_north / EARTH_RADIUS_M / _RADIAN
     farthest = abs(center.latitude) + height
-    width = reach_east / _EARTH_RADIUS_M / cos(farthest * _RADIAN) / _RADIAN if farthest < 90 else LONGITUDE_MAX
+    width = reach_east / EARTH_RADIUS_M / cos(farthest * _RADIAN) / _RADIAN if farthest < 90 else LONGITUDE_MAX
     levels = _levels(center, reach)
     column, row = _cell(center, levels)
     if levels > 1 and not (
