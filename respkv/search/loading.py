@@ -1,19 +1,21 @@
 """The values of a document as RETURN and LOAD give them.
 
 Up to dialect 2, a JSON path gives its first value, and a string has no quotes. From dialect 3 on, it gives a JSON array
-of all its values.
+of all its values. A number outside such an array has the precision of a double, and a fraction has 12 digits.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+from enum import Enum
 from typing import Any, Final
 
 from respkv.documents.codec import DOCUMENT_BYTES_MAX, Json, Printer, printer, serialize_each
 from respkv.documents.lazy_free import is_held
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import Check
+from respkv.keyspace.suspension import Check, in_chunks
 from respkv.search.contents import LargeHash
-from respkv.search.schema import Definition
+from respkv.search.schema import Definition, NumericField
 
 _ARRAYS_DIALECT: Final = 3
 
@@ -23,19 +25,62 @@ def load(definition: Definition, content: Any, name: bytes, dialect: int, check:
 
     Raises RespError if the path is malformed.
     """
-    field = definition.field_named(name)
-    identifier = name if field is None else field.identifier
     if not definition.on_json:
-        value: bytes | None = content.get(identifier)
+        field = definition.field_named(name)
+        value: bytes | None = content.get(name if field is None else field.identifier)
         return value
-    if field is None and not name.startswith(b"$"):
-        return None
-    values = compile_path(identifier).values(content, check)
-    if not values:
+    if not (values := _values(definition, content, name, check)):
         return None
     if dialect < _ARRAYS_DIALECT:
         return _text(values[0], printer(_size_bound(content), check))
-    return b"[%b]" % b",".join(serialize_each(values, _size_bound(content), check))
+    return _array(values, content, check)
+
+
+class Absent(Enum):
+    """Distinguishes a value that the document lacks from a JSON null."""
+
+    VALUE = 0
+
+
+def returned(
+    definition: Definition, content: Any, name: bytes, dialect: int, check: Check
+) -> bytes | float | Absent | None:
+    """Like `load`, but a number is not formatted yet, and None is a JSON null."""
+    field = definition.field_named(name)
+    if not definition.on_json:
+        if (text := load(definition, content, name, dialect, check)) is None:
+            return Absent.VALUE
+        with suppress(ValueError):  # a NOINDEX field may hold any text
+            return float(text) if isinstance(field, NumericField) else text
+        return text
+    if not (values := _values(definition, content, name, check)):
+        return Absent.VALUE
+    value = values[0]
+    if dialect >= _ARRAYS_DIALECT:
+        # Redis takes the only value of a SORTABLE field from the index, which has no array around it.
+        if not (getattr(field, "sortable", False) and len(values) == 1 and not isinstance(value, list)):
+            return Absent.VALUE if value == [] else _array(values, content, check)
+        if value is None:
+            return Absent.VALUE
+        if isinstance(value, bool):
+            return b"true" if value else b"false"
+    return float(value) if isinstance(value, int | float) else _text(value, printer(_size_bound(content), check))
+
+
+def expanded(definition: Definition, content: Json, name: bytes, check: Check) -> Any:
+    """All values of a JSON field or path as FORMAT EXPAND gives them, or `Absent.VALUE`."""
+
+    def expand(value: Any) -> Any:
+        if isinstance(value, list):
+            return [expand(each) for chunk in in_chunks(value, check) for each in chunk]
+        if isinstance(value, dict):
+            return {key.encode(): expand(each) for chunk in in_chunks(value.items(), check) for key, each in chunk}
+        if isinstance(value, int | float):
+            return int(number) if (number := float(value)).is_integer() and abs(number) < 1 << 63 else number
+        return None if value is None else value.encode()
+
+    values = _values(definition, content, name, check)
+    return expand(values) if values and values[0] != [] else Absent.VALUE
 
 
 def load_all(definition: Definition, content: Any, dialect: int, check: Check) -> dict[bytes, bytes]:
@@ -44,6 +89,17 @@ def load_all(definition: Definition, content: Any, dialect: int, check: Check) -
         return content.read_all() if isinstance(content, LargeHash) else dict(content)
     text = printer(_size_bound(content), check)(content)
     return {b"$": b"[%b]" % text if dialect >= _ARRAYS_DIALECT else text}
+
+
+def _values(definition: Definition, content: Json, name: bytes, check: Check) -> list[Json]:
+    field = definition.field_named(name)
+    if field is None and not name.startswith(b"$"):
+        return []
+    return compile_path(name if field is None else field.identifier).values(content, check)
+
+
+def _array(values: list[Json], content: Json, check: Check) -> bytes:
+    return b"[%b]" % b",".join(serialize_each(values, _size_bound(content), check))
 
 
 def _size_bound(content: Json) -> int:

@@ -1,12 +1,14 @@
-"""Finds the first documents in an order, without sorting the others."""
+"""Finds the documents at given positions of an order, without sorting the others."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from pyroaring import BitMap
+
 from respkv.keyspace.suspension import Check
-from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_bitmap
+from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_array, to_bitmap
 from respkv.search.index.dictionary import Dictionary
 
 _SAMPLE_ITEMS: Final = 128
@@ -34,9 +36,57 @@ def first(numbers: Array, orders: Sequence[Order], count: int, keys: Dictionary,
                     ahead, tied = _split(tied, order, wanted, check)
                     found += ahead
                     wanted -= sum(map(len, ahead))
-            found.append(tied if len(tied) <= wanted else np.array(keys.first(to_bitmap(tied), wanted, check)))
+            found.append(tied if len(tied) <= wanted else to_array(_first_keys(to_bitmap(tied), wanted, keys, check)))
         numbers = np.sort(np.concatenate(found))
     return numbers
+
+
+def at_positions(
+    numbers: BitMap, orders: Sequence[Order], positions: range, keys: Dictionary, check: Check
+) -> list[int]:
+    """Those of `numbers` that are at `positions` in the order of `first`. The list is in no particular order."""
+
+    def head(among: BitMap, count: int) -> BitMap:
+        if not count:
+            return BitMap()
+        if not orders:
+            return _first_keys(among, count, keys, check)
+        return to_bitmap(first(to_array(among), orders, count, keys, check))
+
+    numbers = head(numbers, positions.stop)
+    numbers = numbers - head(numbers, positions.start)
+    if positions.step == 1 or not numbers:
+        return list(numbers)
+    by_key = keys.first(numbers, len(numbers), check)
+    if not orders:
+        return by_key[:: positions.step]
+    ranks = np.zeros(keys.end)
+    ranks[by_key] = np.arange(len(by_key))
+    return _every(to_array(numbers), [*orders, Order(ranks.take)], positions.step, keys, check)
+
+
+def _every(numbers: Array, orders: Sequence[Order], step: int, keys: Dictionary, check: Check) -> list[int]:
+    """The first document, and each that is a multiple of `step` after it."""
+    if len(numbers) <= step:
+        return list(map(int, first(numbers, orders, 1, keys, check)))
+    ahead = first(numbers, orders, max(1, len(numbers) // step // 2) * step, keys, check)
+    behind = np.delete(numbers, numbers.searchsorted(ahead))
+    return _every(ahead, orders, step, keys, check) + _every(behind, orders, step, keys, check)
+
+
+def _first_keys(numbers: BitMap, count: int, keys: Dictionary, check: Check) -> BitMap:
+    """Like `Dictionary.first`, but sorts only the last leaf that it needs."""
+    found = BitMap()
+    if count >= len(numbers):
+        return numbers
+    if count > _SAMPLE_ITEMS:
+        for _, present in keys.postings.leaves_with(numbers, check):
+            if len(present) >= count:
+                numbers = present
+                break
+            found |= present
+            count -= len(present)
+    return found | BitMap(keys.first(numbers, count, check))
 
 
 def _split(numbers: Array, order: Order, count: int, check: Check) -> tuple[list[Array], Array]:

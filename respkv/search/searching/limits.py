@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
+from itertools import chain
+from typing import Any, Final
 
 from respkv import errors
+from respkv.keyspace.suspension import Check
 from respkv.reply import RespError
 from respkv.tunables import Tunables
 
@@ -15,6 +17,15 @@ FIELD_OVERHEAD_BYTES: Final = 256
 """What each field counts toward the size of a result besides its name and value, which bounds the number of fields."""
 SORTED_TEXT_BYTES_MAX: Final = 1024
 """How much of a TEXT field that is not SORTABLE decides its order."""
+
+
+def size_of(value: Any, check: Check) -> int:
+    """What a field's value counts toward the size of a result. Each element of an expanded one counts as a field."""
+    if type(value) is bytes:
+        return len(value) + FIELD_OVERHEAD_BYTES
+    check()
+    items = chain(value, value.values()) if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return FIELD_OVERHEAD_BYTES + sum(size_of(each, check) for each in items)
 
 
 def exceeded(limit: str, remedy: str) -> RespError:

@@ -3,23 +3,47 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
 from respkv import errors
 from respkv.search.declaring import read_language
 from respkv.search.index.scoring import Statistics, uses_terms
-from respkv.search.query.parser import parse_number, parse_query, read_params
-from respkv.search.query.tree import Everything, Query, Range
+from respkv.search.query.parser import parse_number, parse_query, read_geo_filter, read_params
+from respkv.search.query.tree import Circle, Everything, Query, Range
 from respkv.search.searching.limits import ARGUMENTS_MAX, FIELDS_MAX, FILTERS_MAX, exceeded
 from respkv.search.words import Words, unsupported
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _UNSUPPORTED: Final = frozenset(
-    b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE FORMAT GEOFILTER HIGHLIGHT INORDER NOSTOPWORDS PAYLOAD SLOP SUMMARIZE "
-    b"WITHCURSOR WITHPAYLOADS".split()
+    b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE HIGHLIGHT NOSTOPWORDS PAYLOAD SUMMARIZE WITHCURSOR WITHPAYLOADS".split()
 )
+_FLAGS: Final = {
+    b"VERBATIM": ("verbatim", True),
+    b"NOCONTENT": ("with_content", False),
+    b"WITHSCORES": ("with_scores", True),
+    b"WITHSORTKEYS": ("with_sort_keys", True),
+}
+_WINDOW_MARK: Final = b"w"  # which no encoded statistics begin with
+
+
+class Window(msgspec.Struct, frozen=True, array_like=True):
+    """What a shard returns in one pass for a deep page (`paging`).
+
+    Attributes:
+        positions: the first position and the one after the last, in the shard's order. None asks for a sample.
+        with_content: whether the hits have their fields.
+        misses: how often writes have moved the page out of the windows.
+    """
+
+    positions: tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=0)]] | None = None
+    with_content: bool = False
+    misses: int = 0
+    statistics: Statistics | None = None
+
+    def encoded(self) -> bytes:
+        return _WINDOW_MARK + msgspec.msgpack.encode(self)
 
 
 @dataclass(slots=True)
@@ -30,6 +54,8 @@ class Request:
         keys: the keys of INKEYS, or None for all documents.
         returned: the source of each field of RETURN, by its name in the reply. It is empty for all fields.
         statistics: in a second pass, those by which all shards and the client's node compute scores.
+        window: None unless the client's node can take the passes for a deep page.
+        expands: whether the format is EXPAND.
     """
 
     query: Query = field(default_factory=Everything)
@@ -37,7 +63,7 @@ class Request:
     verbatim: bool = False
     language: str | None = None
     scorer: str = "BM25STD"
-    filters: list[Range] = field(default_factory=list)
+    filters: list[Range | Circle] = field(default_factory=list)
     keys: list[bytes] | None = None
     sort_by: bytes | None = None
     descending: bool = False
@@ -47,8 +73,10 @@ class Request:
     with_scores: bool = False
     with_sort_keys: bool = False
     returned: dict[bytes, bytes] = field(default_factory=dict)
+    expands: bool = False
     timeout_ms: int | None = None
     statistics: Statistics | None = None
+    window: Window | None = None
     tunables: Tunables = DEFAULT_TUNABLES
 
     @property
@@ -58,33 +86,50 @@ class Request:
 
 
 def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> Request:
-    """Parses the whole command except the index's name, and the statistics of a second pass. Raises RespError."""
+    """Parses the whole command except the index's name, and what the client's node adds for this pass.
+
+    `statistics` are encoded `Statistics` or an encoded `Window`, or empty for the first window. Raises RespError.
+    """
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer keys or parameters")
     words = Words(args, 2)
-    request = Request(statistics=None if statistics is None else _decoded(statistics), tunables=tunables)
+    request = Request(tunables=tunables)
+    if statistics is not None:
+        request.statistics, request.window = _decoded(statistics)
     text = words.take("the query")
     params: dict[bytes, bytes] = {}
     fields: tuple[bytes, ...] = ()
+    slop, in_order, dialect = -1, False, None
     while words:
         if words.accept(b"PARAMS"):
             params |= read_params(words)
         elif words.accept(b"DIALECT"):
-            request.dialect = words.integer("DIALECT", 1, 4)
+            request.dialect = dialect = words.integer("DIALECT", 1, 4)
         elif words.accept(b"TIMEOUT"):
             request.timeout_ms = words.integer("TIMEOUT")
         elif words.accept(b"INFIELDS"):
             fields = tuple(dict.fromkeys(words.counted("INFIELDS")))
             _check_fields(len(fields), "INFIELDS")
+        elif words.accept(b"SLOP"):
+            slop = words.integer("SLOP", -(1 << 31), (1 << 31) - 1)
+        elif words.accept(b"INORDER"):
+            in_order = True
         else:
             _read_option(request, words)
-    request.query = parse_query(text, params, request.dialect, fields)
+    if request.expands and dialect in (1, 2):
+        raise errors.generic("EXPAND format requires dialect 3 or greater")
+    request.query = parse_query(
+        text, params, request.dialect, fields, slop=None if slop < 0 else slop, in_order=in_order
+    )
     return request
 
 
-def _decoded(statistics: bytes) -> Statistics:
+def _decoded(statistics: bytes) -> tuple[Statistics | None, Window | None]:
     try:
-        return msgspec.msgpack.decode(statistics, type=Statistics)
+        if statistics and not statistics.startswith(_WINDOW_MARK):
+            return msgspec.msgpack.decode(statistics, type=Statistics), None
+        window = msgspec.msgpack.decode(statistics[1:], type=Window) if statistics else Window()
+        return window.statistics, window
     except msgspec.DecodeError:
         raise errors.syntax() from None
 
@@ -92,15 +137,17 @@ def _decoded(statistics: bytes) -> Statistics:
 def _read_option(request: Request, words: Words) -> None:
     word = words.take("an option")
     match word.upper():
-        case b"VERBATIM":
-            request.verbatim = True
+        case keyword if keyword in _FLAGS:
+            setattr(request, *_FLAGS[keyword])
         case b"LANGUAGE":
             request.language = read_language(words)
         case b"SCORER":
             request.scorer = errors.quoted(words.take("SCORER"))
             uses_terms(request.scorer)  # refuses a scorer that is not supported
-        case b"FILTER":
-            _read_filter(request, words)
+        case b"FILTER" | b"GEOFILTER" as keyword:
+            if len(request.filters) == FILTERS_MAX:
+                raise exceeded(f"{FILTERS_MAX} FILTER options", "put the ranges in the query")
+            request.filters.append(_read_filter(words) if keyword == b"FILTER" else read_geo_filter(words))
         case b"INKEYS":
             request.keys = words.counted("INKEYS")
         case b"SORTBY":
@@ -109,26 +156,26 @@ def _read_option(request: Request, words: Words) -> None:
             pass  # the total is always exact, which satisfies both
         case b"LIMIT":
             request.offset, request.count = words.integer("LIMIT"), words.integer("LIMIT")
-        case b"NOCONTENT":
-            request.with_content = False
-        case b"WITHSCORES":
-            request.with_scores = True
-        case b"WITHSORTKEYS":
-            request.with_sort_keys = True
         case b"RETURN":
             _read_return(request, words)
+        case b"FORMAT":
+            request.expands = _expands(words)
         case keyword if keyword in _UNSUPPORTED:
             raise unsupported(keyword)
         case _:
             raise errors.generic(f"Unknown argument `{errors.quoted(word)}`")
 
 
-def _read_filter(request: Request, words: Words) -> None:
-    if len(request.filters) == FILTERS_MAX:
-        raise exceeded(f"{FILTERS_MAX} FILTER options", "put the ranges in the query")
+def _expands(words: Words) -> bool:
+    if (name := words.take("FORMAT")).upper() not in (b"STRING", b"EXPAND"):
+        raise errors.generic(f"FORMAT {errors.quoted(name)} is not supported")
+    return name.upper() == b"EXPAND"
+
+
+def _read_filter(words: Words) -> Range:
     name = words.take("FILTER")
     (low, excludes_low), (high, excludes_high) = _bound(words.take("FILTER")), _bound(words.take("FILTER"))
-    request.filters.append(Range(name, low, high, excludes_low, excludes_high))
+    return Range(name, low, high, excludes_low, excludes_high)
 
 
 def _bound(text: bytes) -> tuple[float, bool]:
@@ -151,7 +198,13 @@ def _read_return(request: Request, words: Words) -> None:
         request.with_content = False
     while items:
         source = items.take("RETURN")
-        request.returned.setdefault(items.take("AS") if items.accept(b"AS") else source, source)
+        name = source
+        if items.accept(b"AS"):
+            if not items:
+                raise errors.generic("Bad arguments for AS: RETURN path AS name - must be accompanied with NAME")
+            if (name := items.take("AS")).upper() == b"AS":
+                raise errors.generic("Alias for RETURN cannot be `AS`")
+        request.returned.setdefault(name, source)
         _check_fields(len(request.returned), "RETURN")
 
 

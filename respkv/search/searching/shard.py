@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from pyroaring import BitMap
@@ -13,7 +13,7 @@ from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import in_chunks, map_in_chunks
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.scoring import Evidence, Statistics, score
-from respkv.search.loading import load, load_all
+from respkv.search.loading import Absent, expanded, load, load_all, returned
 from respkv.search.query.tree import Nearest
 from respkv.search.schema import AnyField, TextField, VectorField
 from respkv.search.searching import limits
@@ -24,6 +24,8 @@ from respkv.search.words import unsupported
 
 SortValue = float | bytes | None
 
+_KEY: Final = b"__key"
+
 
 class Hit(msgspec.Struct, array_like=True, gc=False):
     """One document of a shard result.
@@ -32,6 +34,7 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
         distance: from the vector of a KNN query, and 0 for any other query.
         fields: a MessagePack map, which stays encoded unless the hit is on the page.
         size_bytes: what the hit counts toward the limit on the size of a result.
+        nulls: the position and name of each field that is a JSON null. Older nodes cannot decode one in `fields`.
     """
 
     key: bytes
@@ -40,6 +43,17 @@ class Hit(msgspec.Struct, array_like=True, gc=False):
     evidence: Evidence
     fields: bytes
     size_bytes: int
+    nulls: tuple[tuple[int, bytes], ...] = ()
+
+    def content(self) -> dict[Any, Any]:
+        """The fields of the reply."""
+        fields: dict[bytes, Any] = msgspec.msgpack.decode(self.fields)
+        if not self.nulls:
+            return fields
+        items = list(fields.items())
+        for at, name in self.nulls:
+            items.insert(at, (name, None))
+        return dict(items)
 
 
 class ShardResult(msgspec.Struct, array_like=True):
@@ -63,6 +77,8 @@ def run(request: Request, view: View) -> ShardResult:
 def _validate(request: Request, view: View) -> None:
     """Rejects a malformed path even if no document matches, so that all shards agree."""
     definition = view.index.definition
+    if request.expands and not definition.on_json:
+        raise errors.generic("EXPAND format is only supported with JSON")
     for source in request.returned.values():
         if definition.on_json and source.startswith(b"$") and definition.field_named(source) is None:
             compile_path(source)
@@ -70,7 +86,7 @@ def _validate(request: Request, view: View) -> None:
 
 
 def _eligible(request: Request, view: View) -> BitMap:
-    """The documents that INKEYS and FILTER admit."""
+    """The documents that INKEYS, FILTER and GEOFILTER admit."""
     among = view.visible
     if request.keys is not None:
         numbers = (view.index.number_of(key) for chunk in in_chunks(request.keys, view.check) for key in chunk)
@@ -198,19 +214,23 @@ class _Search:
     def _hit(self, number: int, evidence: Evidence) -> Hit:
         self._view.check()
         key, sort_value = self._view.index.key_of(number), self._sort_value(number)
-        fields: dict[bytes, bytes] = {}
+        fields: dict[bytes, Any] = {}
+        nulls: list[tuple[int, bytes]] = []
         size_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
         size_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
         for name, value in self._fields(number, key) if self._request.with_content else ():
-            if value is not None and name not in fields:
-                fields[name] = value
-                size_bytes += len(name) + len(value) + limits.FIELD_OVERHEAD_BYTES
+            if value is None:
+                nulls.append((len(fields) + len(nulls), name))
+                size_bytes += len(name) + limits.FIELD_OVERHEAD_BYTES
+            elif value is not Absent.VALUE and name not in fields:
+                fields[name] = value = to_text(value) if type(value) is float else value
+                size_bytes += len(name) + limits.size_of(value, self._view.check)
                 if size_bytes > self._tunables.search_result_bytes_max:
                     raise limits.too_large(self._tunables)
         distance = 0.0 if self._nearest is None else self._nearest[number]
-        return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), size_bytes)
+        return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), size_bytes, tuple(nulls))
 
-    def _fields(self, number: int, key: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+    def _fields(self, number: int, key: bytes) -> Iterator[tuple[bytes, Any]]:
         """As in Redis, the distances and the field of SORTBY precede the content if there is no RETURN."""
         request, view = self._request, self._view
         sources = request.returned or {name: name for name in self._distances}
@@ -221,12 +241,22 @@ class _Search:
             sources[self._sort_field.name] = self._sort_field.name
         for name, source in sources.items():
             if source in self._distances:
-                distance = self._distances[source].get(number)
-                yield name, None if distance is None else to_text(distance)
+                yield name, self._distances[source].get(number, Absent.VALUE)
             else:
-                yield name, load(self._definition, content, source, request.dialect, view.check)
-                view.check()
-        if not request.returned:
+                value = self._value(content, source)
+                yield name, key if value is Absent.VALUE and source == _KEY else value
+        if not request.returned and request.expands:
+            yield b"$", self._value(content, b"$")
+        elif not request.returned:
             fields = load_all(self._definition, content, request.dialect, view.check)
             for chunk in in_chunks(fields.items(), view.check):
                 yield from chunk
+
+    def _value(self, content: Any, source: bytes) -> Any:
+        request, check = self._request, self._view.check
+        check()
+        if request.expands:
+            return expanded(self._definition, content, source, check)
+        if not request.returned and not self._definition.on_json and (text := content.get(source)) is not None:
+            return text  # the hash's own field of that name, unformatted
+        return returned(self._definition, content, source, request.dialect, check)
