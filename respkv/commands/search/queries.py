@@ -1,4 +1,4 @@
-"""FT.SEARCH and FT.AGGREGATE."""
+"""FT.SEARCH, FT.AGGREGATE and FT.HYBRID."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class _QueryCommand(IndexRead):
 
 
 class _SearchCommand(_QueryCommand):
-    """FT.SEARCH, which may take a second pass (`respkv.search.searching`)."""
+    """FT.SEARCH or FT.HYBRID, which may take a second pass (`respkv.search.searching`)."""
 
     def _parse(self, args: list[bytes], header: IndexHeader | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
         return self._module.parse(args, None if header is None else header.statistics, tunables)
@@ -78,6 +78,7 @@ class _SearchCommand(_QueryCommand):
 
 _SEARCH: Final = _SearchCommand("respkv.search.searching")
 _AGGREGATE: Final = _QueryCommand("respkv.search.aggregate")
+_HYBRID: Final = _SearchCommand("respkv.search.hybrid")
 _query = partial(
     command, arity=-3, flags="readonly", group="search", routing="is_polled", since="8.0.0", complexity="O(N)"
 )
@@ -91,3 +92,15 @@ def ft_search(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_query("FT.AGGREGATE", fan_out=_AGGREGATE, summary="Group and reduce documents", syntax="index query [step...]")
 def ft_aggregate(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _AGGREGATE.execute(db, args, ctx)
+
+
+@_query(
+    "FT.HYBRID",
+    arity=-7,
+    since="8.4.0",
+    fan_out=_HYBRID,
+    summary="Rank documents by text and by vector similarity",
+    syntax="index SEARCH query [search-option...] VSIM field vector [option...]",
+)
+def ft_hybrid(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _HYBRID.execute(db, args, ctx)
