@@ -176,6 +176,8 @@ class ForwardServer:
             self._send(peer, ForwardResponse(self._leadership.shard, request, REFUSED, leader).wire())
             return
         assert machine is not None
+        if len(message.runs) >= batcher.tunables.slow_response_bytes:  # it may have a million arguments to decode
+            machine.settings.announce_stall()
         body = message.body if isinstance(message, ForwardLarge) else []
         runs = checked_runs(message.runs, body, machine.can_run)
         # The forwarding node checks `maxmemory` itself. All other limits are known only here.

@@ -210,3 +210,11 @@ def test_a_replica_serves_a_stale_read_with_many_arguments(sim) -> None:
     sim.kill("a")
     sim.kill("b")
     assert wire([b"MGET", *(b"{k}" + word for word in WORDS)]) == [None] * len(WORDS)
+
+
+def test_the_leader_announces_that_it_decodes_a_large_forwarded_batch():
+    with Sim(tunables=Tunables(slow_response_bytes=300)) as sim:
+        announced = sim.record(EXTEND_TIMEOUT, sources="a", targets="c")
+        assert (sim.call("b", [b"SADD", b"key", *WORDS[:10]]), announced) == (10, [])
+        assert sim.call("b", [b"SADD", b"key", *WORDS]) == 90
+        assert announced
