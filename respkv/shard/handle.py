@@ -61,6 +61,7 @@ from respkv.shard.protocol.messages import (
     Forward,
     ForwardLarge,
     ForwardResponse,
+    IndexesBehind,
     OutcomeQuery,
     OutcomeReport,
     ReadRequest,
@@ -136,7 +137,7 @@ class ShardHandle:
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake, screen=self._screen)
-        self.throttle = IndexThrottle(batcher, inflight, leadership, state)
+        self.throttle = IndexThrottle(batcher, inflight, leadership, state, send=send, peer_version=peer_version)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
         self.reads = reads = Reads(
             batcher, inflight, leadership, state, backlog, send=send, wake=wake, has_intact_copy=self.has_intact_copy
@@ -473,6 +474,8 @@ class ShardHandle:
             case Delayed():
                 self.reads.on_delayed(message)
                 self.forwarding.on_delayed(message)
+            case IndexesBehind():
+                self.throttle.on_report(message)
             case OutcomeQuery():
                 self._send(peer, self._outcome_server.report(peer, message, self.group).wire())
             case OutcomeReport():

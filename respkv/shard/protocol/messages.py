@@ -38,6 +38,7 @@ SERVED: Final = 26
 STEPPED_DOWN: Final = 85  # cluster version 2
 OUTCOME_QUERY: Final = 86  # cluster version 2
 OUTCOME_REPORT: Final = 87  # cluster version 2
+INDEXES_BEHIND: Final = 88
 
 APPLIED: Final = 0
 REFUSED: Final = 1  # the node does not lead in the requested term
@@ -179,6 +180,23 @@ class OutcomeReport(Message, tag=OUTCOME_REPORT):
     clients: list[Outcome]
 
 
+class IndexBacklog(msgspec.Struct, array_like=True, frozen=True):
+    """The backlog of a search index, as a multiple of its limit, and what identifies the writes that add to it."""
+
+    name: bytes
+    on_json: bool
+    prefixes: tuple[bytes, ...]
+    size: Annotated[float, msgspec.Meta(ge=0)]
+
+
+class IndexesBehind(Message, tag=INDEXES_BEHIND):
+    """The leader's request to hold back the writes to these indexes. It replaces the previous one."""
+
+    since_version = 4
+
+    backlogs: list[IndexBacklog]
+
+
 SHAPES: Final[dict[int, type[Message]]] = {
     FORWARD: Forward,
     FORWARDED: ForwardResponse,
@@ -190,6 +208,7 @@ SHAPES: Final[dict[int, type[Message]]] = {
     STEPPED_DOWN: SteppedDown,
     OUTCOME_QUERY: OutcomeQuery,
     OUTCOME_REPORT: OutcomeReport,
+    INDEXES_BEHIND: IndexesBehind,
 }
 
 

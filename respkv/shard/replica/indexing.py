@@ -85,7 +85,7 @@ class IndexingTask:
                         if indexes.suspender.expects_stall or machine.slow_queries.suspender.expects_stall:
                             self._announce_stall()
                     slice_s = now() - began_at
-                    self._handle.throttle.on_indexed()
+                    self._handle.throttle.review()
                 self._log_build(indexes.is_building)  # another index may be waiting for its file
         except Exception as error:  # noqa: BLE001 - nothing awaits this task
             self._fatal(error)

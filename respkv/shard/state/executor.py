@@ -58,7 +58,7 @@ from respkv.shard.protocol.runs import (
 )
 from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
-from respkv.shard.state.index_access import IndexAccess
+from respkv.shard.state.index_access import BRIEF_S, IndexAccess
 from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.migration import MigrationOps
 from respkv.shard.state.recent_writes import RecentWrites
@@ -159,6 +159,7 @@ class Executor:
         self._counts: LookupCounts | Result = lookups  # an execution's lookups count once its entry is applied
         self._is_untouched: Callable[[Watched], bool] = self._is_unchanged_since_watch
         self._admit: Admit | None = None
+        self._queried_s = 0.0  # by the brief queries of the current execution
         self._handlers: dict[bytes, Callable[[list[bytes], Db], Reply]] = {  # one for each row of `OPERATIONS`
             BY_OP: self._run_by,
             AS_OP: self._run_as,
@@ -209,7 +210,7 @@ class Executor:
         db, observer, result = self._db, self._db.observer, Result()
         db.now_ms = now_ms
         self._is_untouched = is_untouched or self._is_unchanged_since_watch
-        self._counts, self._admit = result, admit
+        self._counts, self._admit, self._queried_s = result, admit, 0.0
         db.begin()
         db.ready.clear()
         self._wait_queues.roll_back()
@@ -462,6 +463,9 @@ class Executor:
 
         if ticket:
             return self._shared.slow_queries.poll(ticket, command, run_in_place)
+        if not is_read and self._queried_s >= BRIEF_S:  # the execution's writes wait for all of its queries together
+            return QUERY_RUNNING
+        began_at = self._now()
         try:
             with self.index_access.briefly(self._db):
                 return self.run_command(command, db)
@@ -469,6 +473,8 @@ class Executor:
             if is_read and db.engine.expiring_count:  # in the background, keys expire by the last entry's timestamp
                 raise
             return QUERY_RUNNING
+        finally:
+            self._queried_s += self._now() - began_at
 
     def _exec(self, args: list[bytes], _db: Db) -> Reply:
         transaction = transaction_of(args)

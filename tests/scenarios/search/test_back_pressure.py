@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 
 import pytest
 from msgspec.structs import replace
 
+from respkv.shard.protocol.messages import INDEXES_BEHIND
 from respkv.shard.replica import indexing
 from tests.scenarios.search.support import (
     CREATE,
@@ -52,6 +54,35 @@ def test_only_indexed_writes_and_their_clients_wait(sim: Sim, through: str, load
     assert (waiting.replies(2), transaction.replies(3)[-1]) == ([1, b"OK"], [1])
 
 
+def overload_leader(sim: Sim) -> Callable[[], None]:
+    """Leaves the leader's index behind by twice the limit, until the returned function is called."""
+    resume = stall_indexing(sim, "a")
+    assert sim.call("b", "INCR forwarded") == 1
+    add_red(sim, 21)
+    sim.run(0.1)
+    return resume
+
+
+@pytest.mark.slow
+def test_only_indexed_writes_wait_for_the_index_of_a_remote_leader(sim: Sim) -> None:
+    resume = overload_leader(sim)
+    waiting = sim.send("b", "HSET doc:x color red")
+    sim.run(2)
+    assert sim.connect("b").pipeline(*UNINDEXED) == [b"OK", 1, 1, b"OK", b"OK", 1]
+    assert sim.call("a", "EXISTS doc:x") == 0
+    resume()
+    assert waiting.reply() == 1
+
+
+def test_the_leader_holds_the_writes_of_an_older_node_itself(sim: Sim) -> None:
+    sim.handle("a").throttle._peer_version = lambda _node: 3
+    reports, resume = sim.record(INDEXES_BEHIND), overload_leader(sim)
+    waiting = sim.send("b", "HSET doc:x color red")
+    sim.run_until(lambda: sim.handle("a").inflight.held)
+    resume()
+    assert (waiting.reply(), reports) == (1, [])
+
+
 def test_an_unindexed_write_does_not_share_a_batch_with_a_held_one(sim: Sim) -> None:
     held, other = sim.connect("a"), sim.connect("a")
     assert (held.pipeline("INCR a"), other.pipeline("INCR b")) == ([1], [1])
@@ -67,8 +98,7 @@ def test_an_unindexed_write_does_not_share_a_batch_with_a_held_one(sim: Sim) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("through", "ab")
 def test_a_write_that_times_out_names_the_cause(sim: Sim, through: str) -> None:
-    stall_indexing(sim, "a")
-    add_red(sim, 21)
+    overload_leader(sim)
     assert str(sim.call(through, "HSET doc:x color red")).startswith(BEHIND)
     assert sim.call(through, "EXISTS doc:x") == 0
 
@@ -78,10 +108,13 @@ def test_a_write_does_not_time_out_while_indexing_makes_progress(sim: Sim) -> No
     indexes = indexes_of(sim, "a")
     advance = indexes.advance
     stall_indexing(sim, "a")
+    assert sim.call("b", "INCR forwarded") == 1
     add_red(sim, 26)
+    sim.run(0.1)
     waiting = sim.send("b", "HSET doc:x color red")
     for _ in range(3):
         sim.run(3)
+        assert sim.handle("b").inflight.held
         sim.act("a", advance)
     assert waiting.reply() == 1
 
@@ -94,10 +127,9 @@ def test_a_follower_that_stays_behind_only_slows_its_own_clients(sim: Sim) -> No
 
 @pytest.mark.slow
 def test_held_writes_outlast_a_change_of_leader(sim: Sim) -> None:
-    stall_indexing(sim, "a")
-    add_red(sim, 21)
+    overload_leader(sim)
     wires = [sim.send(name, f"HINCRBY doc:{name} size 1") for name in "ab"]
-    sim.run_until(lambda: len(sim.handle("a").inflight.held) == 2)
+    sim.run_until(lambda: all(sim.handle(name).inflight.held for name in "ab"))
     sim.transfer(0, "c")
     assert [wire.reply() for wire in wires] == [1, 1]
 
@@ -140,6 +172,20 @@ def test_no_write_waits_while_a_query_catches_up(sim: Sim, command: str, is_expi
     assert (wire.pipeline("SET other 1", "HSET doc:x color red"), indexer.pin.is_ready) == ([b"OK", 1], False)
     reply = query.reply()
     assert found(reply) == keys if command == RED else isinstance(reply, list)
+
+
+def test_a_write_waits_for_only_a_few_of_the_queries_in_its_entry(sim: Sim, monkeypatch) -> None:
+    keys, machine, in_entries = add_red(sim, 2), sim.replica("a").machine, []
+    assert red(sim) == keys
+    access, open_index = machine._executor.index_access, machine._executor.index_access.open
+    monkeypatch.setattr(access, "open", lambda db, *args: in_entries.append(db.batch) or open_index(db, *args))
+    monkeypatch.setattr(machine._executor, "_now", lambda: 0.015 * len(in_entries))
+    wires = [sim.connect("a") for _ in range(6)]
+    sim["a"].pause(0.05)  # so that all arrive in one loop iteration
+    for wire in wires:
+        wire.send("INCR other", RED)
+    assert [found(wire.replies(2)[1]) for wire in wires] == [keys] * 6
+    assert max(Counter(filter(None, in_entries)).values()) == 2
 
 
 @pytest.mark.slow
