@@ -24,7 +24,7 @@ _CONTROLS: Final = bytes(range(32)) + b"\x7f"
 _SEPARATORS: Final = _CONTROLS + b" !\"#$%&'()*+,-./:;<=>?@[]^`{|}~"
 _TO_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
 # An atomic group stands in for the possessive repetition of a group, which Python 3.11.2 matches wrongly.
-_ESCAPED_WORD: Final = re.compile(rb"(?>(?:[^\\%b]++|\\[^%b])+)" % (re.escape(_SEPARATORS), re.escape(_CONTROLS)))
+WORD: Final = re.compile(rb"(?>(?:[^\\%b]++|\\[^%b])+)" % (re.escape(_SEPARATORS), re.escape(_CONTROLS)))
 _CHUNK_BYTES: Final = 16 << 10
 _STEMMED_BYTES_MAX: Final = 128
 
@@ -55,7 +55,7 @@ class Language:
 
     def _escaped_terms(self, text: bytes, check: Check) -> list[bytes]:
         found: list[bytes] = []
-        for chunk in in_chunks(_ESCAPED_WORD.finditer(text), check):
+        for chunk in in_chunks(WORD.finditer(text), check):
             # A NUL, which no word contains, stands in for an escaped backslash while the others are removed.
             words = [match[0].replace(b"\\\\", b"\0").replace(b"\\", b"").replace(b"\0", b"\\") for match in chunk]
             found += [word for word in words if word not in self.stopwords]

@@ -25,7 +25,9 @@ _LETTER: Final = rf"(?:[^\x00-\/:-@\[-^`{{-\x7f]|\\{_ESCAPABLE})"
 _NAME: Final = rf"(?>{_LETTER}+)"
 _NUMBER: Final = r"[+-]?(?:[0-9]++(?:\.[0-9]++)?|\.[0-9]++)(?:[eE][+-]?[0-9]++)?"
 _DOUBLE_QUOTED: Final = r'"(?>(?:[^"\\]++|\\[\s\S])*)"'
-_QUOTED: Final = _DOUBLE_QUOTED + "|" + _DOUBLE_QUOTED.replace('"', "'")
+_SINGLE_QUOTED: Final = _DOUBLE_QUOTED.replace('"', "'")
+_QUOTED: Final = f"{_DOUBLE_QUOTED}|{_SINGLE_QUOTED}"
+_WILDCARD: Final = f"w(?!''){_SINGLE_QUOTED}"
 # As in Redis, punctuation without a meaning separates words like white space.
 _SEPARATOR: Final = rf"(?:[\x00- !#&+,\/<>?^`\x7f]|=(?!>)|\.(?![0-9])|[$@](?!{_LETTER})|\\(?!{_ESCAPABLE}))+|[.']"
 
@@ -33,8 +35,9 @@ _GRAMMAR: Final = r"""
 start: [expression] [nearest]
 expression: _clause (OR? _clause)*
 _clause: (NOT | OPTIONAL | SCOPE)* _operand attributes*
-_operand: WORD | STAR | FUZZY | WILDCARD | tags | brackets | comparison | missing | "(" expression ")"
+_operand: WORD | STAR | WILDCARD | fuzzy | tags | brackets | comparison | missing | "(" expression ")"
 
+fuzzy: "%" (WORD | fuzzy) "%"
 tags: SCOPE TAGS
 brackets: SCOPE "[" ARGUMENT+ "]"
 comparison: COMPARED ARGUMENT
@@ -47,13 +50,12 @@ OR: "|"
 NOT: "-"
 OPTIONAL: "~"
 STAR: "*"
-FUZZY: "%"
-WILDCARD.3: /w'(?=[^']*+')/
+WILDCARD.3: /<wildcard>/
 WORD.2: /\*?(?:<number>(?!<letter>)|\$?<name>|<quoted>)\*?/
 SCOPE: /@<name>(?:\s*+\|\s*+<name>)*\s*+:/
 COMPARED: /@<name>\s*+(?:[<>]=?|[=!]=)/
-TAGS: /\{(?>(?:[^"'\\}]++|\\[\s\S]|<quoted>|')*)\}/
-ARGUMENT: /(?:\(\s*+)?(?:<quoted>|(?:<letter>|[$@+.-])+)/
+TAGS: /\{(?>(?:[^"'\\}]++|\\[\s\S]|<quoted>|')*)\}<more_braces>/
+ARGUMENT: /(?:\(\s*+)?(?:-\s++)?(?:<quoted>|(?:<letter>|[$@+.-])+)/
 ATTRIBUTE: /\$<name>/
 _ISMISSING.3: /ismissing\s*+\((?=\s*+@)/i
 _OPEN_NEAREST: /=>\s*+\[/
@@ -63,16 +65,22 @@ SEPARATOR.-1: /<separator>/
 """
 
 TAG_PARTS: Final = re.compile(
-    rf"(w'(?=[^']*+'))|(\*?(?:{_NUMBER}(?!{_LETTER})|\$?{_NAME}|{_QUOTED})\*?)|{_SEPARATOR}|([\s\S])"
+    rf"({_WILDCARD})|(\*?(?:{_NUMBER}(?!{_LETTER})|\$?{_NAME}|{_QUOTED})\*?)|{_SEPARATOR}|([\s\S])"
 )
-"""Matches the next part of a tag list. Its groups are the start of a wildcard, a word, and any other symbol."""
+"""Matches the next part of a tag list. Its groups are a wildcard pattern, a word, and any other symbol."""
 NAMES: Final = re.compile(_NAME)
+_VALUE: Final = re.compile(r"[+-]?(?:(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:e[+-]?[0-9]++)?|inf(?:inity)?)", re.I | re.A)
 _ESCAPE: Final = re.compile(rf"\\({_ESCAPABLE})")
 
 
 def parse_tree(text: str, dialect: int) -> Tree[Token]:
     """Parses a query. Raises RespError. The result may be shared, so do not modify it."""
     return (_parse_cached if len(text) <= _CACHED_CHARACTERS_MAX else _parse)(text, dialect == 1)
+
+
+def parse_number(text: str) -> float | None:
+    """The value of a decimal number or an infinity, or None if `text` is neither."""
+    return float(text) if _VALUE.fullmatch(text) else None
 
 
 def unescape(text: str) -> str:
@@ -88,6 +96,7 @@ def _parser(is_dialect_1: bool) -> Lark:
     grammar = _GRAMMAR
     quoted = _DOUBLE_QUOTED if is_dialect_1 else _QUOTED
     parts = {"letter": _LETTER, "name": _NAME, "number": _NUMBER, "quoted": quoted, "separator": _SEPARATOR}
+    parts |= {"wildcard": _WILDCARD, "more_braces": r"[\s}]*+" if is_dialect_1 else ""}
     for name, pattern in parts.items():
         grammar = grammar.replace(f"<{name}>", pattern)
     # lark would replace a hexadecimal escape with its character before it compiles the pattern.

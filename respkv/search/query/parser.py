@@ -14,9 +14,12 @@ from respkv import errors
 from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.query import tree
-from respkv.search.query.grammar import NAMES, TAG_PARTS, parse_tree, syntax_error, unescape
+from respkv.search.query.attributes import Attribute, with_attributes
+from respkv.search.query.grammar import NAMES, TAG_PARTS, parse_number, parse_tree, syntax_error, unescape
 from respkv.search.query.tree import Query
 from respkv.search.words import Words, unsupported
+
+__all__ = ["parse_number", "parse_query", "read_geo_filter", "read_params"]
 
 QUERY_BYTES_MAX: Final = 256 << 10
 """The limit on a query together with the parameters that it uses, except vectors."""
@@ -25,10 +28,12 @@ VALUES_MAX: Final = 10_000
 """The limit on the words in all tag lists, field lists and phrases of a query."""
 PARAMETERS_MAX: Final = 10_000
 NEAREST_MAX: Final = 10_000
+DISTANCE_MAX: Final = 3
+FUZZY_CHARACTERS_MAX: Final = 100
+WILDCARD_CHARACTERS_MAX: Final = 1024
 
 _INFINITY: Final = float("inf")
-_NOTHING: Final = tree.Not(tree.Everything())
-_NUMBER: Final = re.compile(r"[+-]?(?:(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:e[+-]?[0-9]++)?|inf(?:inity)?)", re.I | re.A)
+_ANY_ESCAPE: Final = re.compile(r"\\(.)", re.S)
 _GEO_PREDICATES: Final = ("WITHIN", "CONTAINS", "INTERSECTS", "DISJOINT")
 
 Scope = tuple[bytes, ...] | None
@@ -75,7 +80,7 @@ def parse_query(
     if expression is None:
         if nearest is not None:
             raise syntax_error(0, _decode(text), "KNN must follow a filter or *")
-        return _NOTHING
+        return tree.NOTHING
     node = tree.Everything() if _is_star(expression) else builder.group(expression, fields)
     slop = None if slop is None or slop < 0 else slop
     if slop is not None or in_order:
@@ -110,11 +115,6 @@ def read_params(words: Words) -> dict[bytes, bytes]:
     return params
 
 
-def parse_number(text: str) -> float | None:
-    """The value of a decimal number or an infinity, or None if `text` is neither."""
-    return float(text) if _NUMBER.fullmatch(text) else None
-
-
 class _Builder:
     """Converts the parts of one parse tree, and enforces the limits on their total size."""
 
@@ -141,11 +141,21 @@ class _Builder:
         while items and left.get(kind := _kind(items[0]), left["AND"]) > power:
             if kind == "OR":
                 items.popleft()
-                node = _join(tree.Or, node, self._expression(items, right["OR"], scope))
+                node = self._join(tree.Or, node, self._expression(items, right["OR"], scope), scope)
             else:
-                node = _join(tree.And, node, self._expression(items, right["AND"], scope))
+                node = self._join(tree.And, node, self._expression(items, right["AND"], scope), scope)
         self._depth -= 1
         return node
+
+    def _join(self, operator: type[tree.And | tree.Or], left: Query, right: Query, scope: Scope) -> Query:
+        """Extends one operand that has the same operator. Redis nests groups like this, and SLOP depends on it."""
+        fields = scope or ()
+        if isinstance(left, operator) and left.fields == fields:
+            return operator((*left.children, right), fields)
+        if isinstance(right, operator) and right.fields == fields and not self._is_dialect_1:
+            # Redis appends to an intersection too, which would make INORDER require another order than the written one.
+            return operator((*right.children, left) if operator is tree.Or else (left, *right.children), fields)
+        return operator((left, right), fields)
 
     def _prefixed(self, items: deque[Any], scope: Scope) -> Query:
         item = items.popleft()
@@ -155,13 +165,13 @@ class _Builder:
         if kind in ("NOT", "OPTIONAL"):
             child = self._expression(items, self._precedence.right[kind], scope)
             if kind == "OPTIONAL":
-                return tree.Optional(child)
-            return child.child if isinstance(child, tree.Not) else tree.Not(child)
+                return tree.Optional(child, scope or ())
+            return child.child if isinstance(child, tree.Not) else tree.Not(child, scope or ())
         node = self._operand(item, kind, scope)
         while self._is_dialect_1 and kind == "TERM" and items and _kind(items[0]) == "TERM":
-            node = _join(tree.And, node, self._text(items.popleft(), scope))  # adjacent terms are one operand
+            node = self._join(tree.And, node, self._text(items.popleft(), scope), scope)  # they form one operand
         while items and _kind(items[0]) == "attributes":
-            node = self._with_attributes(node, _attributes(items.popleft()))
+            node = with_attributes(node, self._attributes(items.popleft().children))
         return node
 
     def _narrow(self, scope: Scope, token: Token) -> Scope:
@@ -187,22 +197,38 @@ class _Builder:
                 return tree.Missing(_field(item.children[0]))
             case "STAR":
                 raise _error(item, "* must be the whole query, or adjoin a word")
-            case "FUZZY":
-                raise unsupported("fuzzy matching (%term%)")
+            case "fuzzy":
+                return _scoped(self._fuzzy(item), scope)
             case "WILDCARD":
-                raise unsupported("wildcard matching (w'pattern')")
+                return _scoped(self._wildcard(item, item), scope)
         return self._text(item, scope)
 
     def _text(self, token: Token, scope: Scope) -> Query:
-        node: Query
         if _kind(token) == "PHRASE":
-            node = tree.Phrase(token[1:-1], scope or ())
             self._counted(NAMES.findall(token))
-        elif isinstance(word := self._word(token, token), str):
-            node = tree.Term(word, scope or ())
-        else:
-            node = replace(word, fields=scope or ())
-        return _NOTHING if scope is None else node
+            return _scoped(tree.Phrase(token[1:-1]), scope)
+        word = self._word(token, token)
+        return _scoped(tree.Term(word) if isinstance(word, str) else word, scope)
+
+    def _fuzzy(self, item: Any) -> tree.Affix:
+        distance = 0
+        while isinstance(item, Tree):
+            [item], distance = item.children, distance + 1
+        if distance > DISTANCE_MAX or not isinstance(word := self._word(item, item), str):
+            raise _error(item, f"expected one word between up to {DISTANCE_MAX} pairs of %")
+        if len(word) > FUZZY_CHARACTERS_MAX:
+            raise errors.generic(f"a fuzzy word exceeds the maximum of {FUZZY_CHARACTERS_MAX} characters")
+        return tree.Affix(word, "fuzzy", distance=distance)
+
+    def _wildcard(self, word: str, token: Token) -> tree.Affix:
+        """As in Redis, every escape is removed, so that `*` and `?` cannot be literal."""
+        self._require_dialect_2(token, "a wildcard pattern")
+        pattern = self._value(word[2:-1] if word[2] == "$" else word[1:], token)
+        if len(pattern) > WILDCARD_CHARACTERS_MAX:
+            raise errors.generic(
+                f"Wildcard query string is too long. Maximum allowed length is {WILDCARD_CHARACTERS_MAX}"
+            )
+        return tree.Affix("".join(_ANY_ESCAPE.split(pattern)), "wildcard")
 
     def _word(self, word: str, token: Token) -> str | tree.Affix:
         """Converts a word of `token`, which may have a star on either side."""
@@ -216,26 +242,30 @@ class _Builder:
 
     def _tags(self, token: Token) -> Iterable[str | tree.Affix]:
         words: list[Any] = []
-        for part in TAG_PARTS.finditer(token[1:-1] + "|"):
+        for part in TAG_PARTS.finditer(token[1:]):
             wildcard, word, symbol = part.groups()
-            if wildcard:
-                raise unsupported("wildcard matching (w'pattern')")
-            if word:
-                words += self._counted([self._word(word, token)])
-            elif symbol == "|" and len(words) == 1:
+            if wildcard or word:
+                words += self._counted([self._word(word, token) if word else self._wildcard(wildcard, token)])
+            elif symbol in ("|", "}") and len(words) == 1:
                 yield words.pop()
-            elif symbol == "|" and words and all(isinstance(each, str) for each in words):
+            elif symbol in ("|", "}") and words and all(isinstance(each, str) for each in words):
                 yield " ".join(words)
                 words.clear()
             elif symbol:
                 raise _error(token, "expected tags separated by |; escape punctuation and spaces with a backslash")
+            if symbol == "}" and not token[part.end() + 1 :].replace("}", "").strip():
+                return  # dialect 1 allows further closing braces
 
     def _brackets(self, field: bytes, arguments: list[Token]) -> Query:
         first = arguments[0]
         if first.upper() == "VECTOR_RANGE" and len(arguments) == 3:
             self._require_dialect_2(first, "VECTOR_RANGE")
-            radius = self._amount("the radius of VECTOR_RANGE", arguments[1])
-            return tree.VectorRange(field, radius, self._vector(arguments[2]))
+            radius = self._number(arguments[1], arguments[1])
+            if radius < 0:
+                raise errors.generic(
+                    f"Error parsing vector similarity query: negative radius ({radius:g}) given in a range query"
+                )
+            return tree.VectorRange(field, radius, self._vector(arguments[2]), spelling=tree.Spelling(arguments[2]))
         if first.upper() in _GEO_PREDICATES:
             raise unsupported("a GEOSHAPE filter")
         if len(arguments) == 4:
@@ -268,34 +298,19 @@ class _Builder:
         self._require_dialect_2(arguments[0], "KNN")
         if arguments[0].upper() != "KNN" or len(arguments) < 4 or len(arguments) % 2 or arguments[2][0] != "@":
             raise _error(arguments[0], "expected KNN count @field $vector, and options with their values")
-        count, field = self._integer("the count of KNN", arguments[1], 0, NEAREST_MAX), _field(arguments[2])
-        node = tree.Nearest(selected, count, field, self._vector(arguments[3]), b"__%b_score" % field)
-        options = list(zip(arguments[4::2], arguments[5::2], strict=True))
-        return self._with_attributes(node, options + (_attributes(attributes) if attributes else []))
+        count, field = self._number(arguments[1], arguments[1]), _field(arguments[2])
+        if count < 0 or not count.is_integer():
+            raise self._bad_number(arguments[1], arguments[1], "a count")
+        if count > NEAREST_MAX:
+            raise errors.generic(f"the count of KNN must be an integer from 0 to {NEAREST_MAX}")
+        vector, spelling = self._vector(arguments[3]), tree.Spelling(arguments[3])
+        node = tree.Nearest(selected, int(count), field, vector, b"__%b_score" % field, spelling=spelling)
+        return with_attributes(node, self._attributes(arguments[4:] + (attributes.children if attributes else [])))
 
-    def _with_attributes(self, node: Query, attributes: list[tuple[Token, Token]]) -> Query:
-        weight = None
-        if isinstance(node, tree.Weighted):
-            weight, node = node.weight, node.child
-        seen = set()
-        for token, value in attributes:
-            name = "YIELD_DISTANCE_AS" if token.upper() == "AS" else token.removeprefix("$").upper()
-            if name in seen:
-                raise _error(token, "the attribute is given twice")
-            seen.add(name)
-            if name == "WEIGHT" and not isinstance(node, tree.Nearest):
-                weight = self._amount("$weight", value, 1e6)
-            elif name == "YIELD_DISTANCE_AS" and isinstance(node, tree.Nearest | tree.VectorRange):
-                node = replace(node, alias=_name(self._value(value, value)))
-            elif name == "EF_RUNTIME" and isinstance(node, tree.Nearest):
-                node = replace(node, ef_runtime=self._integer(name, value, 1, (1 << 31) - 1))
-            elif name == "EPSILON" and isinstance(node, tree.VectorRange):
-                node = replace(node, epsilon=self._amount("$EPSILON", value, 1e6))
-            elif name in ("WEIGHT", "YIELD_DISTANCE_AS", "EF_RUNTIME", "EPSILON"):
-                raise _error(token, "the attribute does not apply to this expression")
-            else:
-                raise unsupported(f"the query attribute {token[:40]}")
-        return node if weight is None else tree.Weighted(node, weight)
+    def _attributes(self, tokens: list[Token]) -> list[Attribute]:
+        """Converts alternating names and values."""
+        pairs = zip(tokens[::2], tokens[1::2], strict=True)
+        return [(name.removeprefix("$"), unescape(self._value(value, value))) for name, value in pairs]
 
     # --- values
 
@@ -324,23 +339,17 @@ class _Builder:
         return self._parameter(token, token)
 
     def _number(self, token: Token, word: str) -> float:
-        sign = word[0] if word.startswith(("-$", "+$")) else ""
-        value = parse_number(self._value(word.removeprefix(sign), token))
+        unsigned = word.lstrip("+- \t\r\n")
+        value = parse_number(self._value(unsigned, token))
         if value is None:
-            raise _error(token, "expected a number")
-        return -value if sign == "-" else value
+            raise self._bad_number(token, unsigned, "a number")
+        return -value if word.count("-", 0, len(word) - len(unsigned)) % 2 else value
 
-    def _amount(self, what: str, token: Token, maximum: float = _INFINITY) -> float:
-        value = self._number(token, token)
-        if not 0 <= value <= maximum:
-            raise errors.generic(f"{what} must be a number from 0 to {maximum:.0f}")
-        return value
-
-    def _integer(self, what: str, token: Token, minimum: int, maximum: int) -> int:
-        value = self._number(token, token)
-        if not (minimum <= value <= maximum and value.is_integer()):
-            raise errors.generic(f"{what} must be an integer from {minimum} to {maximum}")
-        return int(value)
+    def _bad_number(self, token: Token, word: str, expected: str) -> RespError:
+        if word[:1] != "$":
+            return _error(token, f"expected {expected}")
+        value = printable(self._parameter(word, token)[:40])
+        return errors.generic(f"Invalid numeric value ({value}) for parameter `{printable(word[1:41])}`")
 
     def _counted(self, values: list[Any]) -> list[Any]:
         self._values += len(values)
@@ -370,9 +379,8 @@ def _is_star(item: Any) -> bool:
     return _kind(item) == "STAR"
 
 
-def _join(operator: type[tree.And | tree.Or], left: Query, right: Query) -> Query:
-    first, second = (each.children if isinstance(each, operator) else (each,) for each in (left, right))
-    return operator(first + second)
+def _scoped(node: tree.Term | tree.Phrase | tree.Affix, scope: Scope) -> Query:
+    return tree.NOTHING if scope is None else replace(node, fields=scope)
 
 
 def _with_proximity(node: Query, slop: int | None, in_order: bool) -> Query:
@@ -397,10 +405,6 @@ def _circle(field: bytes, longitude: float, latitude: float, radius: float, unit
     if radius <= 0:
         raise errors.generic("Invalid GeoFilter radius")
     return tree.Circle(field, longitude, latitude, radius * tree.METERS_PER_UNIT[unit], unit)
-
-
-def _attributes(item: Any) -> list[tuple[Token, Token]]:
-    return list(zip(item.children[::2], item.children[1::2], strict=True))
 
 
 def _field(token: Token) -> bytes:

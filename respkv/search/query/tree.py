@@ -1,7 +1,8 @@
 """The syntax tree of a query, with its parameters substituted and its escapes removed.
 
 A tree names fields but is not checked against a definition; an index does that when it evaluates the tree. Text is
-neither case-folded nor stemmed yet. `fields` lists the TEXT fields to search, and is empty for all of them.
+neither case-folded nor stemmed yet. `fields` lists the TEXT fields to search, and is empty for all of them. An
+operator's `fields` only record the group that it was written in; its words have their own.
 """
 
 from __future__ import annotations
@@ -25,24 +26,28 @@ class And(Query, frozen=True):
     """`a b`"""
 
     children: tuple[Query, ...]
+    fields: tuple[bytes, ...] = ()
 
 
 class Or(Query, frozen=True):
     """`a | b`"""
 
     children: tuple[Query, ...]
+    fields: tuple[bytes, ...] = ()
 
 
 class Not(Query, frozen=True):
     """`-a`"""
 
     child: Query
+    fields: tuple[bytes, ...] = ()
 
 
 class Optional(Query, frozen=True):
     """`~a` selects every document, and raises the score of those that `child` selects."""
 
     child: Query
+    fields: tuple[bytes, ...] = ()
 
 
 class Weighted(Query, frozen=True):
@@ -83,7 +88,7 @@ class Phrase(Query, frozen=True):
 class Affix(Query, frozen=True):
     """`pre*`, `*suffix`, `*infix*`, `w'wi?d*'` or `%fuzzy%`, which stands for the terms or tags that it matches.
 
-    A wildcard pattern keeps its escapes. A fuzzy word matches within the Levenshtein `distance`, and is never a tag.
+    A fuzzy word matches within the Levenshtein `distance`, and is never a tag.
     """
 
     text: str
@@ -125,6 +130,13 @@ class Missing(Query, frozen=True):
     field: bytes
 
 
+class Spelling(msgspec.Struct, frozen=True):
+    """How a query wrote a vector's parameter and the options of its search, for FT.EXPLAIN."""
+
+    parameter: str = ""
+    options: tuple[tuple[str, str], ...] = ()
+
+
 class VectorRange(Query, frozen=True):
     """`@field:[VECTOR_RANGE radius $vector]`. If `alias` is set, the results hold the distance under that name."""
 
@@ -133,6 +145,7 @@ class VectorRange(Query, frozen=True):
     vector: bytes
     alias: bytes | None = None
     epsilon: float | None = None
+    spelling: Spelling = Spelling()
 
 
 class Nearest(Query, frozen=True):
@@ -144,3 +157,7 @@ class Nearest(Query, frozen=True):
     vector: bytes
     alias: bytes
     ef_runtime: int | None = None
+    spelling: Spelling = Spelling()
+
+
+NOTHING: Final = Not(Everything())

@@ -5,12 +5,14 @@ from __future__ import annotations
 from math import inf
 
 import pytest
+from msgspec.structs import replace
 
 from respkv.reply import RespError
-from respkv.search.query.parser import parse_query, read_params
+from respkv.search.query.parser import parse_query, read_geo_filter, read_params
 from respkv.search.query.tree import (
     Affix,
     And,
+    Circle,
     Everything,
     Missing,
     Nearest,
@@ -18,8 +20,10 @@ from respkv.search.query.tree import (
     Optional,
     Or,
     Phrase,
+    Proximity,
     Query,
     Range,
+    Spelling,
     Tags,
     Term,
     VectorRange,
@@ -27,13 +31,19 @@ from respkv.search.query.tree import (
 )
 from respkv.search.words import Words
 
-PARAMS = {b"k": b"3", b"v": b"\xff\0", b"word": b"a | -b", b"large": b"x" * 100_000}
+PARAMS = {b"k": b"3", b"v": b"\xff\0", b"word": b"a | -b", b"unit": b"KM", b"large": b"x" * 100_000}
 NOTHING = Not(Everything())
 A, B, C = Term("a"), Term("b"), Term("c")
 
 
 def parse(text: str, dialect: int = 2, fields: tuple[bytes, ...] = ()) -> Query:
-    return parse_query(text.encode(), PARAMS, dialect, fields)
+    return _without_spelling(parse_query(text.encode(), PARAMS, dialect, fields))
+
+
+def _without_spelling(node: Query) -> Query:
+    if isinstance(node, And):
+        return replace(node, children=tuple(map(_without_spelling, node.children)))
+    return replace(node, spelling=Spelling()) if isinstance(node, Nearest | VectorRange) else node
 
 
 @pytest.mark.parametrize(
@@ -70,6 +80,17 @@ def parse(text: str, dialect: int = 2, fields: tuple[bytes, ...] = ()) -> Query:
         ("@n <= 1e3", Range(b"n", -inf, 1000)),
         ("@n==1", Range(b"n", 1, 1)),
         ("@n!=1", Not(Range(b"n", 1, 1))),
+        ("@n:[- 2 --1]", Range(b"n", -2, 1)),
+        ("@p:[-1.5 $k 2 $unit]", Circle(b"p", -1.5, 3, 2000, "km")),
+        ("%a% %%%$k%%%", And((Affix("a", "fuzzy", (), 1), Affix("3", "fuzzy", (), 3)))),
+        (r"@t:%%a\-b%%", Affix("a-b", "fuzzy", (b"t",), 2)),
+        (r"@t:w'a?\'*'", Affix("a?'*", "wildcard", (b"t",))),
+        ("@g:{w'}|*' | w'$word'}", Tags(b"g", (Affix("}|*", "wildcard"), Affix("a | -b", "wildcard")))),
+        ("a (b c)", And((A, B, C))),
+        ("(a b) (b c)", And((A, B, And((B, C))))),
+        ("(a b)=>{$slop: $k; $weight: 2}=>{$inorder: TRUE}", Weighted(Proximity(And((A, B)), 3, True), 2)),
+        ("(a b)=>{$slop: -1; $inorder: 0}", And((A, B))),
+        ("a=>[KNN 2 @e $v HYBRID_POLICY batches BATCH_SIZE 9]", Nearest(A, 2, b"e", b"\xff\0", b"__e_score")),
         ("ismissing(@g)", Missing(b"g")),
         ("*=>[KNN $k @e $v]", Nearest(Everything(), 3, b"e", b"\xff\0", b"__e_score")),
         ("(a|b)=>[knn 2 @e $v EF_RUNTIME $k AS d]", Nearest(Or((A, B)), 2, b"e", b"\xff\0", b"d", 3)),
@@ -101,8 +122,21 @@ def test_precedence_depends_on_the_dialect(text: str, in_dialect_1: str, in_dial
 
 
 def test_default_fields_narrow_words_but_not_tags() -> None:
-    expected = And((Term("a", (b"t",)), NOTHING, Tags(b"g", ("c",))))
+    expected = And((Term("a", (b"t",)), NOTHING, Tags(b"g", ("c",))), (b"t",))
     assert parse("a @u:b @g:{c}", fields=(b"t",)) == expected
+
+
+def test_dialect_1_allows_further_closing_braces() -> None:
+    assert parse("@g:{a} }} b", 1) == parse("@g:{a} b")
+
+
+def test_slop_and_order_apply_to_every_intersection_without_its_own() -> None:
+    query = parse_query(b"(a b)=>{$slop: 5} | -(b c)", {}, 2, slop=1, in_order=True)
+    assert query == Or((Proximity(And((A, B)), 5, True), Not(Proximity(And((B, C)), 1, True))))
+
+
+def test_a_geo_filter_is_a_circle() -> None:
+    assert read_geo_filter(Words(b"p 1 2 3 Km".split())) == parse("@p:[1 2 3 km]")
 
 
 def test_bytes_that_are_not_utf8_survive() -> None:
@@ -110,7 +144,7 @@ def test_bytes_that_are_not_utf8_survive() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["$k", "@n:[1]", "@n>1", "ismissing(@g)", "*=>[KNN 1 @e $v]", "@e:[VECTOR_RANGE 1 $v]"]
+    "text", ["$k", "w'a*'", "@n:[1]", "@n>1", "ismissing(@g)", "*=>[KNN 1 @e $v]", "@e:[VECTOR_RANGE 1 $v]"]
 )
 def test_newer_syntax_says_that_it_needs_dialect_2(text: str) -> None:
     with pytest.raises(RespError, match="requires DIALECT 2"):
@@ -136,16 +170,31 @@ def test_newer_syntax_says_that_it_needs_dialect_2(text: str) -> None:
         ("*=>[KNN 1 @e]", "expected KNN count"),
         ("*=>[KNN 1 @e text]", "a vector must be a parameter"),
         ("*=>[KNN 10001 @e $v]", "an integer from 0 to 10000"),
-        ("*=>[KNN 1 @e $v AS d]=>{$YIELD_DISTANCE_AS: d}", "given twice"),
-        ("@e:[VECTOR_RANGE -1 $v]", "the radius of VECTOR_RANGE"),
-        ("a=>{$weight: -1}", "$weight must be a number"),
-        ("a=>{$epsilon: 1}", "does not apply"),
-        ("%a%", "fuzzy matching (%term%) is not supported"),
-        ("w'a?'", "wildcard matching (w'pattern') is not supported"),
-        ("@g:{w'a?'}", "wildcard matching (w'pattern') is not supported"),
+        ("*=>[KNN 1 @e $v AS d]=>{$YIELD_DISTANCE_AS: d}", "specified twice for vector query: d and d"),
+        ("@e:[VECTOR_RANGE -1 $v]", "negative radius (-1)"),
+        ("a=>{$weight: -1}", "Invalid value (-1) for `weight`"),
+        ("a=>{$epsilon: 1}", "Invalid attribute epsilon"),
+        ("%a%%", "Syntax error"),
+        ("%a*%", "expected one word"),
+        ("%%%%a%%%%", "up to 3 pairs"),
+        ("%$large%", "maximum of 100 characters"),
+        ("w'$large'", "Maximum allowed length is 1024"),
+        ("@g:{w'a?' b}", "expected tags"),
+        ("@p:[181 2 3 km]", "Invalid GeoFilter lat/lon"),
+        ("@p:[1 2 0 km]", "Invalid GeoFilter radius"),
+        ("@p:[1 2 3 yd]", "Invalid GeoFilter unit"),
+        ("@p:[1 2 $unit m]", "Invalid numeric value (KM) for parameter `unit`"),
         ("@p:[WITHIN $v]", "GEOSHAPE filter is not supported"),
-        ("(a b)=>{$slop: 1}", "$slop is not supported"),
-        ("*=>[KNN 1 @e $v HYBRID_POLICY BATCHES]", "HYBRID_POLICY is not supported"),
+        ("a=>{$phonetic: true}", "$phonetic is not supported"),
+        ("(a b)=>{$slop: 1.5}", "Invalid value (1.5) for `slop`"),
+        ("(a b)=>{$inorder: yes}", "Invalid value (yes) for `inorder`"),
+        ("*=>[KNN 1 @e $v HYBRID_POLICY BATCHES]", "for a non-hybrid query"),
+        ("a=>[KNN 1 @e $v HYBRID_POLICY other]", "invalid hybrid policy"),
+        ("a=>[KNN 1 @e $v BATCH_SIZE 0]", "Invalid value was given"),
+        ("a=>[KNN 1 @e $v BATCH_SIZE 1]=>{$batch_size: 1}", "Parameter was specified twice"),
+        ("a=>[KNN 1 @e $v BATCH_SIZE 1 HYBRID_POLICY ADHOC_BF]", "'batch size' is irrelevant"),
+        ("a=>[KNN 1 @e $v EPSILON 1]", "for a non-range query"),
+        ("@e:[VECTOR_RANGE 1 $v]=>{$EF_RUNTIME: 1}", "Invalid option"),
         pytest.param("a" * 262_145, "maximum allowed size (256 KiB)", id="bytes"),
         ("$large $large $large", "maximum allowed size (256 KiB)"),
         pytest.param("(" * 2000 + "a" + ")" * 2000, "nesting depth of 64", id="parentheses"),

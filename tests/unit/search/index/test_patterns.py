@@ -1,0 +1,54 @@
+"""Fuzzy words, wildcard patterns and case folding."""
+
+from __future__ import annotations
+
+import random
+from fnmatch import fnmatchcase
+
+import pytest
+
+from respkv.search.index.patterns import Wildcard
+from respkv.search.index.postings import Postings, no_check
+
+
+def levenshtein(first: str, second: str) -> int:
+    row = list(range(len(second) + 1))
+    for letter in first:
+        above, row = row, [row[0] + 1]
+        for at, other in enumerate(second):
+            row.append(min(row[at] + 1, above[at + 1] + 1, above[at] + (letter != other)))
+    return row[-1]
+
+
+def encoded(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")
+
+
+@pytest.mark.parametrize("letters", ["abc", "a\u00df\U0001f600\udcff"], ids=["ascii", "unicode"])
+def test_expansions_equal_those_of_a_model(letters: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("respkv.search.index.postings._LEAF_VALUES_MAX", 8)
+    rng = random.Random(1)
+    terms = sorted({"".join(rng.choices(letters, k=rng.randint(1, 7))) for _ in range(250)})
+    postings = Postings(summarized=False)
+    postings.add_each(list(map(encoded, terms)), range(len(terms)))
+
+    def expand(text: str, kind: str, distance: int = 0) -> list[str]:
+        return sorted(terms[at] for _, at in postings.expand(encoded(text), kind, no_check, distance))
+
+    for length in range(9):
+        word = "".join(rng.choices(letters, k=length))
+        distances = {term: levenshtein(word, term) for term in terms}
+        for distance in (1, 2, 3):
+            assert expand(word, "fuzzy", distance) == [term for term in terms if distances[term] <= distance]
+        for _ in range(8):
+            pattern = "".join(rng.choices(letters + "**?", k=length))
+            assert expand(pattern, "wildcard") == [term for term in terms if fnmatchcase(term, pattern)]
+
+
+@pytest.mark.parametrize("before", [2046, 2048, 2050, 100_000])
+def test_a_long_value_is_searched_in_steps(before: int) -> None:
+    checks: list[None] = []
+    value = b"a" * before + b"bcd" + b"a" * 9
+    assert Wildcard(b"*b?d*").matches(value, lambda: checks.append(None))
+    assert len(checks) >= before // 2048
+    assert not Wildcard(b"*a" * 100 + b"*e*").matches(value, no_check)
