@@ -1,4 +1,4 @@
-"""The commands that list and describe search indexes."""
+"""The commands that list and describe search indexes, and that explain queries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from respkv.commands.core.table import command
 from respkv.commands.search.reads import IndexHeader, IndexRead, check_version, definition_to_read, final_reply
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, sorted_in_chunks
-from respkv.reply import OrderedSet, Reply
+from respkv.reply import OrderedSet, Reply, Simple
 from respkv.search import catalog, describing
 from respkv.search.schema import Definition
 
@@ -86,6 +86,26 @@ def ft_aliaslist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     definition = definition_to_read(db, args[1], args, ctx)
     catalog.require_name(definition, args[1])
     return OrderedSet(catalog.aliases_of(db, definition))
+
+
+def _explanation(db: Db, args: list[bytes], ctx: Context) -> bytes:
+    definition = definition_to_read(db, args[1], args, ctx)
+    from respkv.search.explaining import explain  # imports numpy, which only a node with an index loads
+
+    return explain(definition, args)
+
+
+_explaining = partial(_read, arity=-3, fan_out=EVERYWHERE, syntax="index query [option ...]")
+
+
+@_explaining("FT.EXPLAIN", summary="Show how a query is parsed and stemmed")
+def ft_explain(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return _explanation(db, args, ctx)
+
+
+@_explaining("FT.EXPLAINCLI", summary="Show how a query is parsed and stemmed, as a list of lines")
+def ft_explaincli(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    return [Simple(line.replace(b"\r", b"\\r")) for line in _explanation(db, args, ctx).split(b"\n")]
 
 
 @_read("FT.INFO", arity=2, fan_out=_INFO, summary="Describe a search index", syntax="index")
