@@ -134,7 +134,7 @@ def check_scores(index: Index, documents: dict[str, Document], rng: random.Rando
         for key in having:
             frequency, length = texts[key].count(word), len(texts[key]) / mean_length
             expected[key] += rarity * frequency * 2.2 / (frequency + 1.2 * (0.25 + 0.75 * length))
-    selection = select(index, " | ".join(words), scorer="BM25", verbatim=True)
+    selection = select(index, " | ".join(words), scorer="BM25STD", verbatim=True)
     assert scores_of(index, selection, len(KEYS)) == pytest.approx(dict(expected))
 
 

@@ -16,7 +16,7 @@ from respkv.printable import printable
 from respkv.search.arrays import Array, np, to_array
 from respkv.search.index import exporting, ordering, scoring
 from respkv.search.index.dictionary import Dictionary
-from respkv.search.index.evaluation import QueryEvaluation, find_field
+from respkv.search.index.evaluation import QueryEvaluation, find_field, ranks
 from respkv.search.index.extraction import NotIndexable, check_count
 from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex, TagIndex, VectorIndex
 from respkv.search.index.geo import GeoIndex
@@ -186,28 +186,45 @@ class Index:
         verbatim: bool = False,
         language: str | None = None,
         scorer: str | None = None,
+        shows_scores: bool = True,
+        dialect: int = 2,
     ) -> Selection:
         """The documents of `among`, a subset of `numbers`, that match. Raises RespError if the query does not fit.
 
         `verbatim` turns stemming off, and `language` selects another stemmer for the query's terms. Without a `scorer`,
-        all documents have the same score.
+        all documents have the same score. Unless `shows_scores` is set, the default scorer ignores the tags of a filter
+        or a KNN query, which would only put short texts first, and cost a second pass.
         """
         for text in self._texts:
             text.post_waiting()
             check()
-        is_scored = scorer is not None and scoring.uses_terms(scorer)
+        name = (scorer or "DOCSCORE").upper()
+        is_scored = scoring.uses_terms(name)
+        scores_tags = is_scored and (shows_scores or name != scoring.DEFAULT_SCORER or ranks(query))
         rules = self._language if language is None else Language(replace(self.definition, language=language))
-        evaluation = QueryEvaluation(self._fields, self._keys, rules, check, verbatim=verbatim, is_scored=is_scored)
+        evaluation = QueryEvaluation(
+            self._fields,
+            self._keys,
+            rules,
+            check,
+            verbatim=verbatim,
+            scorer=name if scores_tags else None,
+            dialect=dialect,
+        )
         numbers = BitMap(evaluation.matches(query, among) or (), optimize=False)
-        terms = QueryTerms(evaluation.names, self._texts, self._keys.end, check)
+        clauses = evaluation.clauses if is_scored else []
+        terms = QueryTerms(clauses, evaluation.tags, self._fields.values(), self._keys.end, check)
+        scores = self.document_scores if scorer and self.definition.score_field else None
         statistics = scoring.Statistics(
-            self.definition.score,
-            bool(evaluation.clauses),
+            1.0 if scores else self.definition.score,
+            bool(clauses),
             len(self),
             tuple((index.field.weight, index.length) for index in self._texts),
             terms.frequencies(check),
         )
-        return Selection(numbers, evaluation.distances, statistics, terms, evaluation.clauses)
+        return Selection(
+            numbers, evaluation.distances, statistics, name, terms, evaluation.clauses, evaluation.operands, scores
+        )
 
     def document_scores(self, numbers: Array) -> Array:
         """For each document, the number in its SCORE_FIELD, which may be negative, or else the definition's SCORE."""

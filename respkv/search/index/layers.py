@@ -25,7 +25,7 @@ NUMBER_BITS: Final = 32
 NUMBER_MASK: Final = (1 << NUMBER_BITS) - 1
 _FEW_DOCUMENTS: Final = 2000
 _RECORDS_PER_TERM: Final = 4  # reading this many records costs as much as sorting one term of a sequence
-_READ_TERMS_MAX: Final = 1 << 18
+READ_TERMS_MAX: Final = 1 << 18
 _OUTDATED_RECORDS_MIN: Final = 1 << 15
 
 
@@ -159,7 +159,7 @@ class Layers:
             return among
         found, rest = BitMap(), to_array(among)
         while len(rest):
-            count = self.sizes(rest[:CHUNK_ITEMS]).cumsum().searchsorted(_READ_TERMS_MAX) + 1
+            count = self.sizes(rest[:CHUNK_ITEMS]).cumsum().searchsorted(READ_TERMS_MAX) + 1
             numbers, rest = np.split(rest, [count])
             text, sizes = self.concatenated(numbers)
             starts = np.flatnonzero(text[: max(0, len(text) - len(codes) + 1)] == codes[0])
@@ -176,7 +176,7 @@ class Layers:
     def _layers_for(self, codes: Array, among: Array | None) -> list[_Layer]:
         """The layers to search. For a few documents and common terms, it is faster to make a layer of just those."""
         if among is not None and len(among) <= _FEW_DOCUMENTS:
-            terms_max = min(_READ_TERMS_MAX, self.having.items[codes].sum() // _RECORDS_PER_TERM)
+            terms_max = min(READ_TERMS_MAX, self.having.items[codes].sum() // _RECORDS_PER_TERM)
             if self._sizes.items[among].sum() < terms_max:
                 return [self._layer_of(among)]
         return self._layers

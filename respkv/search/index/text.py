@@ -222,9 +222,24 @@ class TextIndex(FieldIndex):
         codes = self.codes_of(terms)
         return self.layers.with_phrase(np.array(codes), among, check) if len(codes) == len(terms) else BitMap()
 
-    def expand(self, text: bytes, kind: str, check: Check) -> Iterator[bytes]:
-        """The terms that have `text` as their prefix, suffix or infix."""
-        return (term for term, _ in self._terms.postings.expand(text, kind, check))
+    def expand(self, text: bytes, kind: str, check: Check, distance: int) -> Iterator[bytes]:
+        """The terms that an `Affix` matches."""
+        if not text.strip(b"*") if kind == "wildcard" else kind == "fuzzy" and len(text) <= distance:
+            yield EMPTY
+        terms = (term for term, _ in self._terms.postings.expand(text, kind, check, distance))
+        yield from (term for term in terms if term not in (EMPTY, _BETWEEN_STRINGS))
+
+    def terms_of(self, number: int) -> set[bytes]:
+        return set(self._terms.strings.items[self.layers.concatenated(np.array([number]))[0]].tolist())
+
+    def is_between_strings(self, codes: Array) -> Array:
+        return np.isin(codes, self.codes_of([_BETWEEN_STRINGS]))
+
+    def stemmed_forms(self, codes: list[int]) -> list[bytes]:
+        """The term of each code, or for an inflection its stem with a mark."""
+        terms = self._terms.strings.items[codes].tolist()
+        stems = {term: stem for stem, _, term in (each.partition(_AFTER_STEM) for each in self._with_stems(terms))}
+        return [stems[term] + _AFTER_STEM if term in stems else term for term in terms]
 
     def inflections(self, stem: bytes, check: Check) -> list[bytes]:
         """The terms that have this stem and differ from it."""

@@ -144,7 +144,6 @@ WEIGHTED = "SCHEMA title TEXT WEIGHT 2 body TEXT"
 FOX_IN_A = math.log(1.6) * 4 * 2.2 / (4 + 1.2 * (0.25 + 0.75 * 5 / 4))
 FOX_IN_B = math.log(1.6) * 1 * 2.2 / (1 + 1.2 * (0.25 + 0.75 * 2 / 4))
 DOG = math.log(1.6) * 1 * 2.2 / (1 + 1.2 * (0.25 + 0.75 * 5 / 4))
-FOX_IN_TITLE = math.log(1 + 2.5 / 1.5) * 2 * 2.2 / (2 + 1.2 * (0.25 + 0.75 * 5 / 4))
 
 
 def scores(index: Index, query: str, scorer: str = "BM25STD") -> dict[str, float]:
@@ -156,7 +155,7 @@ def scores(index: Index, query: str, scorer: str = "BM25STD") -> dict[str, float
     ("query", "expected"),
     [
         ("fox", {"a": FOX_IN_A, "b": FOX_IN_B}),
-        ("@title:fox", {"a": FOX_IN_TITLE}),
+        ("@title:fox", {"a": FOX_IN_A}),
         ("fox dog", {"a": FOX_IN_A + DOG}),
         ("fox | dog", {"a": FOX_IN_A + DOG, "b": FOX_IN_B, "c": DOG}),
         ("dog ~fox", {"a": FOX_IN_A + DOG, "c": DOG}),
@@ -178,8 +177,8 @@ def test_the_score_of_the_definition_is_a_factor() -> None:
     index = new_index(f"SCORE 0.5 {WEIGHTED}", **DOCUMENTS)
     assert scores(index, "fox")["a"] == pytest.approx(FOX_IN_A / 2)
     assert scores(index, "fox", "DOCSCORE") == {"a": 0.5, "b": 0.5}
-    with pytest.raises(RespError, match="SCORER TFIDF is not supported"):
-        scores(index, "fox", "TFIDF")
+    with pytest.raises(RespError, match="SCORER HAMMING is not supported"):
+        scores(index, "fox", "HAMMING")
 
 
 def test_the_exact_term_scores_higher_than_another_inflection() -> None:
