@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from types import NoneType
+from typing import Any, Final
 
 from msgspec.structs import replace
 from pyroaring import BitMap
@@ -18,7 +19,7 @@ from respkv.search.index import exporting, ordering, scoring
 from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.evaluation import QueryEvaluation, find_field, ranks
 from respkv.search.index.extraction import NotIndexable, check_count
-from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex, TagIndex, VectorIndex
+from respkv.search.index.fields import NOTHING, Analyzed, Coerced, FieldIndex, TagIndex, VectorIndex
 from respkv.search.index.geo import GeoIndex
 from respkv.search.index.language import Language
 from respkv.search.index.numeric import NumericIndex, ScoreIndex
@@ -30,6 +31,8 @@ from respkv.search.schema import AnyField, Definition, GeoField, NumericField, T
 
 Entry = list[Analyzed | None]
 """One element for each field of the definition, and then for its SCORE_FIELD; None if the document lacks the field."""
+
+_WITH_JSON_COLUMN: Final = (TagIndex, NumericIndex, GeoIndex)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +115,8 @@ class Index:
                 if analyzed is not None:
                     values += len(analyzed[1])
                     check_count(values)
+                    if type(found[0]) in (bool, NoneType, list) and isinstance(index, _WITH_JSON_COLUMN):
+                        analyzed = Coerced(analyzed)
             except NotIndexable as error:
                 raise NotIndexable(f"{error} (field `{printable(index.field.name)}`)") from None
             entry.append(analyzed)
@@ -126,6 +131,10 @@ class Index:
             index.put(number, analyzed or NOTHING)
             if index.field.index_missing:
                 (index.missing.add if analyzed is None else index.missing.discard)(number)
+            if type(analyzed) is Coerced:
+                index.coerced.add(number)
+            elif index.coerced:
+                index.coerced.discard(number)
         return number
 
     def remove(self, key: bytes) -> int | None:
@@ -135,6 +144,7 @@ class Index:
             for index in self._indexes:
                 index.put(number, NOTHING)
                 index.missing.discard(number)
+                index.coerced.discard(number)
             self._keys.remove(number)
         return number
 
@@ -241,6 +251,10 @@ class Index:
         if isinstance(field, VectorField) or (isinstance(field, TextField) and not field.sortable):
             return None
         return self._fields[field.name].sort_values.items
+
+    def coerced(self, field: AnyField) -> BitMap:
+        """The documents whose item in the `column` of a field is not their JSON value. Do not modify the bitmap."""
+        return self._fields[field.name].coerced
 
     def sort_value(self, field: AnyField, number: int) -> float | bytes | None:
         """A document's item in the `column` of a field, or None if it has no value."""

@@ -25,11 +25,12 @@ _KIND_BYTES: Final = 2  # each part starts with 0 for documents, or the position
 
 
 class _Documents(msgspec.Struct, array_like=True):
-    """`missing` and `fields` have an item for each field."""
+    """`missing`, `coerced` and `fields` have an item for each field."""
 
     numbers: list[int]
     keys: list[bytes]
     missing: list[list[int]]
+    coerced: list[list[int]]
     fields: list[msgspec.Raw]
 
 
@@ -46,8 +47,10 @@ def export(keys: Dictionary, fields: list[FieldIndex], check: Check) -> Iterator
             count = min(PART_DOCUMENTS_MAX, 2 * fitting + 100)
             listed = numbers.tolist()
             missing = [list(field.missing & BitMap(listed)) if field.missing else [] for field in fields]
+            coerced = [list(field.coerced & BitMap(listed)) if field.coerced else [] for field in fields]
             exported = [msgspec.Raw(msgspec.msgpack.encode(field.export(numbers))) for field in fields]
-            yield bytes(_KIND_BYTES) + msgspec.msgpack.encode(_Documents(listed, names[:fitting], missing, exported))
+            part = _Documents(listed, names[:fitting], missing, coerced, exported)
+            yield bytes(_KIND_BYTES) + msgspec.msgpack.encode(part)
         check()
     for kind, field in enumerate(fields, 1):
         if isinstance(field, VectorIndex):
@@ -83,7 +86,8 @@ def _restore_documents(
             check()
     keys.extend(part.keys, part.numbers)
     check()
-    for field, missing, data in zip(fields, part.missing, part.fields, strict=True):
+    for field, missing, coerced, data in zip(fields, part.missing, part.coerced, part.fields, strict=True):
         field.missing.update(missing)
+        field.coerced.update(coerced)
         field.restore(np.array(part.numbers), data, check)
         check()

@@ -99,8 +99,8 @@ def encode(text: str) -> bytes:
 
 
 def fold(text: bytes) -> bytes:
-    """Converts UTF-8 to lower case, and leaves invalid bytes as they are."""
+    """Converts UTF-8 to lower case, with one form of the Greek sigma. Invalid bytes stay as they are."""
     if text.isascii():
         return text.lower()
-    # The lower case of a capital sigma would otherwise depend on the letters around it.
-    return encode(text.decode(errors="surrogateescape").replace("\u03a3", "\u03c3").lower())
+    # Unlike `casefold`, this keeps letters such as the German sharp s, as Redis does and the stemmers expect.
+    return encode(text.decode(errors="surrogateescape").lower().replace("\u03c2", "\u03c3"))

@@ -28,11 +28,18 @@ NOTHING: Final[Analyzed] = (None, ())
 _Strings = bytes | tuple[bytes, ...]
 
 
+class Coerced(tuple[Any, Collection[Any]]):
+    """The `Analyzed` of a JSON field whose first match is a boolean, null or an array, which a column cannot hold."""
+
+    __slots__ = ()
+
+
 class FieldIndex(ABC):
     """The index of one field.
 
     Attributes:
         missing: the documents without the field, if it is declared with INDEXMISSING.
+        coerced: the documents in which the field is `Coerced`.
         columns: those that have an item for every document.
         sort_values: the column that orders the documents.
     """
@@ -42,6 +49,7 @@ class FieldIndex(ABC):
     def __init__(self, field: AnyField) -> None:
         self.field = field
         self.missing = BitMap()
+        self.coerced = BitMap()
         self.columns: list[Column] = []
         self._object_bytes = 0  # of the objects that only the columns hold
 
