@@ -52,19 +52,32 @@ class Index:
         numbers: the numbers of all documents. Do not modify it.
     """
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: Definition, earlier: Index | None = None) -> None:
         self.definition = definition
-        self._language = Language(definition)
-        self._keys = Dictionary(summarized=True)
+        self.language = Language(definition)
+        self._keys: Dictionary = Dictionary(summarized=True) if earlier is None else earlier._keys
         self.numbers = self._keys.numbers
-        self._fields = {field.name: self._open(field) for field in definition.fields}
-        self._indexes = list(self._fields.values())
+        self._fields: dict[bytes, FieldIndex] = {} if earlier is None else dict(earlier._fields)
+        self._fields |= {field.name: self._open(field) for field in definition.fields[len(self._fields) :]}
+        self._indexes: list[FieldIndex] = list(self._fields.values())
         if source := definition.score_field:
-            self._indexes.append(ScoreIndex(NumericField(identifier=source, name=source)))
+            field = NumericField(identifier=source, name=source)
+            self._indexes.append(ScoreIndex(field) if earlier is None else earlier._indexes[-1])
         self._texts = [index for index in self._fields.values() if isinstance(index, TextIndex)]
         self._vectors = [index.vectors for index in self._fields.values() if isinstance(index, VectorIndex)]
         self._column_bytes = sum(each.items.itemsize for index in self._indexes for each in index.columns)
         self._paths = [compile_path(each.field.identifier) if definition.on_json else None for each in self._indexes]
+
+    def extended(self, definition: Definition) -> Index:
+        """An index that shares these documents, but in which they lack the further fields of `definition`.
+
+        This index must not change any more.
+        """
+        index = Index(definition, self)
+        for field in definition.fields[len(self._fields) :]:
+            for column in index._fields[field.name].columns:
+                column.reserve(self._keys.end)
+        return index
 
     def _open(self, field: AnyField) -> FieldIndex:
         if isinstance(field, TagField):
@@ -73,7 +86,7 @@ class Index:
             return NumericIndex(field)
         if isinstance(field, GeoField):
             return GeoIndex(field)
-        return TextIndex(field, self._language) if isinstance(field, TextField) else VectorIndex(field)
+        return TextIndex(field, self.language) if isinstance(field, TextField) else VectorIndex(field)
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -194,6 +207,7 @@ class Index:
         check: Check,
         *,
         verbatim: bool = False,
+        keeps_stopwords: bool = False,
         language: str | None = None,
         scorer: str | None = None,
         shows_scores: bool = True,
@@ -211,7 +225,7 @@ class Index:
         name = (scorer or "DOCSCORE").upper()
         is_scored = scoring.uses_terms(name)
         scores_tags = is_scored and (shows_scores or name != scoring.DEFAULT_SCORER or ranks(query))
-        rules = self._language if language is None else Language(replace(self.definition, language=language))
+        rules = self._query_language(language, keeps_stopwords)
         evaluation = QueryEvaluation(
             self._fields,
             self._keys,
@@ -242,6 +256,12 @@ class Index:
             return np.full(len(numbers), self.definition.score)
         scores = self._indexes[-1].sort_values.items[numbers]
         return np.where(np.isnan(scores), self.definition.score, scores)
+
+    def _query_language(self, language: str | None, keeps_stopwords: bool) -> Language:
+        if language is None and not keeps_stopwords:
+            return self.language
+        stopwords = () if keeps_stopwords else self.definition.stopwords
+        return Language(replace(self.definition, language=language or self.definition.language, stopwords=stopwords))
 
     def column(self, field: AnyField) -> Array | None:
         """By document number, the first value in a NUMERIC, GEO, TAG or SORTABLE TEXT field, or else NaN or None.
@@ -282,6 +302,10 @@ class Index:
             return self._keys.first(numbers, count, check)
         found: list[int] = ordering.first(to_array(numbers), orders, count, self._keys, check).tolist()
         return found
+
+    def at_positions(self, numbers: BitMap, orders: Sequence[Order], positions: range, check: Check) -> list[int]:
+        """Like `first`, but returns the documents at `positions`."""
+        return ordering.at_positions(numbers, orders, positions, self._keys, check)
 
     def tag_values(self, name: bytes, among: BitMap, check: Check) -> Iterator[bytes]:
         """The distinct tags of the documents of `among`, in order. Raises RespError unless `name` is a TAG field."""
