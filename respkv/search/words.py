@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import Final
 
 from respkv import errors
 from respkv.printable import printable
 from respkv.reply import RespError
+
+_NO_ARGUMENT: Final = "Expected an argument, but none provided"
 
 
 def unsupported(feature: bytes | str) -> RespError:
@@ -40,7 +43,7 @@ class Words:
 
     def take(self, option: str) -> bytes:
         if not self:
-            raise errors.generic(f"Bad arguments for {option}: expected an argument, but none provided")
+            raise errors.generic(f"Bad arguments for {option}: {_NO_ARGUMENT}")
         self._at += 1
         return self._args[self._at - 1]
 
@@ -58,7 +61,7 @@ class Words:
         except ValueError:
             value = math.nan
         if not math.isfinite(value):
-            raise errors.generic(f"Bad arguments for {option}: expected a number")
+            raise errors.generic(f"Bad arguments for {option}: Could not convert argument to expected type")
         return value
 
     def counted(self, option: str) -> list[bytes]:
@@ -67,6 +70,6 @@ class Words:
             raise errors.generic(f"Bad arguments for {option}: expected the number of its arguments first")
         count = self.integer(option)
         if count > len(self._args) - self._at:
-            raise errors.generic(f"Bad arguments for {option}: expected {count} arguments")
+            raise errors.generic(f"Bad arguments for {option}: {_NO_ARGUMENT} (expected {count} arguments)")
         self._at += count
         return list(self._args[self._at - count : self._at])

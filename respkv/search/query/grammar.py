@@ -55,7 +55,7 @@ WORD.2: /\*?(?:<number>(?!<letter>)|\$?<name>|<quoted>)\*?/
 SCOPE: /@<name>(?:\s*+\|\s*+<name>)*\s*+:/
 COMPARED: /@<name>\s*+(?:[<>]=?|[=!]=)/
 TAGS: /\{(?>(?:[^"'\\}]++|\\[\s\S]|<quoted>|')*)\}<more_braces>/
-ARGUMENT: /(?:\(\s*+)?(?:-\s++)?(?:<quoted>|(?:<letter>|[$@+.-])+)/
+ARGUMENT: /(?:\(\s*+)?(?:-\s++)?(?:<quoted>|(?:<letter>|[$@+-]|(?<!\.)\.(?!\.))+)/
 ATTRIBUTE: /\$<name>/
 _ISMISSING.3: /ismissing\s*+\((?=\s*+@)/i
 _OPEN_NEAREST: /=>\s*+\[/

@@ -19,7 +19,7 @@ from respkv.search.query.grammar import NAMES, TAG_PARTS, parse_number, parse_tr
 from respkv.search.query.tree import Query
 from respkv.search.words import Words, unsupported
 
-__all__ = ["parse_number", "parse_query", "read_geo_filter", "read_params"]
+__all__ = ["parse_number", "parse_query", "read_dialect", "read_geo_filter", "read_params"]
 
 QUERY_BYTES_MAX: Final = 256 << 10
 """The limit on a query together with the parameters that it uses, except vectors."""
@@ -34,6 +34,7 @@ WILDCARD_CHARACTERS_MAX: Final = 1024
 
 _INFINITY: Final = float("inf")
 _ANY_ESCAPE: Final = re.compile(r"\\(.)", re.S)
+_WORDS: Final = ("TERM", "VALUE")
 _GEO_PREDICATES: Final = ("WITHIN", "CONTAINS", "INTERSECTS", "DISJOINT")
 
 Scope = tuple[bytes, ...] | None
@@ -55,8 +56,10 @@ _DIALECT_1: Final = _Precedence(
     right={"OPTIONAL": 1, "NOT": 2, "AND": 3, "SCOPE": 3, "OR": 4},
 )
 _DIALECT_2: Final = _Precedence(
-    left={"OR": 1, "AND": 2}, right={"OR": 1, "AND": 2, "OPTIONAL": 2, "NOT": 2, "SCOPE": 2}
+    left={"OR": 1, "AND": 2} | dict.fromkeys(("AFFIX", "WILDCARD", "fuzzy", "VALUE"), 3),
+    right={"OR": 1, "SCOPE": 2, "AND": 3, "OPTIONAL": 3, "NOT": 3},
 )
+"""As in Redis, the field in `@title:green te*` also applies to the patterns, numbers and parameters that follow."""
 
 
 def parse_query(
@@ -98,6 +101,15 @@ def read_geo_filter(words: Words) -> tree.Circle:
     if unit.lower() not in tree.METERS_PER_UNIT:
         raise errors.generic(f"Unknown distance unit {unit}")
     return _circle(field, longitude, latitude, radius, unit.lower())
+
+
+def read_dialect(words: Words) -> int:
+    """Consumes the argument of DIALECT."""
+    if not words:
+        raise errors.generic("Need an argument for DIALECT")
+    if (text := words.take("DIALECT")) not in (b"1", b"2", b"3", b"4"):
+        raise errors.generic("DIALECT requires a non negative integer >=1 and <= 4")
+    return int(text)
 
 
 def read_params(words: Words) -> dict[bytes, bytes]:
@@ -161,6 +173,8 @@ class _Builder:
         item = items.popleft()
         kind = _kind(item)
         if kind == "SCOPE":
+            if not self._is_dialect_1 and len(items) > 1 and _kind(items[1]) == "attributes":
+                return self._prefixed(items, self._narrow(scope, item))  # the attributes end the scope
             return self._expression(items, self._precedence.right[kind], self._narrow(scope, item))
         if kind in ("NOT", "OPTIONAL"):
             child = self._expression(items, self._precedence.right[kind], scope)
@@ -168,7 +182,7 @@ class _Builder:
                 return tree.Optional(child, scope or ())
             return child.child if isinstance(child, tree.Not) else tree.Not(child, scope or ())
         node = self._operand(item, kind, scope)
-        while self._is_dialect_1 and kind == "TERM" and items and _kind(items[0]) == "TERM":
+        while self._is_dialect_1 and kind in _WORDS and items and _kind(items[0]) in _WORDS:
             node = self._join(tree.And, node, self._text(items.popleft(), scope), scope)  # they form one operand
         while items and _kind(items[0]) == "attributes":
             node = with_attributes(node, self._attributes(items.popleft().children))
@@ -363,14 +377,16 @@ class _Builder:
 
 
 def _kind(item: Token | Tree[Token]) -> str:
-    """The name of an item's rule or terminal. A word is a TERM, a PHRASE or, if it has a star, an AFFIX."""
+    """The name of an item's rule or terminal. A word is an AFFIX, a PHRASE, a VALUE (number or parameter) or a TERM."""
     if isinstance(item, Tree):
         return str(item.data)
     if item.type != "WORD":
         return item.type
     if item[0] == "*" or (item[-1] == "*" and item[-2] != "\\"):
         return "AFFIX"
-    return "PHRASE" if item[0] in "\"'" else "TERM"
+    if item[0] in "\"'":
+        return "PHRASE"
+    return "VALUE" if item[0] == "$" or parse_number(item) is not None else "TERM"
 
 
 def _is_star(item: Any) -> bool:

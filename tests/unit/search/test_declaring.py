@@ -99,7 +99,7 @@ def test_an_unsupported_feature_is_refused_by_name(text: str, feature: str) -> N
         ("SCHEMA a NUMERIC INDEXEMPTY", "INDEXEMPTY does not apply"),
         ("ON JSON SCHEMA $.a[ AS a TAG", "path"),
         ("SCHEMA a VECTOR FLAT 4 TYPE FLOAT32 DIM 2", "without DISTANCE_METRIC"),
-        (f"SCHEMA a VECTOR FLAT 5 {FLAT}", "DISTANCE_METRIC: expected an argument"),
+        (f"SCHEMA a VECTOR FLAT 5 {FLAT}", "DISTANCE_METRIC: Expected an argument"),
         (f"SCHEMA a VECTOR FLAT 8 {FLAT} DIM {declaring.DIMENSIONS_MAX + 1}", "DIM: expected an integer"),
         (f"SCHEMA a VECTOR HNSW 8 {FLAT} M {declaring.M_MAX + 1}", "M: expected an integer"),
         (f"SCHEMA a VECTOR HNSW 8 {FLAT} EF_RUNTIME {declaring.EF_MAX + 1}", "EF_RUNTIME: expected an integer"),

@@ -9,6 +9,7 @@ import pytest
 
 from respkv.search.index.patterns import Wildcard
 from respkv.search.index.postings import Postings, no_check
+from tests.support.indexes import found, new_index
 
 
 def levenshtein(first: str, second: str) -> int:
@@ -52,3 +53,18 @@ def test_a_long_value_is_searched_in_steps(before: int) -> None:
     assert Wildcard(b"*b?d*").matches(value, lambda: checks.append(None))
     assert len(checks) >= before // 2048
     assert not Wildcard(b"*a" * 100 + b"*e*").matches(value, no_check)
+
+
+def test_patterns_find_documents() -> None:
+    index = new_index(
+        "SCHEMA t TEXT g TAG", a={"t": "Green tea", "g": "Tea-Set"}, b={"t": "Gr\u00fc\u00dfe", "g": "tea"}
+    )
+    assert found(index, "%GREN%") == found(index, "@t:w'G?e*'") == found(index, "@g:{w'T*-s?t'}") == "a"
+    assert found(index, "%gru\u00dfe%") == found(index, "w'gr??e'") == "b"
+    assert (found(index, "%geren%"), found(index, "%%geren%%")) == ("", "a")
+
+
+def test_patterns_do_not_match_internal_terms() -> None:
+    index = new_index("ON JSON SCHEMA $.t AS t TEXT INDEXEMPTY", a={"t": ["green", "black"]}, b={"t": ""})
+    assert found(index, "w'?'") == found(index, "%%xyz%%") == ""
+    assert found(index, "%x%") == "b"
