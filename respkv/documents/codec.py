@@ -7,6 +7,7 @@ errors.
 
 from __future__ import annotations
 
+import codecs
 import re
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -28,11 +29,14 @@ DEPTH_MAX: Final = 128
 """The number of arrays and objects that may enclose each other."""
 OUTPUT_BYTES_MAX: Final = 4 * DOCUMENT_BYTES_MAX
 """The limit on the printed matches of one document, which may overlap or repeat."""
+INPUT_BYTES_MAX: Final = OUTPUT_BYTES_MAX
+"""The limit on a text with its white space and escapes. Whatever JSON.GET has indented can be parsed again."""
 ONE_STEP_BYTES_MAX: Final = 512 << 10
 """A larger value is parsed and printed in steps. This much takes at most about 50 ms."""
 INTEGERS: Final = range(-(1 << 63), 1 << 64)
 
 _CHECK_EVERY: Final = 4096
+_PIECES_BYTES_MAX: Final = DOCUMENT_BYTES_MAX * 3 // 2  # leaves room for the brackets and placeholders of each piece
 _ONLY_DIGITS: Final = bytes(48 if byte in b"0123456789" else byte if byte in b"." else 32 for byte in range(256))
 _LONG_INTEGER: Final = b" " + b"0" * 19  # after translation with _ONLY_DIGITS; any shorter integer fits into 64 bits
 _DEPTH_CHANGES: Final = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
@@ -81,13 +85,17 @@ def compact(text: bytes, before_parsing: Callable[[int], None]) -> bytes:
 def parse(
     text: bytes, before_parsing: Callable[[int], None] = lambda _bytes: None, is_for_encode: bool = False
 ) -> Json:
-    """Like `decode`, for any text. Raises RespError if it is not JSON, or exceeds the limit on size or depth."""
-    if len(text) > DOCUMENT_BYTES_MAX:
-        raise too_large()
+    """Like `decode`, for any text. Raises RespError if it is not JSON, is nested too deeply, or is far too large.
+
+    White space and escapes do not count toward `DOCUMENT_BYTES_MAX`, so the caller checks the size of what it stores.
+    """
+    if len(text) > INPUT_BYTES_MAX:
+        raise errors.generic(f"the JSON text exceeds the limit of {INPUT_BYTES_MAX} bytes, white space included")
     try:
         if len(text) > ONE_STEP_BYTES_MAX:
             check_depth(text, 0, partial(before_parsing, 0))
-            value: Json = pieces.decode(text, _decode_with_64_bit_integers, before_parsing, is_for_encode=is_for_encode)
+            decode_piece = _limited_decoder() if len(text) > DOCUMENT_BYTES_MAX else _decode_with_64_bit_integers
+            value: Json = pieces.decode(text, decode_piece, before_parsing, is_for_encode=is_for_encode)
         else:
             value = _decode_with_64_bit_integers(text)
             if len(text) > 2 * DEPTH_MAX:
@@ -97,9 +105,33 @@ def parse(
     except (OverflowError, msgspec.ValidationError):
         raise errors.generic("invalid JSON: number out of range") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        reason = str(error).removeprefix("JSON is malformed: ")
+        reason = _wrong_encoding(text) or str(error).removeprefix("JSON is malformed: ")
         raise errors.generic(f"invalid JSON: {reason[:1].lower()}{reason[1:]}") from None
     return value
+
+
+def _limited_decoder() -> Callable[[bytes], Json]:
+    """Returns a decoder for the pieces of one text, which raises RespError before they take too much memory."""
+    compact_bytes = 0
+
+    def decode_piece(piece: bytes) -> Json:
+        nonlocal compact_bytes
+        value = _decode_with_64_bit_integers(piece)
+        compact_bytes += len(serialize(value))
+        if compact_bytes > _PIECES_BYTES_MAX:
+            raise too_large()
+        return value
+
+    return decode_piece
+
+
+def _wrong_encoding(text: bytes) -> str:
+    """Explains why a text is invalid, if its start shows that a file was not saved as plain UTF-8."""
+    if text.startswith(codecs.BOM_UTF8):
+        return "it starts with a byte-order mark; save it as UTF-8 without one"
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or 0 in text[:2]:
+        return "it seems to be UTF-16 or UTF-32; save it as UTF-8 without a byte-order mark"
+    return ""
 
 
 def check_depth(text: bytes, depth: int, check: Callable[[], None] = lambda: None) -> None:

@@ -11,6 +11,7 @@ import re
 from itertools import accumulate
 from typing import Any, Final
 
+import msgspec
 from lark import Lark, Token, Transformer, UnexpectedInput, v_args
 
 from respkv import errors
@@ -21,6 +22,7 @@ NESTING_MAX: Final = 16
 """The number of brackets and parentheses that may enclose each other."""
 
 _STRING: Final = r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'"""
+_ESCAPE: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.", re.S)  # a surrogate pair is decoded as a whole
 _GRAMMAR: Final = rf"""
 start: "$" selectors
 selectors: (_dotted | "."? _bracket | descent)*
@@ -29,7 +31,7 @@ _dotted: "." (name | wildcard)
 _bracket: "[" (union | slice | wildcard | filter) "]"
 name: NAME
 wildcard: "*"
-union: (integer | string) ("," (integer | string))*
+union: (integer | STRING) ("," (integer | STRING))*
 slice: [integer] ":" [integer] [":" [integer]]
 
 filter: "?" any
@@ -39,13 +41,12 @@ _test: comparison | exists | negation | "(" any ")"
 negation: "!" (exists | "(" any ")")
 exists: _operand
 comparison: _operand SYMBOL _operand
-_operand: reference | constant
+_operand: reference | constant | STRING
 reference: ORIGIN selectors
-constant: number | string | keyword
+constant: number | keyword
 
 integer: INTEGER
 number: NUMBER
-string: STRING
 keyword: KEYWORD
 
 NAME: /{NAME}/
@@ -78,8 +79,8 @@ class _Builder(Transformer[Token, Any]):
     def wildcard(self) -> Selector:
         return Wildcard()
 
-    def union(self, *steps: str | int) -> Selector:
-        return Steps(steps)
+    def union(self, *steps: Token | int) -> Selector:
+        return Steps(tuple(step if isinstance(step, int) else _unescaped(step) for step in steps))
 
     def slice(self, start: int | None, stop: int | None, stride: int | None) -> Selector:
         if stride is not None and stride < 1:
@@ -98,16 +99,17 @@ class _Builder(Transformer[Token, Any]):
     def negation(self, condition: Condition) -> Condition:
         return Not(condition)
 
-    def exists(self, operand: Operand) -> Condition:
-        return Exists(operand)
+    def exists(self, operand: Operand | Token) -> Condition:
+        return Exists(_operand(operand))
 
-    def comparison(self, left: Operand, symbol: Token, right: Operand) -> Condition:
+    def comparison(self, first: Operand | Token, symbol: Token, second: Operand | Token) -> Condition:
+        left, right = _operand(first), _operand(second, is_pattern=symbol == "=~")
         return Not(Comparison(left, "==", right)) if symbol == "!=" else Comparison(left, str(symbol), right)
 
     def reference(self, origin: Token, selectors: tuple[Selector, ...]) -> Operand:
         return Reference(origin == "$", selectors)
 
-    def constant(self, value: str | float | bool | None) -> Operand:
+    def constant(self, value: float | bool | None) -> Operand:
         return Constant(value)
 
     def integer(self, token: Token) -> int:
@@ -116,12 +118,28 @@ class _Builder(Transformer[Token, Any]):
     def number(self, token: Token) -> float:
         return int(token) if token.lstrip("-").isdigit() else float(token)
 
-    def string(self, token: Token) -> str:
-        # Any other backslash stays, for regular expressions.
-        return re.sub(r"""\\([\\"'])""", r"\1", token[1:-1])
-
     def keyword(self, word: Token) -> bool | None:
         return None if word == "null" else word == "true"
+
+
+def _operand(item: Operand | Token, *, is_pattern: bool = False) -> Operand:
+    if not isinstance(item, Token):
+        return item
+    # A regular expression has its own escapes: `\b` is a word boundary, and `\d` a digit.
+    return Constant(re.sub(r"""\\([\\"'])""", r"\1", item[1:-1]) if is_pattern else _unescaped(item))
+
+
+def _unescaped(string: Token) -> str:
+    """Returns the value of a quoted string, with the escapes of RFC 9535, section 2.3.1.1. Raises RespError."""
+
+    def character(escape: re.Match[str]) -> str:
+        try:
+            return "'" if escape[0] == "\\'" else msgspec.json.decode(f'"{escape[0]}"', type=str)
+        except msgspec.DecodeError:
+            shown = errors.quoted(escape[0][:12].encode())
+            raise errors.generic(f"invalid path: invalid escape '{shown}'; double a literal backslash") from None
+
+    return _ESCAPE.sub(character, string[1:-1])
 
 
 _PARSER: Final = Lark(_GRAMMAR, parser="lalr", transformer=_Builder())

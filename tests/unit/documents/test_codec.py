@@ -11,6 +11,7 @@ import pytest
 from respkv.documents.codec import (
     DEPTH_MAX,
     DOCUMENT_BYTES_MAX,
+    INPUT_BYTES_MAX,
     OUTPUT_BYTES_MAX,
     copy_of,
     indented,
@@ -64,9 +65,9 @@ def test_siblings_and_brackets_in_strings_are_not_nesting() -> None:
 
 @pytest.mark.slow
 def test_the_size_of_a_text_is_limited() -> None:
-    assert parse(b"1".ljust(DOCUMENT_BYTES_MAX)) == 1
-    with pytest.raises(RespError, match="would exceed the limit"):
-        parse(b"1".ljust(DOCUMENT_BYTES_MAX + 1))
+    assert parse(b"1".ljust(DOCUMENT_BYTES_MAX + 1)) == 1
+    with pytest.raises(RespError, match="text exceeds the limit"):
+        parse(b"1".ljust(INPUT_BYTES_MAX + 1))
 
 
 def test_the_printed_matches_are_limited() -> None:
