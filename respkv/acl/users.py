@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from respkv import errors
 from respkv.acl.selector import SYNTAX, UNKNOWN, RuleError, has_space
 from respkv.acl.user import DEFAULT, InvalidRule, UnmatchedParenthesis, User, merged
-from respkv.config.textfile import to_utf8
+from respkv.config.textfile import TRAILING_COMMENT, as_unicode, invisible_character, is_comment, to_utf8
 
 _NOTHING_CHANGED = "WARNING: ACL errors detected, no change to the previously active ACL rules was performed"
 _ENCODED_PERMISSIONS = re.compile(rb" \+permissions:((?:[0-9a-f]{2})+)$", re.MULTILINE)
@@ -121,7 +121,10 @@ class Users(Mapping[bytes, User]):
         for number, line in enumerate(text.split(b"\n" if b"\n" in text else b"\r"), 1):
             line = line.strip(b" \t\r\n")
             if line and not line.startswith(b"#"):
+                earlier = len(problems)
                 _read_line(users, problems, line.split(b" "), f"{source}:{number}", number, every_channel, lenient)
+                if len(problems) > earlier and (advice := _advice(line)):
+                    problems.append(f"{source}:{number}: {advice}.")
         if problems:
             raise UsersError(" ".join(problems), _NOTHING_CHANGED)
         for user in users.values():
@@ -149,7 +152,8 @@ def _read_line(
     ambiguous = next((word for word in words if _hides_rules(word)), None)
     if ambiguous is not None:
         shown = errors.quoted(re.sub(rb"(?s)([<>#!]).*", rb"\1...", ambiguous))  # hides passwords and hashes
-        problems.append(f"{location}: '{shown}' contains non-ASCII whitespace; use plain spaces.")
+        kind = "a tab" if ambiguous.isascii() else "non-ASCII whitespace"
+        problems.append(f"{location}: '{shown}' contains {kind}; use plain spaces.")
         return
     if words[0] != b"user" or len(words) < 2:
         problems.append(f"{location} should start with user keyword followed by the username.")
@@ -181,18 +185,22 @@ def _read_line(
                 reported = True
 
 
+def _advice(line: bytes) -> str:
+    """Returns the likely cause of a line's errors if Redis's wording would hide it, or else ""."""
+    if any(map(is_comment, line.split()[2:])):
+        return f"{TRAILING_COMMENT}, because # starts the hash of a password"
+    return invisible_character(line) or ("only spaces separate rules, and not tabs" if b"\t" in line else "")
+
+
 def _hides_rules(word: bytes) -> bool:
-    """Whether `word` is several ACL rules joined by non-ASCII whitespace, such as a no-break space.
+    """Whether `word` is several ACL rules joined by tabs or non-ASCII whitespace, such as a no-break space.
 
     Only a plain space separates rules. Names and patterns may contain other whitespace, so this is true only if the
     first part is `user` or all later parts parse as rules.
     """
-    if word.isascii():
+    if word.isascii() and b"\t" not in word:
         return False
-    try:
-        parts = word.decode().split()
-    except UnicodeDecodeError:
-        parts = word.decode("latin-1").split()
+    parts = as_unicode(word).split()
     return len(parts) > 1 and (parts[0] == "user" or all(_is_rule(part.encode()) for part in parts[1:]))
 
 

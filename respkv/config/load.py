@@ -106,12 +106,15 @@ def _from_redis_conf(
     ignored: list[str] = []
     for directive in directives:
         written = f"{directive.location}: {shown_name(directive.name)}"
-        setting = _setting_of(written, directive, warnings)
-        if setting is None:
-            ignored.append(directive.name)
-            continue
-        name, text = setting
-        values[name], sources[name] = _redis_value(written, name, text, values.get(name)), written
+        try:
+            if setting := _setting_of(written, directive, warnings):
+                name, text = setting
+                values[name], sources[name] = _redis_value(written, name, text, values.get(name)), written
+            else:
+                ignored.append(directive.name)
+        except ConfigError as error:
+            advice = directive.advice and f" ({directive.advice})"
+            raise ConfigError(error.option, error.reason + advice) from None
     _list_ignored(str(file), ignored, warnings)
     merged = {**base, **values, **overrides}
     for name, value in values.items():

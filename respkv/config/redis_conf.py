@@ -6,11 +6,12 @@ import glob
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from respkv.config.errors import ConfigError
-from respkv.config.textfile import to_utf8
+from respkv.config.textfile import TRAILING_COMMENT, invisible_character, is_comment, to_utf8
 from respkv.quoting import UnbalancedQuotesError, split_words
 
 _TOML_LINE: Final = re.compile(rb"\[|[\w.\"'-]+\s*=")
@@ -23,6 +24,7 @@ class Directive(NamedTuple):
     name: str  # in lower case
     args: list[str]
     location: str  # FILE:LINE
+    advice: str = ""  # the likely cause if the line is invalid
 
 
 def is_redis_conf(file: Path, data: bytes) -> bool:
@@ -43,6 +45,17 @@ def _settings(data: bytes) -> Iterator[tuple[int, bytes]]:
             yield number, line.strip()
 
 
+def _has_trailing_comment(line: bytes) -> bool:
+    """Whether an unquoted `#` follows a directive's arguments. Redis takes it for another argument."""
+    for mark in re.finditer(rb"(?<=\s)#", line):
+        with suppress(UnbalancedQuotesError):
+            name, *args = split_words(line[: mark.start()])
+            is_complete = len(args) >= (2 if name.lower() == b"rename-command" else 1)
+            if is_complete and is_comment(line[mark.start() :]):
+                return True
+    return False
+
+
 class Reader:
     """Collects the directives of a file and its includes.
 
@@ -60,6 +73,10 @@ class Reader:
         self.files.append(file)
         for number, line in _settings(data):
             location = f"{file}:{number}"
+            if advice := invisible_character(line.split()[0]):
+                raise ConfigError(location, advice)
+            if _has_trailing_comment(line):
+                raise ConfigError(location, TRAILING_COMMENT)
             try:
                 name, *args = map(os.fsdecode, split_words(line))
             except UnbalancedQuotesError:
@@ -73,7 +90,7 @@ class Reader:
             if name == "dir":
                 self._directory /= args[0]
                 args = [str(self._directory)]
-            self.directives.append(Directive(name, args, location))
+            self.directives.append(Directive(name, args, location, invisible_character(line)))
 
     def include_flag(self, pattern: str) -> None:
         """Adds the files of `--include`. Like other paths in flags, `pattern` is relative to the working directory."""

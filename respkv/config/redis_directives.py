@@ -32,10 +32,14 @@ _RENAMED: Final = ALIASES | {
     "logfile": "log-file",
 }
 
+_ONE_ADDRESS: Final = "respkv announces one address to clients; replace this setting with cluster-announce-ip"
 _ONE_CERTIFICATE: Final = "respkv presents tls-cert-file on all connections; remove this setting"
 _UNSUPPORTED: Final[dict[str, tuple[str | None, str]]] = {  # the only accepted value, and why others are refused
     "bind-source-addr": ("", "respkv cannot choose the source address of its connections; remove this setting"),
     "cluster-announce-bus-port": ("0", "respkv has no cluster bus; nodes connect to the peer-port in cluster.nodes"),
+    "client-default-resp": ("2", "a connection starts with RESP2; remove this setting and use HELLO 3"),
+    "cluster-announce-client-ipv4": ("", _ONE_ADDRESS),
+    "cluster-announce-client-ipv6": ("", _ONE_ADDRESS),
     "cluster-announce-tls-port": ("0", "respkv announces tls-cluster-port; remove this setting"),
     "cluster-enabled": ("no", "respkv does not join a Redis Cluster; remove this setting and use its cluster view"),
     "hide-user-data-from-log": ("no", "respkv cannot guarantee that its log omits user data; remove this setting"),
@@ -73,14 +77,22 @@ _HARMLESS: Final = frozenset({
     "server-cpulist", "set-max-listpack-entries", "set-max-listpack-value", "slot-migration-max-failover-repl-bytes",
     "slowlog-entry-max-argc", "slowlog-entry-max-string-len", "stream-idmp-duration", "stream-idmp-maxsize",
     "syslog-facility", "syslog-ident", "tls-auto-reload-interval", "vset-force-single-threaded-execution",
+    # Settings for tests and debugging, which the sample redis.conf omits.
+    "cluster-ping-interval", "debug-context", "enable-debug-assert", "events-per-io-thread",
+    "loading-process-events-interval-bytes", "use-exit-on-panic", "watchdog-period",
 })  # fmt: skip
 """Directives that are ignored whatever their value."""
+
+_OBSOLETE: Final = frozenset({"list-max-ziplist-entries", "list-max-ziplist-value", "lua-replicate-commands"})
+"""Directives that Redis itself ignores."""
 
 
 @cache
 def redis_only() -> frozenset[str]:
     """Returns the names of the directives that are not also options of respkv."""
-    return frozenset({*FIXED, *WITHOUT_EFFECT, *_RENAMED, *_UNSUPPORTED, *_HARMLESS, "loglevel"} - options().keys())
+    return frozenset(
+        {*FIXED, *WITHOUT_EFFECT, *_RENAMED, *_UNSUPPORTED, *_HARMLESS, *_OBSOLETE, "loglevel"} - options().keys()
+    )
 
 
 def canonical(name: str) -> str:
