@@ -60,6 +60,7 @@ from respkv.server.dispatch.shards import (
     LargeValue,
     NotLocal,
     check_admission,
+    entrance,
     has_writes_in_flight,
     read_local,
 )
@@ -341,7 +342,7 @@ class GeneralRoute:
         check_keys(keys)
         check_sort_patterns(router, session, call, session.database)
         if router.only_handle is None and self._cross_shard.takes_command(session, call):
-            self._timekeeper.is_remote = spec.is_readonly or not all(handle.leads for handle in router.owning_handles)
+            self._timekeeper.is_remote = not self._cross_shard.runs_in_local_log(spec, keys)
             return self._cross_shard.execute(call)
         if len(keys) == 1:
             handle = router.handle_of(keys[0])
@@ -413,7 +414,8 @@ class GeneralRoute:
         if spec.is_write:
             for shard, _ in parts:
                 check_admission(router.handles[shard], spec, call.args)
-        self._timekeeper.is_remote = True
+        led = [router.handles[shard] for shard, _ in parts if router.handles[shard].leads]
+        self._timekeeper.is_remote = all(entrance(call, each, needs_log=spec.is_write) != each.write for each in led)
         call = MultiStepCall.of(call, router, self._gate)
         return call.start(_merge_parts(call, strategy, parts))
 

@@ -6,7 +6,8 @@ timed individually. If the slow log's threshold is below `EXACT_BELOW_US`, all c
 (`exact`).
 
 A write is executed and timed by its shard's leader, which adds it to its own slow log if it is slow. For a command
-forwarded to a leader on another node, this node times only its own work. A transaction is timed as a whole.
+forwarded to a leader on another node, this node times only its own work. A transaction is timed as a whole. The parts
+of a write that is fanned out, such as FLUSHALL in the cluster view, are timed separately.
 
 A slow log entry of `LOG_THRESHOLD_S` or more is also logged as `slow_command`. The event has only the command's name,
 since arguments may be secret. It is logged at most once per `LOG_INTERVAL_S`, with the number of suppressed events.
@@ -59,7 +60,7 @@ class Timekeeper:
         self.exact = False
         self.slow_s = 0.0
         self.running: Spec | None = None  # the admitted command that the general route is executing
-        self.is_remote = False  # whether that command involves a shard led by another node
+        self.is_remote = False  # whether no leader on this node will time that command
         self._slowlog_s = _NEVER
         self._latency_s = _NEVER
         self._logged_at = -_NEVER
@@ -159,9 +160,10 @@ class Timekeeper:
     def log(self, client: Any, args: Sequence[bytes], seconds: float) -> None:
         """Adds a command to the slow log if `seconds` reaches `slowlog-log-slower-than`.
 
-        `client` is its connection, the name of the node that forwarded it, or None if a script called it.
+        `client` is its connection, the name of the node that forwarded it, or None if a script called it. It is empty
+        for the node's own commands, such as the SCRIPT LOAD that follows an EVAL, which are left out.
         """
-        if seconds >= self._slowlog_s:
+        if seconds >= self._slowlog_s and client != "":
             session = getattr(client, "session", None)
             address = (
                 session.address if session is not None else _SCRIPT_ADDRESS if client is None else f"node {client}"

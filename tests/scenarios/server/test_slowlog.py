@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.cluster import Sim
 from tests.support.wire import Wire
 
 
@@ -22,6 +23,23 @@ def test_each_command_is_logged_once_when_every_command_is_slow(wire: Wire) -> N
     wire("CONFIG SET slowlog-log-slower-than -1")
     end = b"CONFIG SET slowlog-log-slower-than 0"
     assert commands(wire) == [line.encode() for line in reversed(lines)] + [end]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "shards"), [(1, 1), *(pytest.param(nodes, 3, marks=pytest.mark.slow) for nodes in (1, 3))]
+)
+def test_a_command_for_several_shards_is_logged_once(nodes: int, shards: int) -> None:
+    lines = [
+        "FT.CREATE i SCHEMA t TEXT", "FT.SEARCH i x", "MSET a 1 b 2 c 3", "MGET a b c", "RENAME a b", "SUNION x y z",
+        "DBSIZE", "KEYS *", "FLUSHDB", "SCRIPT FLUSH", "EVAL return 0", "EVAL return 1 a", "EVAL return 2 a b",
+    ]  # fmt: skip
+    with Sim(nodes=nodes, shards=shards) as sim:
+        for node in "ab"[:nodes]:  # b does not lead the shard that coordinates
+            sim.call(node, "CONFIG SET slowlog-log-slower-than 0")
+            for line in lines:
+                sim.call(node, line)
+            own = [entry for entry in sim.call(node, "SLOWLOG GET -1") if entry[4] != b"node a"]
+            assert [b" ".join(entry[3]).decode() for entry in own[-2::-1]] == lines
 
 
 @pytest.mark.parametrize("queued", [("GET k", "STRLEN k"), ("SET k 1", "GET k")])

@@ -119,6 +119,13 @@ class CrossShardRoute:
         """
         return not self.spanning_scripts.has_any(scripts) and self.is_upgraded()
 
+    def runs_in_local_log(self, spec: Spec, keys: Iterable[bytes]) -> bool:
+        """Whether a command will first be executed as a log entry of a shard that this node leads."""
+        if spec.is_readonly and (spec.fan_out is not None or spec.routing.reads_streams):  # a read without locks
+            return False
+        declared = set(map(self.router.shard_of, keys)) if spec.routing.uses_scripts else ()
+        return self.router.handles[min(declared) if len(declared) == 1 else COORDINATOR_SHARD].leads
+
     def hold_if_stale(self, call: Call) -> bool:
         """Delays a command such as INFO and returns True, if it would miss an acknowledged cross-shard write.
 
