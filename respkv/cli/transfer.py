@@ -24,7 +24,8 @@ from respkv.admin.client import Address, Client, ClientError
 from respkv.admin.transfer.comparing import differences
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
-from respkv.admin.transfer.files import FileError
+from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer
+from respkv.admin.transfer.foreign import Conversion
 from respkv.admin.transfer.inputs import open_as_rdb
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication, ReplicationRefused
@@ -42,6 +43,7 @@ from respkv.admin.transfer.source import (
 from respkv.admin.transfer.target.connection import TargetError, nodes_of
 from respkv.admin.transfer.target.copying import Admit, copy_file
 from respkv.admin.transfer.target.evictions import failing_on_eviction
+from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.admin.transfer.target.tally import Tally, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users, stored_users
@@ -78,13 +80,19 @@ class Import:
     tally: Tally
     tunables: Tunables
 
-    def copy(self, file: IO[bytes], name: object, admit: Admit = lambda _item: True) -> None:
+    def copy(
+        self,
+        file: IO[bytes],
+        name: object,
+        admit: Admit = lambda _item: True,
+        on_foreign_indexes: OnForeignIndexes | None = None,
+    ) -> None:
         """Copies an RDB file with a progress bar. Only the keys and libraries that `admit` accepts are restored."""
         with progress(f"copying {name}") as on_progress:
             copy_file(
                 file, self.target, on_progress, self.unsupported, replaces=self.replaces, tally=self.tally,
                 keeps_existing=self.keeps_existing, only_database=self.only_database, admit=admit,
-                tunables=self.tunables,
+                on_foreign_indexes=on_foreign_indexes, tunables=self.tunables,
             )  # fmt: skip
 
     def report(self) -> None:
@@ -254,8 +262,7 @@ def _import_as_replica(
             replications.append(replication := _replicate(each, job.tunables) if replications else first)
             closing.callback(replication.close)
             following.add_master(replication)
-            with replication.snapshot:
-                job.copy(replication.snapshot, each, following.admit if follows else lambda _item: True)
+            _copy_snapshot(replication, job, following.admit if follows else lambda _item: True)
         with _reporting_progress(following, job.tally):
             if once:
                 if follows:
@@ -268,6 +275,27 @@ def _import_as_replica(
                 _follow(following, replications, masters, stop_requested)
                 _finish(following, replications, masters)
         print(f"{_describe_progress(following)}; clients can now switch to the new server", flush=True)
+
+
+def _copy_snapshot(replication: Replication, job: Import, admit: Admit) -> None:
+    """Copies a master's snapshot. If its search indexes have an unknown format, asks the master for them."""
+    found: list[Conversion | None] = []
+
+    def on_foreign_indexes(conversion: Conversion | None) -> None:
+        found.append(conversion)
+        if conversion is not None:
+            job.unsupported.warn_of_foreign_indexes(conversion)
+
+    with replication.snapshot:
+        job.copy(replication.snapshot, replication.address, admit, on_foreign_indexes)
+    if None not in found:
+        return
+    with tempfile.TemporaryFile() as file:
+        writer = Writer(file)
+        writer.add_declarations(declarations_at(replication.address, job.unsupported.warn))
+        writer.close()
+        file.flush()
+        job.copy(file, "the search indexes")
 
 
 @contextmanager

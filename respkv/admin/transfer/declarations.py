@@ -2,29 +2,49 @@
 
 A *declaration* is the FT.CREATE command that recreates an index, or the FT.ALIASADD command that recreates an alias.
 An RDB file holds each in an auxiliary field, as a MessagePack array. Redis and Valkey ignore these fields. They store
-their own *foreign indexes* in private formats, which respkv skips.
+their own *foreign indexes* in private formats (`respkv.admin.transfer.foreign`).
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import BadFormat
+from respkv.printable import printable
 from respkv.search import catalog
 from respkv.search.declaring import create_command
 
 Command = tuple[bytes, ...]
 
 AUX_FIELD: Final = b"respkv-search"
+CONVERTED_AUX_FIELD: Final = b"respkv-search-converted"
 CREATE: Final = b"FT.CREATE"
 ALIAS_ADD: Final = b"FT.ALIASADD"
 FOREIGN_INDEXES: Final = (
     "the source has search indexes in a format that respkv cannot read; their documents are imported, but the indexes "
-    "and their aliases must be created again with FT.CREATE and FT.ALIASADD"
+    "and their aliases must be created again with FT.CREATE and FT.ALIASADD. FT._LIST at the source names them. If "
+    "redis-om created an index, delete the key '<index>:hash' at the target, and it will create the index again"
 )
+
+
+class Converted(tuple[bytes, ...]):
+    """The declaration of a foreign index or alias. An import continues without it if the target rejects it."""
+
+    __slots__ = ()
+
+
+def not_imported(name: bytes, reason: str, aliases: Sequence[bytes] = ()) -> str:
+    """The warning for an index that the target does not get. redis-om creates no index while its marker key exists."""
+    shown = printable(name)
+    with_aliases = f" (with the aliases {printable(b', '.join(aliases))})" if aliases else ""
+    return (
+        f"the search index '{shown}'{with_aliases} is not copied: {printable(reason)}. Its documents are imported. "
+        f"Create it with FT.CREATE, or if redis-om created it, delete the key '{shown}:hash' at the target"
+    )
 
 
 def declarations_of(db: Db) -> list[Command]:

@@ -18,6 +18,7 @@ from mmap import ACCESS_READ, mmap
 from typing import IO, Final, NamedTuple, Protocol
 
 from respkv.admin.transfer import declarations
+from respkv.admin.transfer.foreign import Conversion, snapshot
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb import documents, modules
@@ -37,8 +38,9 @@ _SLOT_INFO, _LIBRARY, _MODULE, _IDLE, _FREQUENCY, _AUX, _SIZES, _EXPIRE_MS, _EXP
     0xF4, 0xF5, 0xF7, 0xF8, 0xF9, 0xFA, 0xFB, 0xFC, 0xFD, 0xFE, 0xFF
 )  # fmt: skip
 _ARRAY_CODE: Final = 28
-_SEARCH_MODULES: Final = ("ft_index0", "Vk-Search")  # of Redis and Valkey
+_SEARCH_MODULES: Final = (snapshot.TYPE_NAME, "Vk-Search")  # of Redis and Valkey
 _EMPTY_METADATA_BYTES: Final = 24  # without an index, it has only the module ID and a few numbers
+_DECLARATION_TYPES: Final = {declarations.AUX_FIELD: tuple, declarations.CONVERTED_AUX_FIELD: declarations.Converted}
 _ARRAY_STRINGS, _ARRAY_NUMBERS = (0, 3), (1, 2)  # the tags of an array's elements
 _EOF_MARK: Final = re.compile(rb"(?:[0-9a-f]{40})?\Z")
 _MS: Final = struct.Struct("<Q")
@@ -83,6 +85,8 @@ class Declaration(NamedTuple):
 
 
 Item = Key | Library | Declaration
+OnForeignIndexes = Callable[[Conversion | None], None]
+"""Receives the foreign indexes of a file, or None if respkv cannot read their format."""
 
 
 def version_of(data: bytes | mmap) -> int:
@@ -103,7 +107,7 @@ def is_rdb(data: bytes | mmap) -> bool:
 def check(
     data: bytes | mmap,
     on_key: Callable[[Key], None] = lambda _key: None,
-    on_foreign_indexes: Callable[[], None] = lambda: None,
+    on_foreign_indexes: OnForeignIndexes = lambda _conversion: None,
 ) -> None:
     """Verifies the structure and the checksum of a whole file, and calls `on_key` for each key.
 
@@ -119,7 +123,7 @@ def check(
 def check_prefix(
     data: bytes | mmap,
     on_key: Callable[[Key], None] = lambda _key: None,
-    on_foreign_indexes: Callable[[], None] = lambda: None,
+    on_foreign_indexes: OnForeignIndexes = lambda _conversion: None,
 ) -> int:
     """Verifies the RDB file with which `data` starts, and returns its size.
 
@@ -152,11 +156,11 @@ def read(data: bytes | mmap, first: Position = Position()) -> Iterator[Item]:  #
 
     Raises FileError if the file is corrupt or unsupported.
     """
-    return _items(data, first, lambda: None, with_payloads=True)
+    return _items(data, first, lambda _conversion: None, with_payloads=True)
 
 
 def _items(
-    data: bytes | mmap, first: Position, on_foreign_indexes: Callable[[], None], *, with_payloads: bool
+    data: bytes | mmap, first: Position, on_foreign_indexes: OnForeignIndexes, *, with_payloads: bool
 ) -> Generator[Item, None, int]:
     """Yields the items from `first` on, and returns the offset after the end opcode."""
     version = version_of(data)
@@ -179,12 +183,13 @@ def _items(
                 position = Position(source.at, position.database)
             elif opcode == _AUX:
                 field, value = source.string(), source.string()
-                if field == declarations.AUX_FIELD:
-                    yield Declaration(position, declarations.decode(value))
+                if field in _DECLARATION_TYPES:
+                    yield Declaration(position, _DECLARATION_TYPES[field](declarations.decode(value)))
                     position = Position(source.at, position.database)
             elif opcode == _MODULE:
-                if _skip_module_metadata(source):
-                    on_foreign_indexes()
+                for command in _read_module_metadata(source, on_foreign_indexes):
+                    yield Declaration(position, command)
+                position = Position(source.at, position.database)
             elif opcode >= _SLOT_INFO:
                 _skip(opcode, source)
             else:
@@ -257,11 +262,16 @@ def _check_module_value(source: Reader) -> str:
     return ""
 
 
-def _skip_module_metadata(source: Reader) -> bool:
-    """Skips a module's metadata, and returns whether it holds search indexes."""
-    start = source.at
-    name = modules.skip(source)
-    return name in _SEARCH_MODULES and source.at - start > _EMPTY_METADATA_BYTES
+def _read_module_metadata(source: Reader, on_foreign_indexes: OnForeignIndexes) -> list[declarations.Converted]:
+    """Returns the declarations of the search indexes in a module's metadata."""
+    start, name, conversion = source.at, modules.skip(source), None
+    if name not in _SEARCH_MODULES or source.at - start <= _EMPTY_METADATA_BYTES:
+        return []
+    if name == snapshot.TYPE_NAME:
+        source.at = start
+        conversion = snapshot.convert(source)
+    on_foreign_indexes(conversion)
+    return conversion.declarations if conversion else []
 
 
 def _skip_array(source: Reader) -> None:
@@ -336,8 +346,9 @@ class Writer:
 
     def add_declarations(self, commands: Iterable[declarations.Command]) -> None:
         for command in commands:
-            value = declarations.encode(command)
-            self._write(bytes((_AUX,)) + encode_string(declarations.AUX_FIELD) + encode_string(value))
+            is_converted = isinstance(command, declarations.Converted)
+            field = declarations.CONVERTED_AUX_FIELD if is_converted else declarations.AUX_FIELD
+            self._write(bytes((_AUX,)) + encode_string(field) + encode_string(declarations.encode(tuple(command))))
 
     def _write(self, part: bytes) -> None:
         self._parts.append(part)

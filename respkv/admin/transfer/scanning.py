@@ -59,7 +59,8 @@ def write_snapshot(
         writer.add_libraries(libraries)
     else:
         warn(f"functions are not copied, if the source has any: {libraries}")
-    writer.add_declarations(declarations_at(masters[0], warn))
+    if not only_database:
+        writer.add_declarations(declarations_at(masters[0], warn))
     writer.close()
 
 

@@ -12,6 +12,7 @@ The module ID is a 64-bit length. It holds the name of the module type as nine 6
 
 from __future__ import annotations
 
+import struct
 from typing import Final
 
 from respkv.keyspace.rdb.strings import BadFormat, Reader
@@ -37,6 +38,17 @@ def field(source: Reader, opcode: int) -> Reader:
     if source.length() != opcode:
         raise BadFormat
     return source
+
+
+def values(source: Reader) -> list[int | float | bytes]:
+    """Reads the fields that follow a module ID, which `skip` must have accepted."""
+    found: list[int | float | bytes] = []
+    while (opcode := source.length()) != END:
+        if opcode in (FLOAT, DOUBLE):
+            found += struct.unpack("<f", source.take(4)) if opcode == FLOAT else struct.unpack("<d", source.take(8))
+        else:
+            found.append(source.string() if opcode == STRING else source.length())
+    return found
 
 
 def skip(source: Reader) -> str:

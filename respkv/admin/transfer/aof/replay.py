@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from respkv.admin.transfer import OnProgress, files
 from respkv.admin.transfer.aof import parser
 from respkv.admin.transfer.aof.scratch import FROZEN_MS, ScratchShard
+from respkv.admin.transfer.declarations import CREATE, not_imported
 from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
 from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
 from respkv.admin.transfer.target.indexes import WITHOUT_EFFECT, changes_indexes
@@ -199,6 +200,9 @@ class _Replay:
             if failure is None or KnownError.of(failure[1]) in WITHOUT_EFFECT:
                 return
             reason = f"which failed with `{failure[1].text}`"
+            if command[0] == CREATE:  # as for a foreign index in an RDB file
+                self._unsupported.warn(not_imported(command[1], failure[1].text))
+                return
         self._unsupported.add("command", f"named {printable(command[0][:40])}, {reason}", command[1])
 
     def _replay_out_of_range(self, database: int, others: list[int], command: list[bytes]) -> None:

@@ -10,11 +10,11 @@ from typing import IO, Final
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import CREATE
-from respkv.admin.transfer.files import Declaration, FileError, Item, Key, Position, check, read
+from respkv.admin.transfer.files import Declaration, FileError, Item, Key, OnForeignIndexes, Position, check, read
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.target.connection import OutcomeUnknown, Target, has_database
 from respkv.admin.transfer.target.indexes import declarations_at
-from respkv.admin.transfer.target.restorer import Restorer
+from respkv.admin.transfer.target.restorer import OnExisting, Restorer
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
 from respkv.keyspace import rdb
@@ -37,6 +37,7 @@ def copy_file(
     tally: Tally | None = None,
     only_database: int | None = None,
     admit: Admit = lambda _item: True,
+    on_foreign_indexes: OnForeignIndexes | None = None,
     tunables: Tunables = DEFAULT_TUNABLES,
 ) -> int:
     """Copies an RDB file into the cluster of `nodes`, and returns the number of keys copied.
@@ -44,6 +45,7 @@ def copy_file(
     The whole file is verified, and the keys that respkv cannot import are reported, before anything is written.
     `unsupported` collects those keys, and `only_database` restricts the copy to one database. An existing key is an
     error, unless `replaces` or `keeps_existing` is set. `tally` tells how far a copy has come that fails.
+    `on_foreign_indexes` replaces the warnings about foreign indexes.
 
     Raises FileError if the file is corrupt or unsupported, and ClientError if a request fails.
     """
@@ -78,10 +80,12 @@ def copy_file(
         on_progress(size // 10 + at * 9 // 10, size)
 
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        check(data, inspect, unsupported.warn_of_foreign_indexes)
+        on_foreign_indexes = on_foreign_indexes or unsupported.warn_of_foreign_indexes
+        check(data, inspect, (lambda _conversion: None) if only_database else on_foreign_indexes)
         unsupported.report()
         with Target[Position](nodes, tunables) as target:
-            restorer = Restorer(target, tally, "replace" if replaces else "keep" if keeps_existing else "fail")
+            on_existing: OnExisting = "replace" if replaces else "keep" if keeps_existing else "fail"
+            restorer = Restorer(target, tally, on_existing, unsupported.warn)
             first, before = Position(), tally.copied
             while True:
                 try:

@@ -8,7 +8,9 @@ from typing import Final, TypeVar
 import hiredis
 
 from respkv.admin.client import Address
-from respkv.admin.transfer.declarations import ALIAS_ADD, FOREIGN_INDEXES, Command
+from respkv.admin.transfer.declarations import ALIAS_ADD, CREATE, Command, not_imported
+from respkv.admin.transfer.foreign import Conversion
+from respkv.admin.transfer.foreign import info as foreign_info
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.target.connection import Target
 from respkv.errors import KnownError
@@ -22,7 +24,8 @@ WITHOUT_EFFECT: Final = (
 )  # fmt: skip
 """The errors of a replicated search command that need no report.
 
-Its change was either made before, since every master of a cluster replicates it, or concerns a foreign index.
+Its change was either made before, since every master of a cluster replicates it, or concerns an index that
+was not copied.
 """
 _WITHOUT_SEARCH: Final = (KnownError.UNKNOWN_COMMAND, KnownError.NEEDS_DOCUMENTS)  # such a server can have no index
 
@@ -31,7 +34,7 @@ def declarations_at(node: Address, warn: Callable[[str], None] = lambda _text: N
     """The declarations of a running server. `warn` reports the indexes whose declarations cannot be read."""
     indexes: list[Command] = []
     aliases: list[Command] = []
-    has_foreign = False
+    foreign = Conversion()
     with ReadingPipeline(node) as server:
         names = server.ask([("FT._LIST",)])[0]
         if not isinstance(names, list):
@@ -41,15 +44,15 @@ def declarations_at(node: Address, warn: Callable[[str], None] = lambda _text: N
         for name in names:
             reply = server.ask([("FT.INFO", name)])[0]
             if not isinstance(reply, list):
-                warn(f"the search index '{printable(name)}' is not copied: {printable(reply)}")
-            elif b"create_command" in (info := dict(zip(reply[::2], reply[1::2], strict=False))):
+                warn(not_imported(name, str(reply)))
+            elif b"create_command" in (info := foreign_info.pairs(reply)):
                 indexes.append(tuple(info[b"create_command"]))
                 aliases += [(ALIAS_ADD, alias, name) for alias in info[b"aliases"]]
             else:
-                has_foreign = True
-    if has_foreign:
-        warn(FOREIGN_INDEXES)
-    return indexes + aliases
+                foreign_info.convert(name, info, foreign)
+    for text in foreign.warnings + ([foreign_info.NOT_REVEALED] if foreign.declarations else []):
+        warn(text)
+    return [*indexes, *foreign.declarations, *aliases]
 
 
 def changes_indexes(command: Sequence[bytes]) -> bool:
@@ -60,5 +63,9 @@ def changes_indexes(command: Sequence[bytes]) -> bool:
 def replay_index_change(target: Target[T | None], command: Sequence[bytes], warn: Callable[[str], None]) -> None:
     """Executes a replicated search command. Its failure loses no data, so the import continues with a warning."""
     reply = target.repeating(lambda: target.call(0, command, None))
-    if isinstance(reply, hiredis.ReplyError) and KnownError.of(reply) not in WITHOUT_EFFECT:
+    if not isinstance(reply, hiredis.ReplyError) or KnownError.of(reply) in WITHOUT_EFFECT:
+        return
+    if command[0] == CREATE:
+        warn(not_imported(command[1], str(reply)))
+    else:
         warn(f"skipping `{printable(b' '.join(command[:2])[:100])}`, which the target rejects: {printable(reply)}")

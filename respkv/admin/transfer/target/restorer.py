@@ -8,6 +8,7 @@ so the next import removes a staging key that an interrupted one has left.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 from typing import Any, Final, Literal
@@ -15,7 +16,7 @@ from typing import Any, Final, Literal
 import hiredis
 
 from respkv.admin.client import error_code
-from respkv.admin.transfer.declarations import CREATE
+from respkv.admin.transfer.declarations import CREATE, Converted, not_imported
 from respkv.admin.transfer.files import Declaration, Item, Key, Library, Position
 from respkv.admin.transfer.target.connection import Target, TargetError
 from respkv.admin.transfer.target.pieces import is_large, restoring, string_in
@@ -23,6 +24,7 @@ from respkv.admin.transfer.target.tally import Tally
 from respkv.errors import KnownError, busy_key
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.values import KEY_BYTES_MAX
+from respkv.printable import printable
 
 OnExisting = Literal["fail", "keep", "replace"]
 """What an import does with a key, library, index or alias that the target already has."""
@@ -48,7 +50,10 @@ def staging_key(name: bytes) -> bytes:
 class Restorer:
     """Restores the items of one RDB file, in the order of their positions. Every method may raise ClientError."""
 
-    def __init__(self, target: Target[Position], tally: Tally, on_existing: OnExisting) -> None:
+    def __init__(
+        self, target: Target[Position], tally: Tally, on_existing: OnExisting, warn: Callable[[str], None]
+    ) -> None:
+        self._warn = warn
         self._target = target
         self._tally = tally
         self._on_existing = on_existing
@@ -90,11 +95,12 @@ class Restorer:
 
     def _declare(self, item: Declaration) -> None:
         command, replaces = item.command, self._on_existing == "replace"
+        is_converted = isinstance(command, Converted)
         if replaces and command[0] != CREATE:
             command = b"FT.ALIASUPDATE", *command[1:]
 
         def accepts(reply: Any) -> bool:
-            if not isinstance(reply, hiredis.ReplyError):
+            if is_converted or not isinstance(reply, hiredis.ReplyError):
                 return True
             error = KnownError.of(reply)
             if self._on_existing == "fail":
@@ -103,12 +109,20 @@ class Restorer:
             # An alias has no index if an existing alias was kept in place of that index.
             return error in _REMOVALS or (not replaces and error is KnownError.NOT_AN_INDEX_NAME)
 
-        conflict = KnownError.of(self._target.call(0, command, item.position, accepts))
-        if conflict and replaces:
+        reply = self._target.call(0, command, item.position, accepts)
+        conflict = KnownError.of(reply)
+        if is_converted and isinstance(reply, hiredis.ReplyError) and conflict not in _REMOVALS:
+            alias = f"the alias '{printable(command[1])}' is not copied: {printable(reply)}"
+            self._warn(not_imported(command[1], str(reply)) if command[0] == CREATE else alias)
+        elif conflict and replaces:
             self._target.add(0, (_REMOVALS[conflict], command[1]), item.position)
             self._target.add(0, command, item.position)
         elif conflict and self._on_existing == "keep":
             self._tally.kept_declarations += 1
+        elif conflict and is_converted and item.position.at > self._repeated_until:
+            # This is no error, because the application may have created the index at the target in advance.
+            name = printable(command[1])
+            self._warn(f"the target keeps its different search index or alias '{name}'; --replace overwrites it")
 
     def _restore_string(self, key: Key, value: bytes) -> None:
         replaces, database = self._on_existing == "replace", key.position.database

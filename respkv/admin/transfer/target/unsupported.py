@@ -8,6 +8,7 @@ from typing import Final
 
 from respkv.admin.transfer.declarations import FOREIGN_INDEXES
 from respkv.admin.transfer.files import FileError
+from respkv.admin.transfer.foreign import Conversion
 from respkv.keyspace.system import RESERVED
 from respkv.keyspace.values import KEY_BYTES_MAX
 
@@ -27,6 +28,7 @@ class Unsupported:
         self._skips = skips
         self._counts: Counter[tuple[str, str]] = Counter()
         self._examples: dict[tuple[str, str], list[bytes]] = {}
+        self._warned: set[str] = set()
 
     def add(self, noun: str, reason: str, key: bytes) -> None:
         """Records one `noun` ("key" or "command"). `reason` is printed after the count: "2 keys of type array"."""
@@ -37,9 +39,16 @@ class Unsupported:
         if len(examples) < _EXAMPLES_MAX and shown not in examples:
             examples.append(shown)
 
-    def warn_of_foreign_indexes(self) -> None:
+    def warn(self, text: str) -> None:
+        """Reports `text` once, although all masters of a cluster have the same indexes."""
+        if text not in self._warned:
+            self._warned.add(text)
+            self._report(f"warning: {text}")
+
+    def warn_of_foreign_indexes(self, conversion: Conversion | None) -> None:
         """Foreign indexes do not stop an import, because they hold no data of their own."""
-        self._report(f"warning: {FOREIGN_INDEXES}")
+        for text in conversion.warnings if conversion else [FOREIGN_INDEXES]:
+            self.warn(text)
 
     def report(self) -> None:
         """Reports and clears the unsupported keys and commands. Raises FileError if there are any, unless `skips`."""

@@ -42,14 +42,14 @@ def test_the_replicated_forms_of_search_commands_are_replayed() -> None:
 
 
 def test_an_unsupported_search_command_is_reported_and_harms_no_key() -> None:
-    (key,), lines = replayed("SET a 1; FT._CREATEIFNX a SCHEMA x GEO; FT.SYNUPDATE a group word")
+    (key,), lines = replayed("SET a 1; FT._CREATEIFNX a SCHEMA x GEOSHAPE; FT.SYNUPDATE a group word")
     assert key.name == b"a"
-    assert "GEO is not supported" in lines[0]
+    assert "index 'a' is not copied: ERR the field type GEOSHAPE is not supported" in lines[0]
     assert "FT.SYNUPDATE" in lines[1]
 
 
 @pytest.mark.parametrize("count", [0, 1])
-def test_the_indexes_of_redis_are_skipped_with_a_warning(count: int) -> None:
+def test_indexes_in_an_unknown_format_are_skipped_with_a_warning(count: int) -> None:
     indexes = (b"\5" + encode_string(b"private format")) * count
     metadata = b"\xf7" + encode_length(FT_INDEX0_ID) + bytes((2, 1, 2, count)) + indexes + b"\0"
     (key,), lines = replayed("SET a 1", b"REDIS0011" + metadata + b"\xff" + bytes(8))

@@ -1,0 +1,180 @@
+"""`respkv import` of Redis's search indexes, from files and from a mock of Redis."""
+
+from __future__ import annotations
+
+import socketserver
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import hiredis
+import pytest
+
+from respkv import cli
+from respkv.admin.client import Address
+from respkv.admin.transfer.target.indexes import declarations_at
+from respkv.cli import transfer
+from respkv.keyspace.rdb import modules
+from respkv.keyspace.rdb.strings import encode_length
+from respkv.search.declaring import create_command, parse_create
+from tests.support.module_values import number_fields, string_field
+from tests.support.packed import plain
+from tests.support.running import respkv
+from tests.support.wire import HOST, Wire
+
+pytestmark = pytest.mark.slow
+
+Run = Callable[..., str]
+CREATE = (
+    "FT.CREATE shop ON JSON PREFIX 1 p: LANGUAGE french SCORE 0.5 STOPWORDS 1 le SCHEMA $.t AS t TEXT WEIGHT 2 NOSTEM "
+    "$.k AS k TAG CASESENSITIVE SORTABLE $.v AS v VECTOR HNSW 8 TYPE FLOAT16 DIM 3 DISTANCE_METRIC COSINE M 8"
+)
+SHOP = tuple(create_command(parse_create(CREATE.encode().split())))
+ALIAS = (b"FT.ALIASADD", b"store", b"shop")
+
+
+def snapshot(version: int, *unknown: int) -> bytes:
+    """An RDB file with the index of `CREATE`, one with a phonetic field, and a key."""
+    index_all = [0] * (version >= 24)
+    graph = [8, 200, 10, 0.01] if version >= 25 else [1024, 8, 200, 10]
+    values = [
+        *(1, 2, "shop", 0xC05B, 3, "t", 1, "$.t", 1, 0x02, -1, 0, 2.0, "k", 1, "$.k", 8, 0x21, 0, 7, ""),
+        *("v", 1, "$.v", 16, 0, -1, 6, 2, 1, 0, 3, 3, 2, 0, *graph),
+        *("JSON", 1, "p:", 0, 0, 0, 0, 0.5, 8, *index_all, 1, b"le", -1, 1, "store"),
+        *("names", 0x453, 1, "n", 0, 1, 0x08, -1, 0, 1.0, "HASH", 1, "", 0, 0, 0, 0, 1.0, 0, *index_all, -1, 1, "who"),
+        *unknown,
+    ]
+    encoders: dict[type, Any] = {
+        int: number_fields,
+        float: lambda value: b"\4" + struct.pack("<d", value),
+        str: lambda value: string_field(value.encode() + b"\0"),
+        bytes: string_field,
+    }
+    metadata = encode_length(modules.id_of("ft_index0", version)) + b"".join(encoders[type(v)](v) for v in values)
+    return b"REDIS0011\xf7" + metadata + b"\0\0" + plain(b"key") + plain(b"value") + b"\xff" + bytes(8)
+
+
+def info(name: str, *rule: str) -> list[Any]:
+    vector = ["algorithm", "HNSW", "data_type", "FLOAT16", "dim", 3, "distance_metric", "COSINE", "M", 8]
+    attributes = [
+        "identifier $.t attribute t type TEXT WEIGHT 2 NOSTEM".split(),
+        [*"identifier $.k attribute k type TAG SEPARATOR".split(), "", "CASESENSITIVE", "SORTABLE", "UNF"],
+        [*"identifier $.v attribute v type VECTOR".split(), *([] if name == "old" else vector)],
+    ]
+    definition = ["key_type", "JSON", "prefixes", ["p:"], "default_language", "french", "default_score", "0.5", *rule]
+    head = ["index_name", name, "index_options", [], "index_definition", definition]
+    return [*head, "attributes", attributes, "num_docs", 0, "stopwords_list", ["le"]]
+
+
+def encoded(value: Any) -> bytes:
+    if isinstance(value, list):
+        return b"*%d\r\n" % len(value) + b"".join(map(encoded, value))
+    return b":%d\r\n" % value if isinstance(value, int) else b"+%b\r\n" % value.encode()
+
+
+@contextmanager
+def redis_mock(rdb: bytes | None, *rule: str) -> Iterator[str]:
+    """Yields the address of a server that sends `rdb` to a replica, or without one refuses replicas."""
+    replies = {
+        b"INFO": b"+db0:keys=0\r\n",
+        b"PSYNC": b"+FULLRESYNC %b 0\r\n$%d\r\n%b" % (b"a" * 40, len(rdb), rdb) if rdb else b"-NOPERM no\r\n",
+        b"REPLCONF ACK": b"",
+        b"FUNCTION": b"-ERR unknown command\r\n",
+        b"SCAN": encoded(["0", []]),
+        b"FT._LIST": encoded(["shop", "old", "odd", "secret"]),
+        b"FT.INFO shop": encoded(info("shop", *rule)),
+        b"FT.INFO old": encoded(info("old")),
+        b"FT.INFO odd": encoded(info("odd", "novelty", "1")),
+        b"FT.INFO secret": b"-NOPERM no\r\n",
+    }
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            reader = hiredis.Reader()
+            while data := self.request.recv(65536):
+                reader.feed(data)
+                while words := reader.gets():
+                    self.request.sendall(replies.get(b" ".join(words[:2]), replies.get(words[0], b"+OK\r\n")))
+
+    with socketserver.ThreadingTCPServer((HOST, 0), Handler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            yield f"{HOST}:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    with respkv(tmp_path_factory.mktemp("target"), "--cluster-shards", "2") as port:
+        yield port
+
+
+@pytest.fixture
+def target(port: int) -> Iterator[Wire]:
+    with Wire(port) as wire:
+        wire("FLUSHALL")
+        yield wire
+
+
+@pytest.fixture
+def run(port: int, target: Wire, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    monkeypatch.setattr(transfer, "exit_on_signals", lambda: None)
+
+    def run(*words: object, login: str = "") -> str:
+        assert cli.main(["import", *map(str, words), "--url", f"redis://{login}{HOST}:{port}"]) == 0
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "dump.rdb").write_bytes(snapshot(23))
+    return tmp_path / "dump.rdb"
+
+
+@pytest.mark.parametrize("version", [23, 24, 25])
+def test_the_indexes_of_a_snapshot_are_created_or_named(port: int, run: Run, version: int) -> None:
+    with redis_mock(snapshot(version)) as source:
+        output = run(source, "--once")
+        assert "index name" not in run(source, "--once", "--keep-existing")  # as after an interruption
+    assert declarations_at(Address(HOST, port)) == [SHOP, ALIAS]
+    assert "index 'names' (with the aliases who) is not copied: PHONETIC is not supported" in output
+    assert "'names:hash'" in output
+
+
+@pytest.mark.parametrize(("rdb", "rule"), [(None, ()), (snapshot(26, 7), ("indexes_all", "false"))], ids=["7", "8"])
+def test_ft_info_serves_without_a_readable_snapshot(port: int, run: Run, rdb: bytes, rule: tuple[str, ...]) -> None:
+    with redis_mock(rdb, *rule) as source:
+        output = run(source, "--once")
+    assert declarations_at(Address(HOST, port)) == [SHOP]
+    assert "does not reveal aliases" in output
+    assert all(f"index '{name}' is not copied" in output for name in ("old", "odd", "secret"))
+
+
+def test_an_import_of_another_database_ignores_indexes(port: int, run: Run) -> None:
+    with redis_mock(snapshot(23)) as source:
+        assert "index" not in run(f"redis://{source}/3", "--once")
+    assert declarations_at(Address(HOST, port)) == []
+
+
+def test_a_different_index_of_the_target_is_kept_unless_it_is_replaced(
+    port: int, target: Wire, run: Run, file: Path
+) -> None:
+    target("FT.CREATE shop SCHEMA x TAG")
+    assert "keeps its different search index or alias 'shop'" in run(file)
+    run(file, "--replace")
+    assert declarations_at(Address(HOST, port)) == [SHOP, ALIAS]
+
+
+def test_an_index_that_the_target_rejects_does_not_stop_the_import(target: Wire, run: Run, file: Path) -> None:
+    target("ACL SETUSER limited reset on >secret ~* +@all -ft.create")
+    output = run(file, login="limited:secret@")
+    assert "index 'shop' is not copied: NOPERM" in output
+    assert "alias 'store' is not copied" in output
+    assert target("EXISTS key") == 1
