@@ -72,8 +72,8 @@ class _SearchCommand(_QueryCommand):
         try:
             return super().merge_pass(args, parts, replies, slot_of, check)
         except self._module.Undecided as undecided:
-            header = IndexHeader(args[1], undecided.statistics, checksum=replies[0][0])
-            return NextPass(header.parts(args, [shard for shard, _ in parts]))
+            headers = [IndexHeader(args[1], each, checksum=replies[0][0]) for each in undecided.passes]
+            return NextPass([(shard, header.command(args)) for (shard, _), header in zip(parts, headers, strict=True)])
 
 
 _SEARCH: Final = _SearchCommand("respkv.search.searching")

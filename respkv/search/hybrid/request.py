@@ -96,7 +96,7 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
     tail = _Tail(words)
     window = fusion.count("WINDOW", b"20", WINDOW_MAX)
     scored = [b"SCORER", options.get(b"SCORER", b"BM25STD"), b"WITHSCORES", b"NOCONTENT"]
-    search = searching.parse([*args[:2], b"*", *scored], statistics, tunables)
+    search = searching.parse([*args[:2], b"*", *scored], statistics or None, tunables)
     search = replace(search, query=_subquery(text, tail.params, "SEARCH"), count=window)
     query = similarity.query(tail.params, window)
     vector = searching.Request(query, sort_by=_DISTANCE, count=window, with_content=False, tunables=tunables)
