@@ -9,12 +9,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import hiredis
 import pytest
 
 from respkv import cli
 from respkv.admin.client import Address
+from respkv.admin.transfer.live.following import Following
+from respkv.admin.transfer.live.replication import Write
+from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.cli import transfer
 from respkv.keyspace.rdb import modules
@@ -60,9 +64,9 @@ def snapshot(version: int, *unknown: int) -> bytes:
 def info(name: str, *rule: str) -> list[Any]:
     vector = ["algorithm", "HNSW", "data_type", "FLOAT16", "dim", 3, "distance_metric", "COSINE", "M", 8]
     attributes = [
-        "identifier $.t attribute t type TEXT WEIGHT 2 NOSTEM".split(),
-        [*"identifier $.k attribute k type TAG SEPARATOR".split(), "", "CASESENSITIVE", "SORTABLE", "UNF"],
-        [*"identifier $.v attribute v type VECTOR".split(), *([] if name == "old" else vector)],
+        ["identifier", "$.t", "attribute", "t", "type", "TEXT", "WEIGHT", "2", "NOSTEM"],
+        [*["identifier", "$.k", "attribute", "k", "type", "TAG", "SEPARATOR"], "", "CASESENSITIVE", "SORTABLE", "UNF"],
+        [*["identifier", "$.v", "attribute", "v", "type", "VECTOR"], *([] if name == "old" else vector)],
     ]
     definition = ["key_type", "JSON", "prefixes", ["p:"], "default_language", "french", "default_score", "0.5", *rule]
     head = ["index_name", name, "index_options", [], "index_definition", definition]
@@ -155,6 +159,18 @@ def test_ft_info_serves_without_a_readable_snapshot(port: int, run: Run, rdb: by
     assert declarations_at(Address(HOST, port)) == [SHOP]
     assert "does not reveal aliases" in output
     assert all(f"index '{name}' is not copied" in output for name in ("old", "odd", "secret"))
+
+
+def test_changes_after_the_snapshot_are_followed(port: int, run: Run, file: Path) -> None:
+    run(file)
+    lines = "FT._ALTERIFNX shop SCHEMA ADD $.n AS n NUMERIC; FT._ALIASDELIFX store; FT._CREATEIFNX g SCHEMA g GEOSHAPE"
+    writes = [[Write(0, for_client(line.encode().split()), end)] for end, line in enumerate(lines.split(";"), 1)]
+    warnings: list[str] = []
+    with Following([Address(HOST, port)], master_count=1, warn=warnings.append) as following:
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        following.advance()
+    assert declarations_at(Address(HOST, port)) == [(*SHOP, b"$.n", b"AS", b"n", b"NUMERIC")]
+    assert ["'g:hash'" in warning for warning in warnings] == [True]
 
 
 def test_an_import_of_another_database_ignores_indexes(port: int, run: Run) -> None:
