@@ -19,6 +19,9 @@ from respkv.reply import RespError
 
 _QUOTED_BYTES_MAX = 128
 _INDEX_NOT_READY = "TRYAGAIN index "
+# Clients compare these as a whole, so as in Redis they have no error code.
+_INDEX_EXISTS = "Index already exists"
+_UNKNOWN_INDEX = "Unknown Index name"
 
 
 def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
@@ -66,6 +69,10 @@ class KnownError(StrEnum):
     def of(cls, reply: object) -> KnownError | None:
         """Returns the known error with which `reply` begins. It may be any reply, an exception or an error's text."""
         text = str(reply)
+        if text.startswith(_INDEX_EXISTS):
+            return cls.INDEX_EXISTS
+        if text.startswith(_UNKNOWN_INDEX):
+            return cls.NO_SUCH_INDEX
         return next((known for known in cls if fnmatchcase(text, f"ERR {known.replace('{}', '*')}*")), None)
 
 
@@ -95,6 +102,24 @@ def needs_documents(*, is_new: bool) -> RespError:
     if is_new:
         remedy = "a new cluster adopts it once all nodes are connected; if one is lost, run `respkv change upgrade`"
     return KnownError.NEEDS_DOCUMENTS.error(remedy)
+
+
+def needs_version_4(feature: str) -> RespError:
+    return generic(f"{feature} needs cluster version 4; upgrade every node, then run `respkv change upgrade`")
+
+
+def index_exists() -> RespError:
+    return RespError(_INDEX_EXISTS)
+
+
+def no_such_index(name: bytes, command: bytes) -> RespError:
+    """The error of `command` for a missing index, in the words that clients expect from that command."""
+    if command.upper() in (b"FT.DROP", b"FT.DROPINDEX"):
+        return RespError(_UNKNOWN_INDEX)
+    error = KnownError.NO_SUCH_INDEX.error(quoted(name))
+    if command.upper() in (b"FT.INFO", b"FT.ALTER", b"FT.ALIASADD", b"FT.ALIASUPDATE"):
+        return RespError(f"{error.text} (Unknown index name)")  # the texts of Redis 8 and of Redis Stack
+    return error
 
 
 def unknown_subcommand(command: bytes, subcommand: bytes) -> RespError:

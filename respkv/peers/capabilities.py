@@ -48,13 +48,15 @@ class Capabilities(Service):
         """Returns whether the cluster is new, and as far as is known will allow documents once all nodes connect."""
         return self._maps.is_new and all(version >= DOCUMENTS_VERSION for version in self._versions.values())
 
-    def require_documents(self) -> None:
-        """Raises RespError unless JSON documents and search indexes are allowed.
+    def require_documents(self, feature: str = "") -> None:
+        """Raises RespError unless JSON and search are allowed, including a `feature` that needs cluster version 4.
 
         A node sends a new map on a link before anything else, so a leader allows whatever its peers forward.
         """
         if not self.has_documents():
             raise errors.needs_documents(is_new=self.expects_documents())
+        if feature and not self.has_query_options():
+            raise errors.needs_version_4(feature)
 
     def has_markers(self) -> bool:
         """Returns whether replicas may store markers for unreadable keys."""

@@ -50,14 +50,14 @@ def _require_database_0(db: Db) -> None:
         raise errors.generic("search indexes exist only in database 0")
 
 
-def find(db: Db, name: bytes) -> Definition:
-    """The definition with this name or alias. Raises RespError if there is none."""
+def find(db: Db, name: bytes, command: bytes = b"") -> Definition:
+    """The definition with this name or alias. Raises the RespError of `command` if there is none."""
     _require_database_0(db)
     record = db.system_value(index_key(name))
     if record is None and (target := db.system_value(alias_key(name))) is not None:
         record = db.system_value(index_key(target))
     if record is None:
-        raise errors.KnownError.NO_SUCH_INDEX.error(errors.quoted(name))
+        raise errors.no_such_index(name, command)
     return decode(record)
 
 
@@ -72,7 +72,7 @@ def add(db: Db, definition: Definition) -> None:
     if db.number:
         raise errors.generic("Cannot create index on db != 0")
     if db.system_value(index_key(definition.name)) is not None:
-        raise errors.KnownError.INDEX_EXISTS.error()
+        raise errors.index_exists()
     if db.system_value(alias_key(definition.name)) is not None:
         raise errors.KnownError.NAME_TAKEN_BY_ALIAS.error()
     if len(db.system_keys(index_key(b""))) >= INDEXES_MAX:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, get_args
 
 import msgspec
+from msgspec import UNSET
 
 from respkv import errors
 from respkv.documents.paths import compile_path
@@ -41,9 +42,14 @@ LANGUAGES: Final = (
 """The languages that both Redis and every supported version of Snowball can stem."""
 
 _UNSUPPORTED_OPTIONS: Final = (
-    b"ASYNC", b"FILTER", b"INDEXALL", b"LANGUAGE_FIELD", b"NOFIELDS", b"NOFREQS", b"NOHL", b"NOOFFSETS",
-    b"PAYLOAD_FIELD", b"SKIPINITIALSCAN", b"TEMPORARY",
+    b"ASYNC", b"INDEXALL", b"LANGUAGE_FIELD", b"NOFIELDS", b"NOFREQS", b"NOOFFSETS", b"PAYLOAD_FIELD", b"TEMPORARY",
 )  # fmt: skip
+_VERSION_4_OPTIONS: Final = {
+    "filter": "FILTER",
+    "score_field": "SCORE_FIELD",
+    "no_highlight": "NOHL",
+    "scanned_fields": "SKIPINITIALSCAN",
+}
 _TYPES: Final[dict[bytes, type[AnyField]]] = {
     b"TAG": TagField,
     b"NUMERIC": NumericField,
@@ -82,13 +88,22 @@ def parse_create(args: Sequence[bytes]) -> Definition:
 def parse_alter(args: Sequence[bytes], definition: Definition) -> Definition:
     """Returns `definition` with the fields that the FT.ALTER command `args` adds. Raises RespError."""
     words = Words(args, 2)
-    if words.accept(b"SKIPINITIALSCAN"):
-        raise unsupported("SKIPINITIALSCAN")
+    if not words.accept(b"SKIPINITIALSCAN"):
+        definition = msgspec.structs.replace(definition, scanned_fields=UNSET)
+    elif definition.scanned_fields is UNSET:
+        definition = msgspec.structs.replace(definition, scanned_fields=len(definition.fields))
     if not words.accept(b"SCHEMA"):
         raise errors.generic("ALTER must be followed by SCHEMA")
     if not words.accept(b"ADD"):
         raise errors.generic("Unknown action passed to ALTER SCHEMA")
     return _with_fields(definition, words)
+
+
+def version_4_feature(definition: Definition) -> str:
+    """Names a part of `definition` that nodes below cluster version 4 do not understand; empty if there is none."""
+    if any(isinstance(field, GeoField) for field in definition.fields):
+        return "GEO"
+    return next((option for name, option in _VERSION_4_OPTIONS.items() if getattr(definition, name) is not UNSET), "")
 
 
 def checked_name(name: bytes, what: str) -> bytes:
@@ -121,6 +136,15 @@ def _index_option(words: Words) -> dict[str, Any]:
             return {"score": _number(words, "SCORE", 1)}
         case b"SCORE_FIELD":
             return {"score_field": checked_name(words.take("SCORE_FIELD"), "SCORE_FIELD")}
+        case b"FILTER":
+            from respkv.search.aggregate.expressions import ExpressionParser  # loads the search libraries
+
+            text = words.take("FILTER")
+            return {"filter": text, "filter_reads": ExpressionParser().parse(text).reads}
+        case b"NOHL":
+            return {"no_highlight": True}
+        case b"SKIPINITIALSCAN":
+            return {"scanned_fields": 0}
         case b"MAXTEXTFIELDS":  # every index has room for further TEXT fields
             return {}
         case known if known in _UNSUPPORTED_OPTIONS:
@@ -161,14 +185,13 @@ def _with_fields(definition: Definition, words: Words) -> Definition:
         if field.name in fields:
             raise errors.KnownError.DUPLICATE_FIELD.error(printable(field.name))
         fields[field.name] = field
+    definition = msgspec.structs.replace(definition, fields=tuple(fields.values()))
     if definition.on_json:
-        if sum(len(field.identifier) for field in fields.values()) > PATHS_BYTES_MAX:  # compiling cannot be suspended
+        if sum(map(len, definition.identifiers)) > PATHS_BYTES_MAX:  # compiling cannot be suspended
             raise errors.generic(f"the paths of an index may have at most {PATHS_BYTES_MAX} bytes in all")
-        for field in fields.values():
-            compile_path(field.identifier)
-        if definition.score_field:
-            compile_path(definition.score_field)
-    return msgspec.structs.replace(definition, fields=tuple(fields.values()))
+        for path in definition.identifiers:
+            compile_path(path)
+    return definition
 
 
 def _field(words: Words, on_json: bool) -> AnyField:
@@ -266,10 +289,17 @@ def _vector_attributes(words: Words) -> dict[str, Any]:
 
 
 def create_command(definition: Definition) -> list[bytes]:
-    """The FT.CREATE command that declares `definition`; the inverse of `parse_create`."""
+    """The FT.CREATE command that declares `definition`; the inverse of `parse_create`.
+
+    It omits SKIPINITIALSCAN, which as in Redis does not apply to documents that are loaded.
+    """
     args = [b"FT.CREATE", definition.name, b"ON", b"JSON" if definition.on_json else b"HASH"]
     args += [b"PREFIX", *_counted(definition.prefixes)]
     args += [b"LANGUAGE", definition.language.encode(), b"SCORE", b"%r" % definition.score]
+    if definition.filter:
+        args += [b"FILTER", definition.filter]
+    if definition.no_highlight:
+        args += [b"NOHL"]
     if definition.score_field:
         args += [b"SCORE_FIELD", definition.score_field]
     if definition.stopwords is not None:

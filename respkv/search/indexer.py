@@ -32,6 +32,7 @@ from respkv.keyspace.values import ReadNeedsLog
 from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.contents import Contents, Indexable, is_staged
+from respkv.search.filtering import Filter
 from respkv.search.index import Entry, Index, NotIndexable
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
@@ -80,6 +81,7 @@ class Indexer:
         self.pin: Pin | None = None
         self._db = db
         self._names = None if definition.on_json else definition.identifiers
+        self._filter = Filter(definition.filter) if definition.filter else None
         self._parsed = ParsedDocuments()
         self._scan = None if is_empty else db.engine.scan(buckets_of(0))
         self._scanned: dict[bytes, int] = {}  # found by the scan, and not indexed yet
@@ -131,6 +133,14 @@ class Indexer:
         self.version += 1
         self.unpin()
 
+    def extend(self, definition: Definition) -> None:
+        """Adopts further fields, which a document gets when it is next written. It requires `is_extensible`."""
+        self._abandon_document()
+        self.unpin()
+        self.definition, self.index = definition, self.index.extended(definition)
+        self._names = None if definition.on_json else definition.identifiers
+        self._hashes.forget()
+
     def unpin(self) -> None:
         """Removes the pin. If its query has not ended, that query's next check raises `PinLost`."""
         if self.pin is not None:
@@ -141,6 +151,10 @@ class Indexer:
     @property
     def is_building(self) -> bool:
         return self._scan is not None or bool(self._scanned) or bool(self._hashes.unconfirmed)
+
+    @property
+    def is_extensible(self) -> bool:
+        return not (self.is_building or self.is_broken or self.queries)
 
     @property
     def is_within_large_document(self) -> bool:
@@ -252,7 +266,7 @@ class Indexer:
             return
         work = self._in_progress = key, found.size_bytes
         try:
-            entry = self._analyze(found.content, contents, check)
+            entry = self._analyze(key, found.content, contents, check)
         except (NotIndexable, RespError) as reason:
             if isinstance(reason, RespError) and reason.code in _TRANSIENT_CODES:
                 cause = reason.text.partition(" ")[2]
@@ -261,7 +275,11 @@ class Indexer:
                 self._remove(key)
                 self.failures[key] = str(reason)
         else:
-            if self._in_progress is work:
+            if self._in_progress is not work:
+                return
+            if entry is None:
+                self._remove(key)
+            else:
                 self.failures.pop(key, None)
                 number = self.index.put(key, entry)
                 self._hashes.set(number, found_hash)
@@ -270,11 +288,14 @@ class Indexer:
             if self._in_progress is work:  # else it belongs to work that took over, and may be suspended too
                 self._in_progress = None
 
-    def _analyze(self, content: Any, contents: Contents | Pin, check: Check) -> Entry:
-        if not isinstance(content, Document):
-            return self.index.analyze(content, check)
-        with self._parsed.content(content, contents.before_parsing) as value:
-            return self.index.analyze(value, check)
+    def _analyze(self, key: bytes, content: Any, contents: Contents | Pin, check: Check) -> Entry | None:
+        """Returns None if the definition's FILTER rejects the document."""
+        if isinstance(content, Document):
+            with self._parsed.content(content, contents.before_parsing) as value:
+                return self._analyze(key, value, contents, check)
+        if self._filter is not None and not self._filter.accepts(self.definition, key, content, check):
+            return None
+        return self.index.analyze(content, check)
 
     def _remove(self, key: bytes) -> None:
         self._parsed.discard(key)
@@ -361,13 +382,17 @@ class Indexer:
 
     def _finish_build(self, contents: Contents, check: Check) -> None:
         self.is_loading = False
-        if self._in_progress is not None:
-            (key, size_bytes), self._in_progress = self._in_progress, None
-            self.mark([key], [size_bytes])
+        self._abandon_document()
         while self.is_building:
             self._scan_further()
             self._index_some(self._scanned, contents, check)
             check()
+
+    def _abandon_document(self) -> None:
+        """Makes the key whose indexing is suspended pending again."""
+        if self._in_progress is not None:
+            (key, size_bytes), self._in_progress = self._in_progress, None
+            self.mark([key], [size_bytes])
 
     def _index_stale(self, contents: Contents | Pin, check: Check, written: Container[bytes] = ()) -> None:
         """Indexes the keys that are pending or due now. Those that are `written` meanwhile stay pending."""

@@ -92,6 +92,10 @@ class ContentHashes:
         self.changed.add(number)
         self.unconfirmed.discard(number)
 
+    def forget(self) -> None:
+        """Makes every document differ from its key, so that a write or the build after a load analyzes it again."""
+        self._by_number = array("Q", [UNKNOWN]) * len(self)
+
     def take(self, count: int) -> BitMap:
         """Removes up to `count` numbers from `unconfirmed`, and returns them."""
         numbers = BitMap(islice(self.unconfirmed, count))

@@ -6,10 +6,12 @@ needs a new cluster version. Its default is UNSET, so that other definitions kee
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Literal
 
 import msgspec
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 Metric = Literal["COSINE", "L2", "IP"]
 Component = Literal["FLOAT16", "BFLOAT16", "FLOAT32", "FLOAT64", "INT8", "UINT8"]
@@ -66,12 +68,15 @@ class VectorField(Field, frozen=True, kw_only=True, tag="VECTOR"):
 AnyField = TagField | NumericField | GeoField | TextField | VectorField
 
 
-class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
+class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True, dict=True):
     """An index definition. Equal definitions yield equal indexes.
 
     Attributes:
         stopwords: None for the default list.
         score_field: the hash field or JSON path whose number replaces `score` for a document.
+        filter: the expression that a document must satisfy, and `filter_reads` the properties that it uses.
+        no_highlight: NOHL, which forbids HIGHLIGHT and SUMMARIZE.
+        scanned_fields: if the latest changes had SKIPINITIALSCAN, the number of fields before them.
     """
 
     name: bytes
@@ -82,11 +87,24 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     score: float = 1.0
     stopwords: tuple[bytes, ...] | None = None
     score_field: bytes | UnsetType = UNSET
+    filter: bytes | UnsetType = UNSET
+    filter_reads: tuple[bytes, ...] | UnsetType = UNSET
+    no_highlight: bool | UnsetType = UNSET
+    scanned_fields: int | UnsetType = UNSET
 
-    @property
+    @cached_property
     def identifiers(self) -> list[bytes]:
         """The hash fields or JSON paths that an index reads."""
-        return [field.identifier for field in self.fields] + ([self.score_field] if self.score_field else [])
+        others = [name for name in self.filter_reads or () if self.field_named(name) is None]
+        others += [self.score_field] if self.score_field else []
+        return [*(field.identifier for field in self.fields), *others]
+
+    def extends_without_scan(self, earlier: Definition) -> bool:
+        """Whether this is `earlier` with only fields that FT.ALTER SKIPINITIALSCAN has added."""
+        count = len(earlier.fields)
+        if self.scanned_fields is UNSET or not self.scanned_fields <= count < len(self.fields):
+            return False
+        return replace(self, fields=self.fields[:count], scanned_fields=earlier.scanned_fields) == earlier
 
     def field_named(self, name: bytes) -> AnyField | None:
         return next((field for field in self.fields if field.name == name), None)

@@ -99,7 +99,8 @@ class Context:
     in the middle of a slot, which requires that all nodes run a version that understands such a cursor.
 
     `require_documents` raises RespError unless the cluster version allows JSON documents. Only a command outside the
-    groups `json` and `search` that can create a document, such as RESTORE, needs to call it.
+    groups `json` and `search` that can create a document, such as RESTORE, needs to call it. A search command
+    passes it the name of a feature that needs cluster version 4.
     """
 
     __slots__ = ("encode", "indexes", "may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
@@ -113,7 +114,7 @@ class Context:
         seed: int = 0,
         value_bytes_max: int = VALUE_BYTES_MAX,
         may_split_slots: Callable[[], bool] = lambda: True,
-        require_documents: Callable[[], None] = lambda: None,
+        require_documents: Callable[..., None] = lambda _feature="": None,
     ) -> None:
         self.value_bytes_max = value_bytes_max
         self.may_split_slots = may_split_slots

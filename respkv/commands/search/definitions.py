@@ -18,7 +18,7 @@ from respkv.keyspace.events import GENERIC
 from respkv.keyspace.suspension import map_in_chunks
 from respkv.reply import OK, Reply
 from respkv.search import catalog
-from respkv.search.declaring import checked_name, parse_alter, parse_create
+from respkv.search.declaring import checked_name, parse_alter, parse_create, version_4_feature
 from respkv.search.schema import Definition, VectorField
 
 
@@ -58,13 +58,14 @@ _change = partial(
     fan_out=_Declaring(),
     summary="Create a search index",
     complexity="O(F) for F fields; the existing documents are indexed in the background",
-    syntax="index [ON (data-type: HASH | JSON)] [PREFIX (prefixes: count:integer prefix...)] [LANGUAGE language] "
-    "[SCORE score:double] [STOPWORDS (stopwords: count:integer [stopword...])] SCHEMA field...",
+    syntax="index [ON (data-type: HASH | JSON)] [PREFIX (prefixes: count:integer prefix...)] [FILTER filter] "
+    "[LANGUAGE language] [SCORE score:double] [SCORE_FIELD score-field] [NOHL] "
+    "[STOPWORDS (stopwords: count:integer [stopword...])] [SKIPINITIALSCAN] SCHEMA field...",
 )
 def ft_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     definition = parse_create(args)
     ctx.indexes.authorize(definition, args, writes=True)
-    catalog.add(db, definition)
+    catalog.add(db, _storable(definition, ctx))
     return OK
 
 
@@ -74,11 +75,18 @@ def ft_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
     fan_out=_Declaring(),
     summary="Add fields to a search index",
     complexity="O(F) for F fields; the documents are indexed again in the background",
-    syntax="index SCHEMA (schema: ADD field...)",
+    syntax="index [SKIPINITIALSCAN] SCHEMA (schema: ADD field...)",
 )
 def ft_alter(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    catalog.put(db, parse_alter(args, _to_change(db, args[1], args, ctx)))
+    catalog.put(db, _storable(parse_alter(args, _to_change(db, args[1], args, ctx)), ctx))
     return OK
+
+
+def _storable(definition: Definition, ctx: Context) -> Definition:
+    """Raises RespError unless every node can decode `definition`."""
+    if feature := version_4_feature(definition):
+        ctx.require_documents(feature)
+    return definition
 
 
 @_change(
@@ -90,10 +98,32 @@ def ft_alter(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="index [DD]",
 )
 def ft_dropindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    if len(args) > 3 or (len(args) == 3 and args[2].upper() != b"DD"):
+    return _drop(db, args, ctx, deletes_documents=_has_option(args, b"DD"))
+
+
+@_change(
+    "FT.DROP",
+    arity=-2,
+    flags="write module noscript",
+    summary="Delete a search index and, by default, its documents",
+    complexity="O(N) to delete N documents, or O(1) to keep them",
+    syntax="index [KEEPDOCS]",
+)
+def ft_drop(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if args[2:] == [b""]:  # what redis-py sends in place of KEEPDOCS
+        args = args[:2]
+    return _drop(db, args, ctx, deletes_documents=not _has_option(args, b"KEEPDOCS"))
+
+
+def _has_option(args: list[bytes], option: bytes) -> bool:
+    if len(args) > 3 or (len(args) == 3 and args[2].upper() != option):
         raise errors.generic("Unknown argument")
+    return len(args) == 3
+
+
+def _drop(db: Db, args: list[bytes], ctx: Context, *, deletes_documents: bool) -> Reply:
     definition = _to_change(db, args[1], args, ctx)
-    if len(args) == 3:
+    if deletes_documents:
         _delete_documents(db, definition, ctx)
     catalog.remove(db, definition)
     return OK
@@ -141,7 +171,7 @@ def ft_aliasdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 def _to_change(db: Db, name: bytes, args: list[bytes], ctx: Context) -> Definition:
     """The definition with this name or alias. Raises RespError unless the client may change it and its aliases."""
-    definition = catalog.find(db, name)
+    definition = catalog.find(db, name, args[0])
     ctx.indexes.authorize(definition, args, writes=True)
     return definition
 

@@ -39,10 +39,9 @@ def run_in(shard: OneShard, database: int, line: str) -> object:
         ("FT.CREATE alias SCHEMA a TAG", "conflicts with an existing alias"),
         ("FT.CREATE large SCHEMA " + " ".join(f"{number:01000} TAG" for number in range(40)), "at most 65536 bytes"),
         ("FT.ALTER index SCHEMA ADD new TAG tag TEXT", "Duplicate field in schema - tag"),
-        ("FT.ALTER index SKIPINITIALSCAN SCHEMA ADD a TAG", "SKIPINITIALSCAN is not supported"),
         ("FT.ALTER missing SCHEMA ADD a TAG", "missing: no such index"),
         ("FT.INFO missing", "missing: no such index"),
-        ("FT.DROPINDEX missing", "missing: no such index"),
+        ("FT.DROPINDEX missing", "Unknown Index name"),
         ("FT.DROPINDEX index KEEPDOCS", "Unknown argument"),
         ("FT.DROPINDEX index DD DD", "Unknown argument"),
         ("FT.TAGVALS index missing", "Unknown field `missing`"),
@@ -76,7 +75,7 @@ def test_info_describes_fields_for_each_protocol(shard: OneShard) -> None:
     assert info[b"index_definition"] == {b"key_type": b"HASH", b"prefixes": [b"doc:"], b"default_score": 1.0}
     pairs, flags = (
         [b"identifier", b"t", b"attribute", b"title", b"type", b"TEXT", b"WEIGHT", 2],
-        [b"NOSTEM", b"SORTABLE"],
+        [b"SORTABLE", b"NOSTEM"],
     )
     assert info[b"attributes"][2] == ByProtocol(
         pairs + flags, dict(zip(pairs[::2], pairs[1::2], strict=True)) | {b"flags": flags}
