@@ -58,6 +58,7 @@ NAME: /[A-Za-z][A-Za-z0-9_]*/
 %ignore /[ \t\r\n]+/
 """
 _ESCAPE: Final = re.compile(rb"\\([^A-Za-z0-9])")
+_NO_VALUE: Final = "Could not find the value for a parameter name, consider using EXISTS if applicable"
 _CONSTANTS: Final = {"null": None, "inf": float("inf")}
 
 Evaluate = Callable[[Properties, Budget], Value]
@@ -153,14 +154,16 @@ def _connect(quantifier: Callable[..., bool], operands: Sequence[Expression]) ->
 
 
 def _exists(operand: Expression) -> Expression:
-    value = _or_null(operand)
+    def evaluate(row: Properties, budget: Budget) -> Value:
+        budget.spend(1)
+        return float(operand.reads[0] in row if operand.is_property else operand.evaluate(row, budget) is not None)
 
     def vectorized(batch: Batch, _: Array) -> Array:
         if not operand.is_property:
             raise NotVectorized
         return (~batch.missing(operand.reads[0], batch.values(operand.reads[0]))).astype(float)
 
-    return _combine(lambda row, budget: float(value(row, budget) is not None), vectorized, (operand,))
+    return _combine(evaluate, vectorized, (operand,))
 
 
 def _case(condition: Expression, then: Expression, otherwise: Expression) -> Expression:
@@ -181,7 +184,8 @@ def _case(condition: Expression, then: Expression, otherwise: Expression) -> Exp
 def _check_arguments(name: str, count: int, minimum: int, maximum: int) -> None:
     if not minimum <= count <= maximum:
         expected = minimum if minimum == maximum else f"{minimum} to {maximum}"
-        raise errors.generic(f"Function '{name}' expects {expected} arguments, but got {count}")
+        problem = "number of arguments for split" if name == "split" else f"arguments for function '{name}'"  # Redis's
+        raise errors.generic(f"Invalid {problem}: it expects {expected} arguments, but got {count}")
 
 
 @v_args(inline=True)
@@ -204,7 +208,7 @@ class _Compiler(Transformer[Token, Expression]):
 
         def evaluate(row: Properties, budget: Budget) -> Value:
             if name not in row:
-                raise errors.generic(f"Could not find the value for `{printable(name)}`; test it with exists() first")
+                raise errors.generic(f"{_NO_VALUE} for {printable(name)}")
             budget.spend(1, size_bytes(row[name]))
             return row[name]
 

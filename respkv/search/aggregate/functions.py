@@ -13,12 +13,15 @@ from respkv import errors
 from respkv.keyspace.suspension import Check
 from respkv.printable import printable
 from respkv.search.aggregate.batches import NotVectorized, is_numeric
+from respkv.search.aggregate.dates import CALENDAR, TIMESTAMP_MAX, format_time, parse_time
 from respkv.search.aggregate.limits import ROWS_MAX, STRING_BYTES_MAX, exceeded
 from respkv.search.aggregate.values import Value, rank_of, to_number, to_text
 from respkv.search.arrays import Array, chunks, np
 
 _FORMAT_ARGUMENTS_MAX: Final = 32
 _CALLS_PER_CHECK: Final = 2000
+_EARTH_RADIUS_M: Final = 6372797.560856  # as in Redis
+_POINT_BYTES_MAX: Final = 128
 
 
 def _number(value: Value) -> float:
@@ -140,6 +143,33 @@ def _format(template: Value, *values: Value) -> bytes:
     return text % tuple(texts[:count])
 
 
+def _calendar(name: str, value: Value) -> Value:
+    timestamp = to_number(value)
+    if timestamp is None or not 0 <= timestamp < TIMESTAMP_MAX:
+        return None
+    return float(CALENDAR[name](np.array(int(timestamp))))
+
+
+def _timefmt(value: Value, template: Value = b"%FT%TZ") -> Value:
+    text, timestamp = _string(template), to_number(value)
+    return None if timestamp is None else format_time(timestamp, text)
+
+
+def _geodistance(*values: Value) -> float:
+    """The meters between two points, each a string `longitude,latitude` or two numbers. Other values give NaN."""
+    degrees: list[float | None] = []
+    for value in values:
+        is_point = isinstance(value, bytes) and len(value) <= _POINT_BYTES_MAX and not len(degrees) % 2
+        degrees += map(to_number, re.split(rb"[ ,]", _string(value), maxsplit=1) if is_point else [value])
+    angles = [math.radians(each) for each in degrees if each is not None and math.isfinite(each)]
+    if not len(angles) == len(degrees) == 4:
+        return math.nan
+    longitude, latitude, other_longitude, other_latitude = angles
+    across = math.cos(latitude) * math.cos(other_latitude) * math.sin((other_longitude - longitude) / 2) ** 2
+    haversine = min(1.0, max(0.0, math.sin((other_latitude - latitude) / 2) ** 2 + across))
+    return round(2 * _EARTH_RADIUS_M * math.asin(math.sqrt(haversine)), 2)
+
+
 class Function(NamedTuple):
     call: Callable[..., Value]
     arguments_min: int = 1
@@ -164,6 +194,10 @@ FUNCTIONS: Final = {
     "to_number": Function(_number),
     "to_str": Function(to_text),
     "upper": Function(partial(_change_case, str.upper)),
+    "geodistance": Function(_geodistance, 2, 4),
+    "parsetime": Function(lambda text, template: parse_time(_string(text), _string(template)), 2, 2),
+    "timefmt": Function(_timefmt, 1, 2),
+    **{name: Function(partial(_calendar, name)) for name in CALENDAR},
 }
 
 _ON_ARRAYS: Final[dict[str, Callable[..., Array]]] = {
@@ -196,6 +230,9 @@ def call_on_arrays(name: str, function: Callable[..., Value], operands: list[Arr
     if name in _ROUNDED_DIFFERENTLY:
         parts = chunks(np.stack(operands, axis=1), check, _CALLS_PER_CHECK)
         return np.concatenate([np.fromiter(map(function, *part.T.tolist()), float) for part in parts])
+    if name in CALENDAR and ((operands[0] >= 0) & (operands[0] < TIMESTAMP_MAX)).all():  # otherwise some are null
+        check()
+        return np.asarray(CALENDAR[name](operands[0].astype(np.int64)), float)
     if name not in _ON_ARRAYS:
         raise NotVectorized
     check()

@@ -1,0 +1,65 @@
+"""The date functions of expressions. A *timestamp* is a Unix time in seconds, and all dates are in UTC.
+
+Formats go to the C library, as in Redis. Python's own functions accept other directives and have other defaults.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from respkv.search.arrays import Array, np
+
+TIMESTAMP_MAX: Final = 2.0**53
+_TEXT_BYTES_MAX: Final = 1024
+_TM_BYTES: Final = 128  # more than `struct tm` has on any platform
+
+_libc: Final = ctypes.CDLL(None)
+_libc.strptime.restype = ctypes.c_void_p
+_libc.timegm.restype = ctypes.c_int64
+
+
+def format_time(timestamp: float, template: bytes) -> bytes | None:
+    """Returns None if the timestamp is out of range, or the text would be empty or too long."""
+    if not abs(timestamp) < TIMESTAMP_MAX:
+        return None
+    fields, text = ctypes.create_string_buffer(_TM_BYTES), ctypes.create_string_buffer(_TEXT_BYTES_MAX)
+    _libc.gmtime_r(ctypes.byref(ctypes.c_int64(int(timestamp))), fields)
+    return text.value if _libc.strftime(text, ctypes.c_size_t(len(text)), template, fields) else None
+
+
+def parse_time(text: bytes, template: bytes) -> float | None:
+    """Returns None unless `text` starts with a time in this format."""
+    fields = ctypes.create_string_buffer(_TM_BYTES)
+    if len(template) > _TEXT_BYTES_MAX or not _libc.strptime(text, template, fields):
+        return None
+    return float(_libc.timegm(fields))
+
+
+def _count(unit: str, seconds: Array) -> Any:
+    """The number of whole units, such as `D` for days, since the epoch."""
+    return seconds.astype("M8[s]").astype(f"M8[{unit}]").astype(np.int64)
+
+
+def _start(unit: str, seconds: Array) -> Any:
+    return _count(unit, seconds).astype(f"M8[{unit}]").astype("M8[s]").astype(np.int64)
+
+
+def _days_into(unit: str, seconds: Array) -> Any:
+    return _count("D", seconds - _start(unit, seconds))
+
+
+CALENDAR: Final[dict[str, Callable[[Array], Any]]] = {
+    "minute": partial(_start, "m"),
+    "hour": partial(_start, "h"),
+    "day": partial(_start, "D"),
+    "month": partial(_start, "M"),
+    "dayofweek": lambda seconds: (_count("D", seconds) + 4) % 7,  # the epoch was a Thursday, and Sunday is 0
+    "dayofmonth": lambda seconds: _days_into("M", seconds) + 1,
+    "dayofyear": partial(_days_into, "Y"),
+    "monthofyear": lambda seconds: _count("M", seconds) % 12,
+    "year": lambda seconds: _count("Y", seconds) + 1970,
+}
+"""The functions of an array of integer timestamps from 0 to `TIMESTAMP_MAX`."""
