@@ -90,10 +90,12 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The most documents that FT.DROPINDEX DD deletes on one shard. They are deleted in one entry."""
     search_surplus_max: int = 1000
     """The most contenders that a shard returns for FT.SEARCH beyond the end of the page."""
-    search_results_max: int = 10_000
+    search_results_max: int = 1_000_000
     """The last position that a page may reach. LIMIT may ask for more as long as fewer documents match."""
     search_result_bytes_max: int = 64 << 20
     """This and `search_results_max` apply to each shard. The merge of several shards uses the shipped values."""
+    cursors_bytes_max: int = 256 << 20
+    """The memory for all cursors of FT.AGGREGATE on a node."""
 
     # --- replies
 

@@ -32,6 +32,7 @@ from respkv.server.backup.exports import Exports
 from respkv.server.backup.log_pages import LogPages
 from respkv.server.clients import slow_path
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.cursors import Cursors
 from respkv.server.clients.gate import Gate
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.clients.reply_writer import ReplyWriter
@@ -141,6 +142,7 @@ class ServerComponents:
         self._on_fault = node.on_client_fault
         self.process = ProcessInfo(clock)
         self.snapshots = BackupSnapshots()
+        self.cursors = Cursors(node.tunables)
         self.exports = Exports(node.worker, clock, node.tunables)
         self.debug_flags = DebugFlags()
         self.stats = Stats(clock)
@@ -220,6 +222,7 @@ class ServerComponents:
             Clock: self.clock,
             ViewRouter: self.cluster_view,
             CrossShardRoute: self.cross_shard_route,
+            Cursors: self.cursors,
             Cuts: self.cross_shard.cuts,
             DebugFlags: self.debug_flags,
             Exports: self.exports,
@@ -335,6 +338,7 @@ class ServerComponents:
             readiness=self.readiness,
             renamed=self.renamed,
             handlers=self.handlers,
+            cursors=self.cursors,
             documents=DocumentsCheck(self.capabilities, self.handles[0].timeout_s, self.clock),
         )
         batched = BatchedRoute(self.router, self.cross_shard_route, self.hooks, self.timekeeper, self.renamed)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from respkv.keyspace.suspension import Check
 from respkv.search.aggregate.limits import Budget
-from respkv.search.aggregate.values import Scalar
+from respkv.search.aggregate.values import Properties, Scalar
 from respkv.search.arrays import Array, chunks, np
 
 _STRINGS_PER_CHECK: Final = 8192
@@ -65,6 +65,11 @@ class Batch:
                 values = self.values(name, part)
                 columns.append(np.where(self.missing(name, values), np.array(None), values).tolist())
             yield from zip(*columns, strict=True) if names else [()] * len(part)
+
+    def properties(self, names: Sequence[bytes], positions: Array) -> Iterator[Properties]:
+        """Works like `tuples`, but leaves out the properties that are missing. A batch has no nulls."""
+        for values in self.tuples(names, positions):
+            yield {name: value for name, value in zip(names, values, strict=True) if value is not None}
 
     def keep(self, mask: Array) -> None:
         positions = mask.nonzero()[0]

@@ -7,8 +7,9 @@ from itertools import product
 
 import msgspec
 
+from respkv.keyspace.suspension import sorted_in_chunks
 from respkv.search.aggregate.batches import Batch, Grouping
-from respkv.search.aggregate.limits import Budget, check_rows
+from respkv.search.aggregate.limits import Budget
 from respkv.search.aggregate.reducers import ACCUMULATORS, Accumulator, State
 from respkv.search.aggregate.steps import GroupBy, Row
 from respkv.search.aggregate.values import Properties, Scalar, items_of, rank_of
@@ -31,7 +32,7 @@ class Groups:
 
     def add(self, row: Row) -> None:
         choices = [items_of(row.properties.get(name)) or (None,) for name in self._step.names]
-        check_rows(math.prod(map(len, choices)))
+        self._budget.check_rows(math.prod(map(len, choices)))
         for values in product(*choices):
             for accumulator in self._accumulators(values):
                 accumulator.add(row)
@@ -41,7 +42,7 @@ class Groups:
         grouping = Grouping.single(len(batch))
         for name in self._step.names:
             grouping = grouping.split(batch.values(name), self._budget)
-            check_rows(grouping.size)
+            self._budget.check_rows(grouping.size)
         groups = [self._accumulators(values) for values in batch.tuples(self._step.names, grouping.firsts())]
         for at, reducer in enumerate(self._step.reducers):
             ACCUMULATORS[reducer.function].add_batch(reducer, [group[at] for group in groups], batch, grouping)
@@ -62,7 +63,7 @@ class Groups:
     def rows(self) -> list[Row]:
         """One row for each group, ordered by the values that identify it."""
         rows = []
-        for rank in sorted(self._by_rank):
+        for rank in sorted_in_chunks(list(self._by_rank), self._budget.check):
             values, accumulators = self._by_rank[rank]
             self._budget.spend(1 + 2 * len(accumulators))
             properties: Properties = dict(zip(self._step.names, values, strict=True))
@@ -76,7 +77,7 @@ class Groups:
         rank = b"".join(map(rank_of, values))
         self._budget.spend(1 + len(values) + len(reducers), len(rank))
         if rank not in self._by_rank:
-            check_rows(len(self._by_rank) + 1)
+            self._budget.check_rows(len(self._by_rank) + 1)
             self._budget.hold(len(rank) + 256 * len(reducers))  # about the size of an empty accumulator
             self._by_rank[rank] = values, [ACCUMULATORS[each.function](each, self._budget) for each in reducers]
         return self._by_rank[rank][1]

@@ -7,7 +7,7 @@ microsecond of work, such as evaluating one operator for one row.
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from respkv import errors
 from respkv.reply import RespError
@@ -25,30 +25,45 @@ ROWS_MAX: Final = 10_000
 VALUES_MAX: Final = 200_000  # the properties of rows, and the values that reducers collect
 RESULT_BYTES_MAX: Final = 32 << 20
 MERGE_OPERATIONS_MAX: Final = 300_000
+CURSOR_IDLE_MS_MAX: Final = 300_000
 
 _BYTES_PER_OPERATION: Final = 64
 _OPERATIONS_PER_CHECK: Final = 500
+
+
+class Limits(NamedTuple):
+    """The limits that are higher with a cursor."""
+
+    rows: int = ROWS_MAX
+    values: int = VALUES_MAX
+    size_bytes: int = RESULT_BYTES_MAX
+    merge_operations: int = MERGE_OPERATIONS_MAX
+
+
+LIMITS: Final = Limits()
+CURSOR_LIMITS: Final = Limits(rows=200_000, values=1_000_000, size_bytes=64 << 20, merge_operations=10_000_000)
 
 
 def exceeded(limit: str, remedy: str) -> RespError:
     return errors.generic(f"The aggregation exceeds the limit of {limit}; {remedy}")
 
 
-def check_rows(count: int) -> None:
-    if count > ROWS_MAX:
-        raise exceeded(f"{ROWS_MAX} rows or groups", "narrow the query, or add a LIMIT if the rows are not groups")
-
-
 class Budget:
     """Accounts for the work and memory of one request on one shard or on the merging node, and calls `check`."""
 
-    def __init__(self, check: Check, operations_max: int = sys.maxsize) -> None:
+    def __init__(self, check: Check, operations_max: int = sys.maxsize, limits: Limits = LIMITS) -> None:
         self.check = check
+        self.limits = limits
         self._operations_max = operations_max
         self._operations = 0
         self._next_check = _OPERATIONS_PER_CHECK
         self._values = 0
         self._bytes = 0
+
+    def check_rows(self, count: int) -> None:
+        if count > self.limits.rows:
+            remedy = "narrow the query, or add a LIMIT if the rows are not groups"
+            raise exceeded(f"{self.limits.rows} rows or groups", remedy)
 
     def spend(self, operations: int, size_bytes: int = 0) -> None:
         """Accounts for `operations`, and for processing `size_bytes`."""
@@ -67,7 +82,7 @@ class Budget:
         """Accounts for memory and values that are kept. Negative amounts release them."""
         self._bytes += size_bytes
         self._values += values
-        if self._bytes > RESULT_BYTES_MAX:
-            raise exceeded(f"{RESULT_BYTES_MAX} bytes", "narrow the query or load fewer fields")
-        if self._values > VALUES_MAX:
-            raise exceeded(f"{VALUES_MAX} loaded or collected values", "narrow the query")
+        if self._bytes > self.limits.size_bytes:
+            raise exceeded(f"{self.limits.size_bytes} bytes", "narrow the query or load fewer fields")
+        if self._values > self.limits.values:
+            raise exceeded(f"{self.limits.values} loaded or collected values", "narrow the query")

@@ -6,10 +6,11 @@ from heapq import merge
 from itertools import chain, islice
 from operator import attrgetter
 
-from respkv.keyspace.suspension import Check
+from respkv import errors
+from respkv.keyspace.suspension import Check, map_in_chunks, sorted_in_chunks
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.aggregate.groups import Groups
-from respkv.search.aggregate.limits import MERGE_OPERATIONS_MAX, Budget, check_rows
+from respkv.search.aggregate.limits import Budget
 from respkv.search.aggregate.request import Request
 from respkv.search.aggregate.shard import ShardResult
 from respkv.search.aggregate.steps import SCORE, Apply, Arrange, Filter, GroupBy, Load, Row, Step, add_missing, rank_by
@@ -19,7 +20,14 @@ from respkv.search.index import scoring
 
 def reply(request: Request, results: list[ShardResult], check: Check = lambda: None) -> Reply:
     """Takes one result from each shard, and modifies them. Raises RespError like `run`."""
-    table = _Table(check)
+    if request.cursor is not None:
+        raise errors.generic("WITHCURSOR is not supported by respkv in a transaction or script; send it separately")
+    return rows_reply(*final_rows(request, results, check), check)
+
+
+def final_rows(request: Request, results: list[ShardResult], check: Check) -> tuple[int, list[dict[bytes, Reply]]]:
+    """The total and the rows of `reply`."""
+    table = _Table(request, check)
     step = request.shared_step
     if isinstance(step, GroupBy):
         table.merge_groups(step, results)
@@ -27,16 +35,29 @@ def reply(request: Request, results: list[ShardResult], check: Check = lambda: N
         table.merge_rows(step, results)
     for later in request.steps[request.merge_point + (step is not None) :]:
         table.run(later)
-    return table.reply()
+    return table.final_rows()
+
+
+def rows_reply(total: int, rows: list[dict[bytes, Reply]], check: Check) -> Reply:
+    attributes, values = Simple(b"extra_attributes"), Simple(b"values")
+    resp3 = {
+        Simple(b"attributes"): [],
+        Simple(b"format"): Simple(b"STRING"),
+        Simple(b"results"): map_in_chunks(lambda row: {attributes: row, values: []}, rows, check),
+        Simple(b"total_results"): total,
+        Simple(b"warning"): [],
+    }
+    return ByProtocol([total, *map_in_chunks(lambda row: list(chain.from_iterable(row.items())), rows, check)], resp3)
 
 
 class _Table:
     """The rows between two steps. `_total` also counts those that a SORTBY or LIMIT has left out."""
 
-    def __init__(self, check: Check) -> None:
+    def __init__(self, request: Request, check: Check) -> None:
+        self._scorer = request.scorer or scoring.DEFAULT_SCORER
         self._rows: list[Row] = []
         self._total = 0
-        self._budget = Budget(check, MERGE_OPERATIONS_MAX)
+        self._budget = Budget(check, request.limits.merge_operations, request.limits)
 
     def merge_groups(self, step: GroupBy, results: list[ShardResult]) -> None:
         groups = Groups(step, self._budget)
@@ -48,9 +69,11 @@ class _Table:
     def merge_rows(self, step: Arrange | None, results: list[ShardResult]) -> None:
         total = sum(result.total for result in results)
         start, end = (0, total) if step is None else (min(total, step.offset), min(total, step.offset + step.count))
-        check_rows(end)
+        self._budget.check_rows(end)
         self._total = end if step is not None and step.is_nearest else total
-        self._rows = list(islice(merge(*(result.rows for result in results), key=attrgetter("rank")), start, end))
+        for row in islice(merge(*(result.rows for result in results), key=attrgetter("rank")), start, end):
+            self._rows.append(row)
+            self._budget.check()
         self._add_scores(results)
         if step is not None:
             self._rank_by_position()
@@ -62,7 +85,7 @@ class _Table:
                 for row, evidence in zip(result.rows, result.evidence, strict=True):
                     if row.rank in kept:
                         self._budget.spend(5)
-                        row.properties = {SCORE: scoring.score(evidence, statistics), **row.properties}
+                        row.properties = {SCORE: scoring.score(evidence, statistics, self._scorer), **row.properties}
 
     def run(self, step: Step) -> None:
         rows, budget = self._rows, self._budget
@@ -73,7 +96,9 @@ class _Table:
                 groups.add(row)
             self._take_groups(groups)
         elif isinstance(step, Arrange):
-            rows.sort(key=lambda row: rank_by(step.order, row, budget))
+            for row in rows:
+                row.rank = rank_by(step.order, row, budget, sorts_nulls=True)
+            rows = sorted_in_chunks(rows, budget.check, attrgetter("rank"))
             self._rows = rows[step.offset : step.offset + step.count]
             self._rank_by_position()
         elif isinstance(step, Filter):
@@ -96,17 +121,9 @@ class _Table:
         for position, row in enumerate(self._rows):
             row.rank = position.to_bytes(4)
 
-    def reply(self) -> Reply:
+    def final_rows(self) -> tuple[int, list[dict[bytes, Reply]]]:
         rows = []
         for row in self._rows:
             self._budget.spend(1 + len(row.properties))
             rows.append({name: to_reply(value) for name, value in row.properties.items()})
-        attributes, values = Simple(b"extra_attributes"), Simple(b"values")
-        resp3 = {
-            Simple(b"attributes"): [],
-            Simple(b"format"): Simple(b"STRING"),
-            Simple(b"results"): [{attributes: row, values: []} for row in rows],
-            Simple(b"total_results"): self._total,
-            Simple(b"warning"): [],
-        }
-        return ByProtocol([self._total, *(list(chain.from_iterable(row.items())) for row in rows)], resp3)
+        return self._total, rows

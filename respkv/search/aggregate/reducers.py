@@ -81,9 +81,8 @@ class Accumulator(ABC):
         """Adds each row to the accumulator of its group."""
         positions = cls._relevant(reducer, batch, grouping)
         labels, numbers = grouping.labels[positions].tolist(), batch.numbers[positions].tolist()
-        names = reducer.reads
-        for label, number, values in zip(labels, numbers, batch.tuples(names, positions), strict=True):
-            accumulators[label].add(Row(batch.key_of(number), dict(zip(names, values, strict=True))))
+        for label, number, properties in zip(labels, numbers, batch.properties(reducer.reads, positions), strict=True):
+            accumulators[label].add(Row(batch.key_of(number), properties))
 
     @staticmethod
     def _relevant(reducer: Reducer, batch: Batch, grouping: Grouping) -> Array:
@@ -267,7 +266,8 @@ class _Distinct(Accumulator):
         self._by_rank: dict[bytes, Scalar] = {}
 
     def add(self, row: Row) -> None:
-        self.merge(list(self._items(row)))
+        lists_null = self._reducer.function == b"TOLIST" and row.properties.get(self._reducer.source, 0.0) is None
+        self.merge([None] if lists_null else list(self._items(row)))
 
     def state(self) -> State:
         return list(self._by_rank.values())

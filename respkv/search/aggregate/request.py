@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from respkv import errors
 from respkv.printable import printable
 from respkv.search.aggregate.expressions import ExpressionParser
-from respkv.search.aggregate.limits import ARGUMENTS_MAX, NAME_BYTES_MAX, exceeded
+from respkv.search.aggregate.limits import (
+    ARGUMENTS_MAX,
+    CURSOR_IDLE_MS_MAX,
+    CURSOR_LIMITS,
+    LIMITS,
+    NAME_BYTES_MAX,
+    Limits,
+    exceeded,
+)
 from respkv.search.aggregate.reducers import ACCUMULATORS
 from respkv.search.aggregate.steps import (
     SCORE,
+    SORTED_ROWS_DEFAULT,
     Apply,
     Arrange,
     Filter,
@@ -30,12 +39,16 @@ from respkv.search.words import Words, unsupported
 
 _SORT_KEYS_MAX: Final = 8
 _SAMPLE_MAX: Final = 1000
-_CLIENT_SCORER: Final = "TFIDF"  # redis-py names it in every request, also in those that compute no scores
 _UNSUPPORTED: Final = frozenset(
-    b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE FORMAT HIGHLIGHT INFIELDS INKEYS INORDER LANGUAGE NOCONTENT "
-    b"NOSTOPWORDS PAYLOAD RETURN SLOP SUMMARIZE WITHCOUNT WITHCURSOR WITHOUTCOUNT WITHPAYLOADS WITHSCHEMA WITHSCORES "
+    b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE FORMAT INFIELDS INKEYS INORDER LANGUAGE NOCONTENT "
+    b"NOSTOPWORDS PAYLOAD SLOP WITHCOUNT WITHOUTCOUNT WITHPAYLOADS WITHSCHEMA WITHSCORES "
     b"WITHSORTKEYS".split()
 )
+
+
+class CursorOptions(NamedTuple):
+    page_rows: int = 1000
+    idle_ms: int = CURSOR_IDLE_MS_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +62,11 @@ class Request:
     verbatim: bool
     scorer: str | None
     timeout_ms: int | None
+    cursor: CursorOptions | None = None
+
+    @property
+    def limits(self) -> Limits:
+        return LIMITS if self.cursor is None else CURSOR_LIMITS
 
     @property
     def shared_step(self) -> Arrange | GroupBy | None:
@@ -63,10 +81,11 @@ def parse(args: list[bytes]) -> Request:
     """Parses the whole command except the index's name. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer steps or parameters")
-    words, steps = Words(args, 2), _StepParser()
+    words, steps = Words(args, 2), StepParser()
     text = words.take("the query")
     params: dict[bytes, bytes] = {}
     dialect, verbatim, adds_scores, scorer, timeout_ms = 1, False, False, "BM25STD", None
+    cursor = None
     while words:
         if words.accept(b"VERBATIM"):
             verbatim = True
@@ -80,24 +99,40 @@ def parse(args: list[bytes]) -> Request:
             dialect = words.integer("DIALECT", 1, 4)
         elif words.accept(b"TIMEOUT"):
             timeout_ms = words.integer("TIMEOUT")
+        elif words.accept(b"WITHCURSOR"):
+            cursor = _cursor_options(words)
         else:
             steps.read(words)
-    if adds_scores or scorer != _CLIENT_SCORER:
-        uses_terms(scorer)  # refuses a scorer that is not supported
+    if cursor is not None and timeout_ms is None:
+        timeout_ms = 0  # the maximum, because this one query does the work of all pages
+    uses_terms(scorer)  # refuses a scorer that is not supported
     query = parse_query(text, params, dialect)
-    plan = _resolve(steps.steps, {SCORE} if adds_scores else set())
+    plan = resolve(steps.steps, {SCORE} if adds_scores else set())
     if isinstance(query, Nearest):
         # Each shard finds its own nearest documents, and only the nearest of all those may reach the steps.
         plan.insert(0, Arrange((SortKey(query.alias),), count=query.count, is_nearest=True))
     merge_point = next((at for at, step in enumerate(plan) if _needs_all_shards(step, adds_scores)), len(plan))
-    return Request(query, tuple(plan), merge_point, dialect, verbatim, scorer if adds_scores else None, timeout_ms)
+    return Request(
+        query, tuple(plan), merge_point, dialect, verbatim, scorer if adds_scores else None, timeout_ms, cursor
+    )
+
+
+def _cursor_options(words: Words) -> CursorOptions:
+    options = CursorOptions()
+    while True:
+        if words.accept(b"COUNT"):
+            options = options._replace(page_rows=words.integer("COUNT", 1))
+        elif words.accept(b"MAXIDLE"):
+            options = options._replace(idle_ms=min(words.integer("MAXIDLE", 1), CURSOR_IDLE_MS_MAX))
+        else:
+            return options
 
 
 def _needs_all_shards(step: Step, adds_scores: bool) -> bool:
     return isinstance(step, Arrange | GroupBy) or (adds_scores and SCORE in step.reads)
 
 
-def _resolve(steps: list[Step], known: set[bytes]) -> list[Step]:
+def resolve(steps: list[Step], known: set[bytes]) -> list[Step]:
     """Adds the implicit LOAD steps, and checks the properties that steps read after a GROUPBY."""
     resolved: list[Step] = []
     has_documents = True
@@ -120,7 +155,7 @@ def _resolve(steps: list[Step], known: set[bytes]) -> list[Step]:
     return resolved
 
 
-class _StepParser:
+class StepParser:
     """Collects the steps in the order given, but joins a SORTBY and a LIMIT into one, as Redis does."""
 
     def __init__(self) -> None:
@@ -143,6 +178,8 @@ class _StepParser:
                 self._sort_by(words)
             case b"LIMIT":
                 self._limit(words.integer("LIMIT"), words.integer("LIMIT"))
+            case b"HIGHLIGHT" | b"RETURN" | b"SUMMARIZE":
+                raise errors.generic(f"{word.upper().decode()} is not supported on FT.AGGREGATE")
             case keyword if keyword in _UNSUPPORTED:
                 raise unsupported(b"%b in FT.AGGREGATE" % keyword)
             case _:
@@ -161,8 +198,8 @@ class _StepParser:
         if self.steps and isinstance(last := self.steps[-1], Arrange) and not last.order:
             step = last
             self.steps.pop()
-        count = words.integer("MAX") if words.accept(b"MAX") else 0
-        self.steps.append(replace(step, order=order, count=count or step.count))
+        count = (words.integer("MAX") or SORTED_ROWS_DEFAULT) if words.accept(b"MAX") else step.count
+        self.steps.append(replace(step, order=order, count=step.count and count))  # MAX does not undo LIMIT 0 0
 
     def _limit(self, offset: int, count: int) -> None:
         if offset and not count:

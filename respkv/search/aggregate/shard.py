@@ -4,7 +4,10 @@ Rows are made in two passes. The first loads only the properties that steps read
 returns. The second loads the rest, for those rows alone.
 
 The first pass works on batches. If a step has no vectorized form, the rows that the batch still has are made one by
-one, so that large strings are never held for a whole batch.
+one, so that large strings are never held for a whole batch. So are the rows with a JSON boolean, null or array, which
+the index's columns cannot hold.
+
+From dialect 3 on, a row shows all values of a JSON path as an array, but steps compute with the first.
 """
 
 from __future__ import annotations
@@ -16,11 +19,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from respkv import errors
+from respkv.documents.codec import DOCUMENT_BYTES_MAX, printer
+from respkv.documents.lazy_free import is_held
 from respkv.documents.paths import compile_path
 from respkv.printable import printable
 from respkv.search.aggregate.batches import Batch, NotVectorized, is_numeric
 from respkv.search.aggregate.groups import Groups, PartialGroup
-from respkv.search.aggregate.limits import ROWS_MAX, Budget, check_rows
+from respkv.search.aggregate.limits import Budget
 from respkv.search.aggregate.reducers import Lowest
 from respkv.search.aggregate.request import Request
 from respkv.search.aggregate.steps import (
@@ -37,16 +42,17 @@ from respkv.search.aggregate.steps import (
     add_missing,
     rank_by,
 )
-from respkv.search.aggregate.values import Properties, Value, size_bytes, to_number
+from respkv.search.aggregate.values import Properties, Value, from_json, size_bytes, to_number
 from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_array, to_bitmap
 from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.loading import load, load_all
-from respkv.search.schema import AnyField, NumericField, TagField
+from respkv.search.schema import AnyField, GeoField, NumericField, TagField
 
 if TYPE_CHECKING:
     from respkv.search.view import View
 
+_ARRAYS_DIALECT: Final = 3
 _FULL_ARRAYS_MAX: Final = 16  # a request with more steps gets smaller batches, because each step may add an array
 
 
@@ -76,9 +82,14 @@ class _Aggregation:
         self._view = view
         self._definition = view.index.definition
         self._fields = {field.name: field for field in self._definition.fields}
-        self._budget = Budget(view.check)
+        self._budget = Budget(view.check, limits=request.limits)
         self._selection = view.index.select(
-            request.query, view.visible, view.check, verbatim=request.verbatim, scorer=request.scorer
+            request.query,
+            view.visible,
+            view.check,
+            verbatim=request.verbatim,
+            scorer=request.scorer,
+            dialect=request.dialect,
         )
         self._read = {name for step in request.steps for name in step.reads}
         read = {name for step in request.steps[: request.merge_point + 1] for name in step.reads}
@@ -89,6 +100,8 @@ class _Aggregation:
             for step in request.steps[: request.merge_point]
             if not isinstance(step, LoadAll)
         ]
+        self._shows_arrays = self._definition.on_json and request.dialect >= _ARRAYS_DIALECT
+        self._arrays = self._read_as_first_value() if self._shows_arrays else {}
         self._last_content: tuple[int, Any] = (-1, None)
         for step in request.steps:
             if isinstance(step, Load):
@@ -106,20 +119,23 @@ class _Aggregation:
 
     def first_rows(self, step: Arrange | None) -> ShardResult:
         """The rows that `step` could keep, or without one all rows."""
-        order, count = ((), ROWS_MAX + 1) if step is None else (step.order, min(step.offset + step.count, ROWS_MAX + 1))
+        excess = self._request.limits.rows + 1
+        order, count = ((), excess) if step is None else (step.order, min(step.offset + step.count, excess))
         names = [key.name for key in order]
         first, total = Lowest[int](count, self._budget), 0
         for batch, is_complete in self._batches(names):
             if is_complete:
                 positions = self._first_positions(batch, order, count)
                 total += len(batch) - len(positions)
-                found = (Properties(zip(names, values, strict=True)) for values in batch.tuples(names, positions))
+                found = batch.properties(names, positions)
                 rows: Iterator[tuple[int, Properties]] = zip(batch.numbers[positions].tolist(), found, strict=True)
             else:
                 rows = self._one_by_one(batch)
             for number, properties in rows:
-                first.offer(rank_by(order, Row(batch.key_of(number), properties), self._budget), number)
-                check_rows(len(first.items))
+                first.offer(
+                    rank_by(order, Row(batch.key_of(number), properties), self._budget, sorts_nulls=True), number
+                )
+                self._budget.check_rows(len(first.items))
                 total += 1
         result = ShardResult(total, list(map(self._whole_row, first.items, first.ranks)))
         if self._request.scorer is not None:
@@ -129,6 +145,17 @@ class _Aggregation:
                 self._budget.hold(len(msgspec.msgpack.encode(evidence)))
                 self._view.check()
         return result
+
+    def _read_as_first_value(self) -> dict[bytes, bytes]:
+        """The source of each property that only the shard's steps read, so that it can become an array after them."""
+        request, sources = self._request, dict[bytes, bytes]()
+        for step in request.steps[: request.merge_point]:
+            if isinstance(step, Load):
+                sources |= {name: source for source, name in step.sources if not self._is_sorted(source, step)}
+            elif isinstance(step, Apply):
+                sources.pop(step.name, None)
+        later = request.steps[request.merge_point + (request.shared_step is not None) :]
+        return {name: sources[name] for name in sources.keys() & self._read - {n for step in later for n in step.reads}}
 
     def _validate(self, step: Load) -> None:
         """Rejects a bad source even if no document matches, so that all shards agree."""
@@ -144,7 +171,14 @@ class _Aggregation:
     def _batches(self, names: Sequence[bytes]) -> Iterator[tuple[Batch, bool]]:
         """Yields each batch that has rows left, and whether it has passed all steps and has the properties `names`."""
         size = CHUNK_ITEMS // (1 + len(self._first_steps) // _FULL_ARRAYS_MAX)
-        for numbers in chunks(to_array(self._selection.numbers), self._view.check, size):
+        selected = self._selection.numbers
+        for step in self._first_steps:
+            for source in step.sources if isinstance(step, Load) and step.is_implicit else ():
+                if (field := self._fields.get(source.identifier)) is not None and not field.sortable:
+                    selected = selected - self._view.index.coerced(field)
+        for numbers in chunks(to_array(self._selection.numbers - selected), self._view.check, size):
+            yield Batch(numbers, self._view.index.key_of, self._budget), False
+        for numbers in chunks(to_array(selected), self._view.check, size):
             batch = Batch(numbers, self._view.index.key_of, self._budget)
             try:
                 self._run_vectorized(batch)
@@ -179,7 +213,7 @@ class _Aggregation:
         index, field = self._view.index, self._fields.get(identifier)
         if identifier == KEY:
             return lambda numbers: np.fromiter(map(index.key_of, numbers.tolist()), object, len(numbers))
-        if field is None or identifier in self._selection.distances:
+        if field is None or isinstance(field, GeoField) or identifier in self._selection.distances:
             return None
         column = index.column(field) if step.is_implicit or self._is_stored_verbatim(field) else None
         return None if column is None else column.take
@@ -212,6 +246,9 @@ class _Aggregation:
     def _whole_row(self, number: int, rank: bytes) -> Row:
         steps, merge_point = self._request.steps, self._request.merge_point
         properties = self._run_steps([step for step in steps[:merge_point] if not isinstance(step, Filter)], number)
+        for name, identifier in self._arrays.items():
+            if properties and name in properties:
+                properties[name] = self._all_values(identifier, number) or properties[name]
         row = Row(rank, self._held(properties or {}))
         for step in steps[merge_point:]:
             if isinstance(step, Load | LoadAll):
@@ -247,27 +284,49 @@ class _Aggregation:
             return dict(load_all(self._definition, self._content(number), self._request.dialect, self._view.check))
         properties: Properties = {}
         for identifier, name in step.sources:
-            # Steps compute with the first value of a JSON path, also in the dialects that return all of them.
-            dialect = 2 if name in self._read else self._request.dialect
-            value = self._value(identifier, number, dialect, from_index=step.is_implicit)
-            if value is not None:
-                properties[name] = value
-            self._budget.spend(2, size_bytes(value))
+            if self._shows_arrays and name not in self._read and (text := self._all_values(identifier, number)):
+                properties[name] = text
+            elif found := self._value(identifier, number, step):
+                properties[name] = found[0]
+            self._budget.spend(2, size_bytes(properties.get(name)))
         return properties
 
-    def _value(self, identifier: bytes, number: int, dialect: int, *, from_index: bool) -> Value:
-        if identifier == KEY:
-            return self._view.index.key_of(number)
-        if identifier in self._selection.distances:
-            return self._selection.distances[identifier].get(number)
+    def _all_values(self, identifier: bytes, number: int) -> bytes | None:
+        if identifier == KEY or identifier in self._selection.distances:
+            return None
+        text = load(self._definition, self._content(number), identifier, _ARRAYS_DIALECT, self._view.check)
+        return None if text == b"[[]]" else text
+
+    def _is_sorted(self, identifier: bytes, step: Load) -> bool:
+        """Whether Redis takes the value from the index, which has `true` for a boolean, and an array's first item."""
         field = self._fields.get(identifier)
-        if field is not None and from_index and (isinstance(field, NumericField | TagField) or field.sortable):
-            return self._view.index.sort_value(field, number)
-        content, is_number = self._content(number), isinstance(field, NumericField)
-        if self._definition.on_json and field is None and identifier.startswith(b"$"):
-            is_number = _is_number_at(identifier, content, self._view)
-        text = load(self._definition, content, identifier, dialect, self._view.check)
-        return as_number if is_number and (as_number := to_number(text)) is not None else text
+        return field is not None and field.sortable and step.is_implicit and not isinstance(field, GeoField)
+
+    def _value(self, identifier: bytes, number: int, step: Load) -> tuple[Value, ...]:
+        """A tuple with the value, which may be null, or an empty one if it is missing."""
+        index, field = self._view.index, self._fields.get(identifier)
+        is_indexed = step.is_implicit and isinstance(field, NumericField | TagField)
+        value: Value
+        if identifier == KEY:
+            value = index.key_of(number)
+        elif identifier in self._selection.distances:
+            value = self._selection.distances[identifier].get(number)
+        elif field and (self._is_sorted(identifier, step) or (is_indexed and number not in index.coerced(field))):
+            value = index.sort_value(field, number)
+        elif self._definition.on_json:
+            return self._json_value(identifier if field is None else field.identifier, self._content(number), field)
+        else:
+            value = load(self._definition, self._content(number), identifier, 2, self._view.check)
+            if isinstance(field, NumericField) and (as_number := to_number(value)) is not None:
+                value = as_number
+        return () if value is None else (value,)
+
+    def _json_value(self, path: bytes, content: Any, field: AnyField | None) -> tuple[Value, ...]:
+        check = self._view.check
+        values = compile_path(path).values(content, check) if field or path.startswith(b"$") else []
+        if self._shows_arrays and values and isinstance(values[0], list):
+            values = values[0]
+        return (from_json(values[0], printer(DOCUMENT_BYTES_MAX if is_held(content) else 0, check)),) if values else ()
 
     def _content(self, number: int) -> Any:
         if self._last_content[0] != number:
@@ -278,8 +337,3 @@ class _Aggregation:
 
 def _by_number(batch: Batch, values: Array) -> Callable[[Array], Array]:
     return lambda numbers: values[batch.numbers.searchsorted(numbers)]
-
-
-def _is_number_at(path: bytes, document: Any, view: View) -> bool:
-    values = compile_path(path).values(document, view.check)
-    return bool(values) and isinstance(values[0], int | float)

@@ -29,9 +29,17 @@ class SortKey(NamedTuple):
     descending: bool = False
 
 
-def rank_by(order: tuple[SortKey, ...], row: Row, budget: Budget) -> bytes:
-    """The rank of `row` in this order. Ties keep their previous order."""
-    rank = b"".join([rank_of(row.properties.get(name), descending=descending) for name, descending in order]) + row.rank
+def rank_by(order: tuple[SortKey, ...], row: Row, budget: Budget, *, sorts_nulls: bool = False) -> bytes:
+    """The rank of `row` in this order. Ties keep their previous order.
+
+    A missing property is last in both directions. So is null, unless `sorts_nulls` makes it the lowest value.
+    """
+    rank = b""
+    for name, descending in order:
+        value = row.properties.get(name)
+        is_lowest = value is None and sorts_nulls and not descending and name in row.properties
+        rank += b"\x00" if is_lowest else rank_of(value, descending=descending)
+    rank += row.rank
     budget.spend(1 + len(order), len(rank))
     return rank
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import math
 import struct
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from respkv.reply import Reply
 
@@ -36,6 +37,15 @@ def to_text(value: Value) -> bytes:
     if isinstance(value, float):
         return b"%d" % value if value.is_integer() and abs(value) < 2**63 else b"%.12g" % value
     return b",".join(map(to_text, value)) if isinstance(value, tuple) else value or b""
+
+
+def from_json(value: Any, to_json: Callable[[Any], bytes]) -> Scalar:
+    """Converts a JSON value as Redis does: a boolean is 1 or 0, and an array or an object is its text."""
+    if isinstance(value, int | float):
+        return float(value)
+    if isinstance(value, str):
+        return value.encode()
+    return None if value is None else to_json(value)
 
 
 def to_reply(value: Value) -> Reply:

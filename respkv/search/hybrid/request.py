@@ -10,7 +10,7 @@ from msgspec.structs import astuple
 from respkv import errors
 from respkv.search import searching
 from respkv.search.aggregate.limits import ARGUMENTS_MAX, exceeded
-from respkv.search.aggregate.request import _resolve, _StepParser
+from respkv.search.aggregate.request import StepParser, resolve
 from respkv.search.aggregate.steps import KEY, SCORE, Arrange, GroupBy, Load, LoadAll, Source, Step
 from respkv.search.query import tree
 from respkv.search.query.parser import parse_query, read_params
@@ -170,7 +170,7 @@ class _Tail:
     def __init__(self, words: Words) -> None:
         self.params: dict[bytes, bytes] = {}
         self._timeout_ms: int | None = None
-        self._is_sorted, parser = True, _StepParser()
+        self._is_sorted, parser = True, StepParser()
         while words:
             if words.accept(b"PARAMS"):
                 self.params |= read_params(words)
@@ -200,7 +200,7 @@ class _Tail:
         scores = [name for name in (*request.aliases, *request.score_names) if name is not None]
         if len(set(scores)) < len(scores):
             raise errors.generic("Could not create score alias, name already exists in query")
-        for step in _resolve(loads + steps, set(scores)):
+        for step in resolve(loads + steps, set(scores)):
             if isinstance(step, Load):
                 kept = tuple(each for each in step.sources if each.identifier != SCORE or step.is_implicit)
                 request.loads += (replace(step, sources=kept),)

@@ -21,6 +21,7 @@ from respkv.server.commands import (  # noqa: F401 - importing them registers th
     config,
     connection,
     containers,
+    cursors,
     debug,
     describe,
     info,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from respkv import errors
 from respkv.peers.capabilities import Capabilities
 from respkv.reply import RespError
 from respkv.server.clients.flow_control import HELD
@@ -17,6 +18,7 @@ from respkv.server.dispatch.call import Call
 from respkv.system.clock import Clock
 
 _RECHECK_S: Final = 0.05
+_SINCE_VERSION_4: Final = frozenset({"FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID"})
 
 
 class DocumentsCheck:
@@ -27,7 +29,6 @@ class DocumentsCheck:
     """
 
     def __init__(self, capabilities: Capabilities, timeout_s: float, clock: Clock) -> None:
-        self.is_allowed = capabilities.has_documents
         self.has_query_options = capabilities.has_query_options
         self._capabilities = capabilities
         self._timeout_s = timeout_s
@@ -51,6 +52,8 @@ class DocumentsCheck:
         try:
             if call.session.authenticated:
                 self._capabilities.require_documents()
+                if not self.has_query_options() and (name := call.spec.name.upper()) in _SINCE_VERSION_4:
+                    raise errors.generic(f"{name} needs cluster version 4; upgrade all nodes, and raise the version")
         except RespError as error:
             return error.with_traceback(None)
         return call

@@ -33,6 +33,7 @@ from respkv.server.auth.access import MULTI, TOPLEVEL, Access
 from respkv.server.auth.renaming import original
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.cursors import Cursors
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate
 from respkv.server.clients.slow_path import IN_TRANSACTION
@@ -42,6 +43,7 @@ from respkv.server.dispatch.cluster_scripts import ClusterScripts
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.cross_shard.waiting import CrossShardWait
+from respkv.server.dispatch.cursor_query import run_index_read
 from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
@@ -52,7 +54,6 @@ from respkv.server.dispatch.hooks import (
     for_shard,
     is_restricted_script,
 )
-from respkv.server.dispatch.index_query import IndexQuery
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
@@ -98,6 +99,7 @@ class GeneralRoute:
         readiness: Readiness,
         renamed: Mapping[bytes, bytes],
         handlers: Handlers,
+        cursors: Cursors,
         documents: DocumentsCheck,
     ) -> None:
         self._config = config
@@ -113,6 +115,7 @@ class GeneralRoute:
         self._readiness = readiness
         self._renamed = renamed
         self._handlers = handlers
+        self._cursors = cursors
         self._documents = documents
 
     def dispatch(self, batch: PipelineBatch, args: list[bytes]) -> bool:
@@ -246,7 +249,7 @@ class GeneralRoute:
                 break
             if not spec.arity_ok(len(args)) or connection.closing:
                 break
-            if spec.needs_documents and not self._documents.is_allowed():
+            if spec.needs_documents and not self._documents.has_query_options():
                 break
             try:
                 if not connection.session.user.everything:
@@ -356,8 +359,8 @@ class GeneralRoute:
             handle = router.handles[self._view.default_shard(session)]
         elif spec.routing.is_polled:
             call = MultiStepCall.of(call, router, self._gate)
-            query = IndexQuery(call, self._timekeeper, has_options=self._documents.has_query_options())
-            return call.start(query.run())
+            has_options = self._documents.has_query_options()
+            return call.start(run_index_read(call, self._timekeeper, self._cursors, has_options=has_options))
         else:
             self._view.check(session, call)
             return self._fan_out(call, *self._view.split(session, call))

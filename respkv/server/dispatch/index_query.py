@@ -83,11 +83,17 @@ class IndexQuery:
         self._timekeeper.waited(call.connection, call.spec, call.args, self._waited_s)
         return reply
 
-    def _attempt(self) -> Steps[Reply]:
-        call, strategy = self._call, self._strategy
-        parts = call.router.split(strategy, call.args, call.router.owning_handles)
+    def _split(self) -> list[Part]:
+        call = self._call
+        parts = call.router.split(self._strategy, call.args, call.router.owning_handles)
         if len(parts) == 1 and self._has_options:
-            parts = IndexHeader(call.args[1], protocol=self._protocol).parts(call.args, [parts[0][0]])
+            return IndexHeader(call.args[1], protocol=self._protocol).parts(call.args, [parts[0][0]])
+        if self._has_options:  # empty statistics tell the shards that this node takes the passes for a deep page
+            return IndexHeader(call.args[1], statistics=b"").parts(call.args, [shard for shard, _ in parts])
+        return parts
+
+    def _attempt(self) -> Steps[Reply]:
+        call, parts = self._call, self._split()
         while True:
             if self._versions is not None:
                 parts = [with_version(part, self._versions.get(part[0], NO_VERSION)) for part in parts]

@@ -138,14 +138,14 @@ def test_verbatim_turns_stemming_off(aggregate: Aggregate) -> None:
     assert (aggregate("plums TIMEOUT 9000").resp2[0], aggregate("plums VERBATIM").resp2[0]) == (1, 0)
 
 
-def test_the_default_scorer_of_redis_py_is_refused_only_if_scores_are_computed(aggregate: Aggregate) -> None:
-    assert aggregate("plum SCORER TFIDF").resp2[0] == 1
-    assert "TFIDF is not supported" in aggregate("plum SCORER TFIDF ADDSCORES").text
+def test_max_overrides_an_earlier_limit_unless_that_only_counts(aggregate: Aggregate) -> None:
+    assert len(rows_of(aggregate("* LIMIT 0 1 SORTBY 1 @name MAX 0"))) == 5
+    assert aggregate("* LIMIT 0 0 SORTBY 1 @name MAX 1").resp2 == [5]
 
 
 def test_bad_requests_are_refused(aggregate: Aggregate) -> None:
     for steps, message in {
-        "WITHCURSOR COUNT 5": "WITHCURSOR in FT.AGGREGATE is not supported",
+        "WITHCURSOR COUNT 0": "Bad arguments for COUNT",
         "GROUPBY 0 REDUCE COLLECT 0": "The reducer COLLECT is not supported",
         "SCORER DISMAX": "DISMAX is not supported",
         "NONSENSE": "Unknown argument `NONSENSE`",
@@ -161,7 +161,7 @@ def test_bad_requests_are_refused(aggregate: Aggregate) -> None:
         "SORTBY 0": "Bad arguments for SORTBY",
         "SORTBY 9" + " @price" * 9: "more than 8 fields",
         "LIMIT 1 0": "must be 0",
-        "APPLY @price+1 AS x": "Could not find the value for `price`",
+        "APPLY @price+1 AS x": "consider using EXISTS if applicable for price",
         "APPLY 1 AS " + "x" * 1025: "1024 bytes",
         "VERBATIM " * 2000: "2000 arguments",
     }.items():

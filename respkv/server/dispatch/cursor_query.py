@@ -1,0 +1,67 @@
+"""Executes FT.AGGREGATE with WITHCURSOR. The client's node merges even a single shard's result, and keeps the rows."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from respkv.commands.core.fanout import NextPass, Part
+from respkv.commands.core.table import COMMANDS
+from respkv.commands.search.reads import IndexHeader
+from respkv.keyspace.suspension import Check
+from respkv.reply import Encoded, Reply, RespError
+from respkv.resp.encoder import encode_checked
+from respkv.server.clients.cursors import Cursor, Cursors
+from respkv.server.dispatch.index_query import IndexQuery
+from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
+from respkv.server.metrics.timekeeper import Timekeeper
+
+if TYPE_CHECKING:
+    from respkv.search.aggregate.paging import Pages
+
+
+def run_index_read(call: MultiStepCall, timekeeper: Timekeeper, cursors: Cursors, *, has_options: bool) -> Steps[Reply]:
+    """Executes any polled command, and adds what only this node knows: a cursor, or FT.INFO's figures about them."""
+    is_info, is_aggregation = call.spec is COMMANDS[b"FT.INFO"], call.spec is COMMANDS[b"FT.AGGREGATE"]
+    if is_aggregation and any(len(word) == 10 and word.upper() == b"WITHCURSOR" for word in call.args):
+        return (yield from _CursorQuery(call, timekeeper, has_options=has_options).open(cursors))
+    reply = yield from IndexQuery(call, timekeeper, has_options=has_options, may_encode=not is_info).run()
+    if is_info and isinstance(reply, dict):
+        reply[b"cursor_stats"] = cursors.statistics(call.args[1])
+    return reply
+
+
+def next_page(call: MultiStepCall, pages: Pages) -> Steps[Encoded]:
+    protocol = call.session.protocol
+    return call.in_slices(lambda check: Encoded(encode_checked(pages.page(check), protocol, check)))
+
+
+class _CursorQuery(IndexQuery):
+    """Replies as usual if the word WITHCURSOR turns out not to be the option."""
+
+    _pages: Pages | None = None
+
+    def open(self, cursors: Cursors) -> Steps[Reply]:
+        """Runs the aggregation, and returns its first page with the ID of the cursor."""
+        reply = yield from self.run()
+        if (pages := self._pages) is None:
+            return reply
+        page = yield from next_page(self._call, pages)
+        if pages.is_last:
+            return [page, 0]
+        pages.position += pages.count
+        return [page, cursors.add(Cursor(self._call.session.user.name, self.index, pages))]
+
+    def _split(self) -> list[Part]:
+        return IndexHeader(self.index).parts(self._call.args, self._call.router.ownership.owning)
+
+    def _merge(self, parts: list[Part], replies: list[Any], check: Check) -> Reply | NextPass:
+        if first_error(replies) is None and len({checksum for checksum, _ in replies}) == 1:
+            from respkv.search.aggregate import paging, parse
+
+            try:
+                if (request := parse(self._call.args)).cursor is not None:
+                    self._pages = paging.Pages(request, [result for _, result in replies], check)
+                    return None
+            except RespError as error:
+                return error.with_traceback(None)
+        return super()._merge(parts, replies, check)
