@@ -8,12 +8,14 @@ from typing import Final
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-from respkv.search.arrays import np
+from respkv.search.arrays import chunks, np, to_array, to_bitmap
 from respkv.search.index.column import Column
+from respkv.search.index.patterns import may_be_within, signatures_of, within_distance
 from respkv.search.index.postings import Postings
 
 _NUMBER_BYTES: Final = 32 + 9  # the int object, and the slot in the column
 _SORTED_DIRECTLY_MAX: Final = 2000
+_COMPARED_TOGETHER: Final = 4096
 
 
 class Dictionary:
@@ -30,6 +32,8 @@ class Dictionary:
         self.strings = Column()
         self.end = 0
         self._free = BitMap()
+        self._signatures = Column(np.uint32, 0)  # only fuzzy words need them, so the first one computes them
+        self._signed = BitMap()
 
     @property
     def memory_bytes(self) -> int:
@@ -66,8 +70,22 @@ class Dictionary:
         string: bytes = self.strings.replace(number, None)
         self.postings.remove((string,), number)
         self.numbers.remove(number)
+        self._signed.discard(number)
         self._free.add(number)
         return string
+
+    def expand(self, text: bytes, kind: str, check: Check, distance: int) -> Iterator[bytes]:
+        """The strings that an `Affix` with these attributes matches, in no particular order."""
+        if kind != "fuzzy":
+            yield from (string for string, _ in self.postings.expand(text, kind, check))
+            return
+        strings, signatures = self.strings.items, self._signatures.reserve(self.end)
+        for numbers in chunks(to_array(self.numbers - self._signed), check, _COMPARED_TOGETHER):
+            signatures[numbers] = signatures_of(strings[numbers].tolist())
+            self._signed |= to_bitmap(numbers)
+        for numbers in chunks(to_array(self.numbers), check):
+            for close in chunks(numbers[may_be_within(signatures[numbers], text, distance)], check, _COMPARED_TOGETHER):
+                yield from within_distance(strings[close].tolist(), text, distance)
 
     def first(self, numbers: BitMap, count: int, check: Check) -> list[int]:
         """The `count` of `numbers` with the lowest strings, in order. Requires summaries."""

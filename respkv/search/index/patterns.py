@@ -13,8 +13,29 @@ from respkv.keyspace.suspension import Check
 from respkv.search.arrays import Array, np
 
 _CHARACTER_BYTES_MAX: Final = 4
+_SIGNED_BYTES_MAX: Final = 512  # more than any match of a fuzzy word has
+_LETTER_BITS: Final = 26
+_LENGTH_MAX: Final = 63
 _WINDOW_CHARACTERS: Final = 2048
 _CHECKED_BYTES_MIN: Final = 128
+
+
+def signatures_of(terms: list[bytes]) -> Array:
+    """The *signature* of each term: a 32-bit number with its length above a bit set of its hashed characters."""
+    text, starts, lengths = _joined([term[:_SIGNED_BYTES_MAX] for term in terms])
+    letters = np.bitwise_or.reduceat((text != 0).astype(np.uint32) << (text % _LETTER_BITS), starts)
+    signatures: Array = letters | np.minimum(lengths, _LENGTH_MAX).astype(np.uint32) << _LETTER_BITS
+    return signatures
+
+
+def may_be_within(signatures: Array, word: bytes, distance: int) -> Array:
+    """Which signatures may be those of terms within `distance`. An edit adds and removes at most one character."""
+    own = signatures_of([word.replace(b"\0", b"\1")])[0]
+    changed = (signatures ^ own) & ((1 << _LETTER_BITS) - 1)
+    growth = (signatures >> _LETTER_BITS).astype(np.int8) - int(own >> _LETTER_BITS)
+    changes = np.maximum(np.bitwise_count(changed & own), np.bitwise_count(changed & signatures))
+    is_possible: Array = (changes <= distance) & (abs(growth) <= distance)
+    return is_possible
 
 
 def within_distance(terms: Iterable[bytes], word: bytes, distance: int) -> list[bytes]:
@@ -24,12 +45,9 @@ def within_distance(terms: Iterable[bytes], word: bytes, distance: int) -> list[
     matching", 1985), one row at a time for all terms, and drops a term when its whole row exceeds the distance.
     """
     letters = _code_points(word)
-    bytes_min, bytes_max = len(letters) - distance, _CHARACTER_BYTES_MAX * (len(letters) + distance)
-    candidates = [term for term in terms if bytes_min <= len(term) <= bytes_max]
-    text = _code_points(b"\0".join([*candidates, b""]))
-    ends = np.flatnonzero(text == 0)
-    lengths = np.diff(ends, prepend=-1) - 1
-    starts = ends - lengths
+    bytes_max = _CHARACTER_BYTES_MAX * (len(letters) + distance)
+    candidates = [term for term in terms if len(term) <= bytes_max]
+    text, starts, lengths = _joined(candidates)
     left = np.flatnonzero(abs(lengths - len(letters)) <= distance)
     # In row i, band[k] is the distance between the first i letters and the first i + offsets[k] characters of a term.
     offsets = np.arange(-distance, distance + 1)[:, None]
@@ -87,6 +105,14 @@ def _compile(piece: str) -> re.Pattern[str]:
 
 def _decode(text: bytes) -> str:
     return text.decode(errors="surrogateescape")
+
+
+def _joined(terms: list[bytes]) -> tuple[Array, Array, Array]:
+    """The code points of terms with a NUL after each, and each term's start and length."""
+    text = _code_points(b"\0".join([*terms, b""]))
+    ends = np.flatnonzero(text == 0)
+    lengths = np.diff(ends, prepend=-1) - 1
+    return text, ends - lengths, lengths
 
 
 def _code_points(text: bytes) -> Array:

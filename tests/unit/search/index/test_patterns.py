@@ -7,8 +7,9 @@ from fnmatch import fnmatchcase
 
 import pytest
 
+from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.patterns import Wildcard
-from respkv.search.index.postings import Postings, no_check
+from respkv.search.index.postings import no_check
 from tests.support.indexes import found, new_index
 
 
@@ -30,11 +31,16 @@ def test_expansions_equal_those_of_a_model(letters: str, monkeypatch: pytest.Mon
     monkeypatch.setattr("respkv.search.index.postings._LEAF_VALUES_MAX", 8)
     rng = random.Random(1)
     terms = sorted({"".join(rng.choices(letters, k=rng.randint(1, 7))) for _ in range(250)})
-    postings = Postings(summarized=False)
-    postings.add_each(list(map(encoded, terms)), range(len(terms)))
+    dictionary = Dictionary(summarized=False)
+    reused = dictionary.add(b"other")
+    assert list(dictionary.expand(b"othe", "fuzzy", no_check, 1)) == [dictionary.remove(reused)]
+    for term in terms:
+        dictionary.add(encoded(term))
 
     def expand(text: str, kind: str, distance: int = 0) -> list[str]:
-        return sorted(terms[at] for _, at in postings.expand(encoded(text), kind, no_check, distance))
+        return sorted(
+            each.decode(errors="surrogateescape") for each in dictionary.expand(encoded(text), kind, no_check, distance)
+        )
 
     for length in range(9):
         word = "".join(rng.choices(letters, k=length))
@@ -68,3 +74,11 @@ def test_patterns_do_not_match_internal_terms() -> None:
     index = new_index("ON JSON SCHEMA $.t AS t TEXT INDEXEMPTY", a={"t": ["green", "black"]}, b={"t": ""})
     assert found(index, "w'?'") == found(index, "%%xyz%%") == ""
     assert found(index, "%x%") == "b"
+
+
+def test_both_forms_of_sigma_are_one_letter() -> None:
+    word = "\u03c6\u03c9\u03c2"
+    index = new_index("SCHEMA t TEXT g TAG", a={"t": word, "g": word}, b={"t": word.upper(), "g": word.upper()})
+    for text in (word, word.upper()):
+        for query in (text, f'"{text}"', f"*{text[1:]}", f"w'?{text[1:]}'", f"@g:{{{text}}}", f"@g:{{{text}*}}"):
+            assert found(index, query) == "a b", query
