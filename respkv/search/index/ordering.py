@@ -62,7 +62,11 @@ def at_positions(
         return by_key[:: positions.step]
     ranks = np.zeros(keys.end)
     ranks[by_key] = np.arange(len(by_key))
-    return _every(to_array(numbers), [*orders, Order(ranks.take)], positions.step, keys, check)
+    # Scores would otherwise be computed again for each halving.
+    ascending = to_array(numbers)
+    values = np.concatenate([orders[0].values_of(chunk) for chunk in chunks(ascending, check)])
+    known = Order(lambda among: values[ascending.searchsorted(among)], orders[0].descending)
+    return _every(ascending, [known, *orders[1:], Order(ranks.take)], positions.step, keys, check)
 
 
 def _every(numbers: Array, orders: Sequence[Order], step: int, keys: Dictionary, check: Check) -> list[int]:

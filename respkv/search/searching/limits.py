@@ -11,7 +11,8 @@ from respkv.reply import RespError
 from respkv.tunables import Tunables
 
 ARGUMENTS_MAX: Final = 50_000
-FIELDS_MAX: Final = 1000  # in RETURN, and in INFIELDS
+FIELDS_MAX: Final = 1000  # in RETURN, in INFIELDS, and in HIGHLIGHT and SUMMARIZE
+PAGE_DOCUMENTS_MAX: Final = 100_000
 FILTERS_MAX: Final = 100
 FIELD_OVERHEAD_BYTES: Final = 256
 """What each field counts toward the size of a result besides its name and value, which bounds the number of fields."""
@@ -34,6 +35,17 @@ def exceeded(limit: str, remedy: str) -> RespError:
 
 def too_large(tunables: Tunables) -> RespError:
     return exceeded(f"{tunables.search_result_bytes_max} bytes", "use a lower LIMIT, or RETURN fewer fields")
+
+
+def check_fields(count: int, option: str) -> None:
+    if count > FIELDS_MAX:
+        raise exceeded(f"{FIELDS_MAX} fields in {option}", "name fewer fields")
+
+
+def check_page(offset: int, end: int, tunables: Tunables) -> None:
+    check_position(end, tunables)
+    if end - offset > PAGE_DOCUMENTS_MAX:
+        raise exceeded(f"{PAGE_DOCUMENTS_MAX} documents in one page", "use a lower LIMIT")
 
 
 def check_position(end: int, tunables: Tunables) -> None:

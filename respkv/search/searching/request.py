@@ -12,20 +12,24 @@ from respkv.search.declaring import read_language
 from respkv.search.index.scoring import Statistics, uses_terms
 from respkv.search.query.parser import parse_number, parse_query, read_geo_filter, read_params
 from respkv.search.query.tree import Circle, Everything, Query, Range
-from respkv.search.searching.limits import ARGUMENTS_MAX, FIELDS_MAX, FILTERS_MAX, exceeded
+from respkv.search.searching.highlighting import Markup
+from respkv.search.searching.limits import ARGUMENTS_MAX, FILTERS_MAX, check_fields, exceeded
 from respkv.search.words import Words, unsupported
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _UNSUPPORTED: Final = frozenset(
-    b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE HIGHLIGHT NOSTOPWORDS PAYLOAD SUMMARIZE WITHCURSOR WITHPAYLOADS".split()
+    b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE PAYLOAD WITHCURSOR WITHPAYLOADS WITHRAWIDS".split()
 )
 _FLAGS: Final = {
     b"VERBATIM": ("verbatim", True),
+    b"NOSTOPWORDS": ("keeps_stopwords", True),
     b"NOCONTENT": ("with_content", False),
     b"WITHSCORES": ("with_scores", True),
     b"WITHSORTKEYS": ("with_sort_keys", True),
 }
 _WINDOW_MARK: Final = b"w"  # which no encoded statistics begin with
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Window(msgspec.Struct, frozen=True, array_like=True):
@@ -37,9 +41,9 @@ class Window(msgspec.Struct, frozen=True, array_like=True):
         misses: how often writes have moved the page out of the windows.
     """
 
-    positions: tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=0)]] | None = None
+    positions: tuple[_Count, _Count] | None = None
     with_content: bool = False
-    misses: int = 0
+    misses: _Count = 0
     statistics: Statistics | None = None
 
     def encoded(self) -> bytes:
@@ -61,6 +65,7 @@ class Request:
     query: Query = field(default_factory=Everything)
     dialect: int = 1
     verbatim: bool = False
+    keeps_stopwords: bool = False
     language: str | None = None
     scorer: str = "BM25STD"
     filters: list[Range | Circle] = field(default_factory=list)
@@ -73,6 +78,7 @@ class Request:
     with_scores: bool = False
     with_sort_keys: bool = False
     returned: dict[bytes, bytes] = field(default_factory=dict)
+    markup: Markup = field(default_factory=Markup)
     expands: bool = False
     timeout_ms: int | None = None
     statistics: Statistics | None = None
@@ -104,18 +110,20 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
         if words.accept(b"PARAMS"):
             params |= read_params(words)
         elif words.accept(b"DIALECT"):
-            request.dialect = dialect = words.integer("DIALECT", 1, 4)
+            request.dialect = dialect = _read_dialect(words)
         elif words.accept(b"TIMEOUT"):
             request.timeout_ms = words.integer("TIMEOUT")
         elif words.accept(b"INFIELDS"):
             fields = tuple(dict.fromkeys(words.counted("INFIELDS")))
-            _check_fields(len(fields), "INFIELDS")
+            check_fields(len(fields), "INFIELDS")
         elif words.accept(b"SLOP"):
             slop = words.integer("SLOP", -(1 << 31), (1 << 31) - 1)
         elif words.accept(b"INORDER"):
             in_order = True
         else:
             _read_option(request, words)
+    if len(request.filters) > FILTERS_MAX:
+        raise exceeded(f"{FILTERS_MAX} FILTER options", "put the ranges in the query")
     if request.expands and dialect in (1, 2):
         raise errors.generic("EXPAND format requires dialect 3 or greater")
     request.query = parse_query(
@@ -145,8 +153,6 @@ def _read_option(request: Request, words: Words) -> None:
             request.scorer = errors.quoted(words.take("SCORER"))
             uses_terms(request.scorer)  # refuses a scorer that is not supported
         case b"FILTER" | b"GEOFILTER" as keyword:
-            if len(request.filters) == FILTERS_MAX:
-                raise exceeded(f"{FILTERS_MAX} FILTER options", "put the ranges in the query")
             request.filters.append(_read_filter(words) if keyword == b"FILTER" else read_geo_filter(words))
         case b"INKEYS":
             request.keys = words.counted("INKEYS")
@@ -158,12 +164,24 @@ def _read_option(request: Request, words: Words) -> None:
             request.offset, request.count = words.integer("LIMIT"), words.integer("LIMIT")
         case b"RETURN":
             _read_return(request, words)
+        case b"HIGHLIGHT":
+            request.markup.read_highlight(words)
+        case b"SUMMARIZE":
+            request.markup.read_summarize(words)
         case b"FORMAT":
             request.expands = _expands(words)
         case keyword if keyword in _UNSUPPORTED:
             raise unsupported(keyword)
         case _:
             raise errors.generic(f"Unknown argument `{errors.quoted(word)}`")
+
+
+def _read_dialect(words: Words) -> int:
+    if not words:
+        raise errors.generic("Need an argument for DIALECT")
+    if (text := words.take("DIALECT")) not in (b"1", b"2", b"3", b"4"):
+        raise errors.generic("DIALECT requires a non negative integer >=1 and <= 4")
+    return int(text)
 
 
 def _expands(words: Words) -> bool:
@@ -173,6 +191,8 @@ def _expands(words: Words) -> bool:
 
 
 def _read_filter(words: Words) -> Range:
+    if not words.peek(2):
+        raise errors.generic("FILTER requires 3 arguments")
     name = words.take("FILTER")
     (low, excludes_low), (high, excludes_high) = _bound(words.take("FILTER")), _bound(words.take("FILTER"))
     return Range(name, low, high, excludes_low, excludes_high)
@@ -190,6 +210,8 @@ def _read_sort_by(request: Request, words: Words) -> None:
         raise errors.generic("Multiple SORTBY steps are not allowed")
     request.sort_by = words.take("SORTBY").removeprefix(b"@")
     request.descending = not words.accept(b"ASC") and words.accept(b"DESC")
+    if words.peek() == b"MAX":
+        raise errors.generic("SORTBY MAX is not supported by FT.SEARCH")
 
 
 def _read_return(request: Request, words: Words) -> None:
@@ -205,9 +227,4 @@ def _read_return(request: Request, words: Words) -> None:
             if (name := items.take("AS")).upper() == b"AS":
                 raise errors.generic("Alias for RETURN cannot be `AS`")
         request.returned.setdefault(name, source)
-        _check_fields(len(request.returned), "RETURN")
-
-
-def _check_fields(count: int, option: str) -> None:
-    if count > FIELDS_MAX:
-        raise exceeded(f"{FIELDS_MAX} fields in {option}", "name fewer fields")
+        check_fields(len(request.returned), "RETURN")

@@ -10,14 +10,16 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import in_chunks, map_in_chunks
+from respkv.keyspace.suspension import in_chunks, map_in_chunks, sorted_in_chunks
 from respkv.search.aggregate.values import to_text
-from respkv.search.index.scoring import Evidence, Statistics, score
+from respkv.search.index.ordering import Order
+from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.loading import Absent, expanded, load, load_all, returned
 from respkv.search.query.tree import Nearest
 from respkv.search.schema import AnyField, TextField, VectorField
 from respkv.search.searching import limits
 from respkv.search.searching.contenders import contenders
+from respkv.search.searching.highlighting import Highlighter
 from respkv.search.searching.request import Request
 from respkv.search.view import View
 from respkv.search.words import unsupported
@@ -25,6 +27,9 @@ from respkv.search.words import unsupported
 SortValue = float | bytes | None
 
 _KEY: Final = b"__key"
+_DEEP_OFFSET_MIN: Final = 200
+_SAMPLE_HITS: Final = 128
+_SAMPLE_STEP_MIN: Final = 64  # a hit of the sample costs about as much as this many others
 
 
 class Hit(msgspec.Struct, array_like=True, gc=False):
@@ -60,12 +65,16 @@ class ShardResult(msgspec.Struct, array_like=True):
     """`total` counts the shard's matching documents. `hits` are in no particular order.
 
     `cutoff` is the best score, by the shard's `statistics`, of those left out that could be on the page, if any.
+    In a window (`paging`), the hits are at the position `start` and at each `step` after it. A `step` of 0 means that
+    the shard needs the statistics of all shards first.
     """
 
     total: int
     hits: list[Hit]
     statistics: Statistics
     cutoff: float | None
+    start: int = 0
+    step: int | None = None
 
 
 def run(request: Request, view: View) -> ShardResult:
@@ -79,6 +88,12 @@ def _validate(request: Request, view: View) -> None:
     definition = view.index.definition
     if request.expands and not definition.on_json:
         raise errors.generic("EXPAND format is only supported with JSON")
+    if request.markup and definition.on_json and (not request.returned or request.dialect > 2 or request.expands):
+        raise unsupported("HIGHLIGHT or SUMMARIZE of JSON without RETURN, or from DIALECT 3 on,")
+    for name in request.markup.named:
+        is_returned = not request.returned or name in request.returned
+        if is_returned and definition.field_named(request.returned.get(name, name)) is None:
+            raise errors.generic(f"No such property `{errors.quoted(name)}`")
     for source in request.returned.values():
         if definition.on_json and source.startswith(b"$") and definition.field_named(source) is None:
             compile_path(source)
@@ -92,7 +107,7 @@ def _eligible(request: Request, view: View) -> BitMap:
         numbers = (view.index.number_of(key) for chunk in in_chunks(request.keys, view.check) for key in chunk)
         among = among & BitMap([number for number in numbers if number is not None])
     for bounds in request.filters:
-        among = view.index.select(bounds, among, view.check).numbers
+        among = view.index.select(bounds, among, view.check, dialect=request.dialect).numbers
     return among
 
 
@@ -109,11 +124,18 @@ class _Search:
             view.check,
             verbatim=request.verbatim,
             language=request.language,
+            keeps_stopwords=request.keeps_stopwords,
             scorer=request.scorer if needs_scores else None,
+            shows_scores=request.with_scores,
+            dialect=request.dialect,
         )
         self._distances = self._selection.distances
         self._nearest = self._distances[request.query.alias] if isinstance(request.query, Nearest) else None
         self._sort_field = self._find_sort_field()
+        self._with_content = request.with_content
+        self._highlighter = request.markup and Highlighter(
+            request.markup, view.index.language, request.tunables, view.check
+        )
 
     def _find_sort_field(self) -> AnyField | None:
         """None without SORTBY, and if it names a distance."""
@@ -128,16 +150,40 @@ class _Search:
         return field
 
     def result(self) -> ShardResult:
-        selection = self._selection
+        selection, view = self._selection, self._view
         count = min(self._request.end, len(selection.numbers))
         limits.check_position(count, self._tunables)
-        if self._lacks_statistics(count):
+        if (positions := self._window(count)) is not None:
+            if self._lacks_statistics:
+                return ShardResult(len(selection.numbers), [], selection.statistics, None, step=0)
+            numbers = view.index.at_positions(selection.numbers, self._orders(), positions, view.check)
+            hits = self._all_hits(numbers)
+            return ShardResult(
+                len(selection.numbers), hits, selection.statistics, None, positions.start, positions.step
+            )
+        limits.check_page(0, count, self._tunables)
+        if self._lacks_statistics and 0 < count < len(selection.numbers):
             return self._provisional_result(count)
-        numbers = self._candidates(count) if count else []
-        hits = self._hits(numbers, selection.evidence(numbers, self._view.check))
-        if len(hits) < len(numbers):
-            raise limits.too_large(self._tunables)
+        hits = self._all_hits(self._candidates(count) if count else [])
         return ShardResult(len(selection.numbers), hits, selection.statistics, None)
+
+    def _window(self, count: int) -> range | None:
+        """The positions to return for a deep page, or None if the shard returns its first `count` documents."""
+        request, window = self._request, self._request.window
+        if self._nearest is not None or not request.count:
+            return None
+        if self._view.is_only_shard and request.offset:
+            limits.check_page(request.offset, count, self._tunables)
+            return range(min(request.offset, count), count)
+        if window is None or request.offset < _DEEP_OFFSET_MIN:
+            return None
+        self._with_content = request.with_content and window.with_content
+        if window.positions is None:
+            return range(0, count, max(count // _SAMPLE_HITS, _SAMPLE_STEP_MIN))
+        start, stop = window.positions
+        # Besides the page, a window holds its margins and the uncertainty of the samples.
+        limits.check_page(0, (min(stop, count) - start) // 2, self._tunables)
+        return range(start, stop)
 
     def _provisional_result(self, count: int) -> ShardResult:
         """The best hits by this shard's statistics. A second pass costs less than finding and loading contenders."""
@@ -149,8 +195,9 @@ class _Search:
             hits_max = count + self._tunables.search_surplus_max
             numbers = contenders(selection, count, hits_max, view)
         evidence = dict(zip(numbers, selection.evidence(numbers, view.check), strict=True))
-        scores = map_in_chunks(lambda each: score(each, selection.statistics), evidence.values(), view.check)
-        ranked = sorted(zip(scores, numbers, strict=True), key=lambda each: (-each[0], view.index.key_of(each[1])))
+        scores = map_in_chunks(selection.score, evidence.values(), view.check)
+        ranked = list(zip(scores, numbers, strict=True))
+        ranked = sorted_in_chunks(ranked, view.check, lambda each: (-each[0], view.index.key_of(each[1])))
         numbers = [number for _, number in ranked[:hits_max]]
         hits = self._hits(numbers, [evidence[number] for number in numbers])
         cutoff = ranked[len(hits)][0] if len(hits) < len(ranked) else None
@@ -162,31 +209,35 @@ class _Search:
     def _depends_on_terms(self) -> bool:
         return self._selection.statistics.has_terms and self._selection.statistics.document_score > 0
 
-    def _lacks_statistics(self, count: int) -> bool:
-        """Whether the best `count` documents depend on statistics that this shard does not have."""
+    @property
+    def _lacks_statistics(self) -> bool:
+        """Whether the order depends on statistics that this shard does not have."""
         request = self._request
         is_by_score = self._nearest is None and request.sort_by is None and self._depends_on_terms
         has_statistics = self._view.is_only_shard or request.statistics is not None
-        return is_by_score and not has_statistics and 0 < count < len(self._selection.numbers)
+        return is_by_score and not has_statistics
 
     def _candidates(self, count: int) -> list[int]:
         """The documents that may be among the first `count` of all shards."""
         request, selection, view = self._request, self._selection, self._view
-        field, descending = self._sort_field, request.descending
         if isinstance(request.query, Nearest):
-            by_distance = request.sort_by == request.query.alias and not descending
+            by_distance = request.sort_by == request.query.alias and not request.descending
             if not (by_distance or (request.sort_by is None and not self._depends_on_terms)):
                 return list(selection.numbers)  # any of these may be displaced by a nearer document of another shard
             orders = [selection.by_distance(request.query.alias)]
-        elif request.sort_by is None:
-            orders = selection.by_score(view.check, request.statistics)
-        elif field is None:
-            orders = [selection.by_distance(request.sort_by, descending=descending)]
-        elif isinstance(field, TextField) and not field.sortable:
-            orders = view.index.orders_by_text(field, descending, self._sort_value)
         else:
-            orders = [view.index.order_by(field, descending)]
+            orders = self._orders()
         return view.index.first(selection.numbers, orders, count, view.check)
+
+    def _orders(self) -> list[Order]:
+        request, field, index = self._request, self._sort_field, self._view.index
+        if request.sort_by is None:
+            return self._selection.by_score(self._view.check, request.statistics)
+        if field is None:
+            return [self._selection.by_distance(request.sort_by, descending=request.descending)]
+        if isinstance(field, TextField) and not field.sortable:
+            return index.orders_by_text(field, request.descending, self._sort_value)
+        return [index.order_by(field, request.descending)]
 
     def _sort_value(self, number: int) -> SortValue:
         field, view = self._sort_field, self._view
@@ -199,6 +250,12 @@ class _Search:
         return text and text[: limits.SORTED_TEXT_BYTES_MAX]
 
     # --- loading
+
+    def _all_hits(self, numbers: list[int]) -> list[Hit]:
+        hits = self._hits(numbers, self._selection.evidence(numbers, self._view.check))
+        if len(hits) < len(numbers):
+            raise limits.too_large(self._tunables)
+        return hits
 
     def _hits(self, numbers: list[int], evidence: list[Evidence]) -> list[Hit]:
         """Loads as many of `numbers` as fit into the limit on the size of a result."""
@@ -216,9 +273,12 @@ class _Search:
         key, sort_value = self._view.index.key_of(number), self._sort_value(number)
         fields: dict[bytes, Any] = {}
         nulls: list[tuple[int, bytes]] = []
+        hidden = self._definition.score_field  # as in Redis
         size_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
         size_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
-        for name, value in self._fields(number, key) if self._request.with_content else ():
+        for name, value in self._marked(number, self._fields(number, key)) if self._with_content else ():
+            if name == hidden:
+                continue
             if value is None:
                 nulls.append((len(fields) + len(nulls), name))
                 size_bytes += len(name) + limits.FIELD_OVERHEAD_BYTES
@@ -230,33 +290,54 @@ class _Search:
         distance = 0.0 if self._nearest is None else self._nearest[number]
         return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), size_bytes, tuple(nulls))
 
+    def _marked(self, number: int, fields: Iterator[tuple[bytes, Any]]) -> Iterator[tuple[bytes, Any]]:
+        """Applies HIGHLIGHT and SUMMARIZE. As in Redis, a summary also shortens the strings that are not TEXT."""
+        if not self._highlighter:
+            yield from fields
+            return
+        request, terms = self._request, self._selection.matched_terms(number)
+        for name, value in fields:
+            if type(value) is bytes and (request.returned or not request.markup.named or name in request.markup.named):
+                field = self._definition.field_named(request.returned.get(name, name))
+                is_text = isinstance(field, TextField) and not field.no_index
+                yield name, self._highlighter.apply(name, value, terms if is_text else set())
+            else:
+                yield name, value
+
     def _fields(self, number: int, key: bytes) -> Iterator[tuple[bytes, Any]]:
-        """As in Redis, the distances and the field of SORTBY precede the content if there is no RETURN."""
+        """As in Redis, the distances and the fields that other options name come first if there is no RETURN."""
         request, view = self._request, self._view
-        sources = request.returned or {name: name for name in self._distances}
+        nearest = [request.query.alias] if isinstance(request.query, Nearest) else []
+        sources = request.returned or {name: name for name in (*nearest, *self._distances)}
         content: Any = None
         if not request.returned or not self._distances.keys() >= set(sources.values()):
             content = view.content(key)
         if not request.returned and self._sort_field is not None:
             sources[self._sort_field.name] = self._sort_field.name
+        for name in () if request.returned else request.markup.named:
+            if content.get(name) is not None:
+                sources[name] = name
         for name, source in sources.items():
             if source in self._distances:
                 yield name, self._distances[source].get(number, Absent.VALUE)
             else:
-                value = self._value(content, source)
+                value = self._value(number, content, source)
                 yield name, key if value is Absent.VALUE and source == _KEY else value
         if not request.returned and request.expands:
-            yield b"$", self._value(content, b"$")
+            yield b"$", self._value(number, content, b"$")
         elif not request.returned:
             fields = load_all(self._definition, content, request.dialect, view.check)
             for chunk in in_chunks(fields.items(), view.check):
                 yield from chunk
 
-    def _value(self, content: Any, source: bytes) -> Any:
+    def _value(self, number: int, content: Any, source: bytes) -> Any:
         request, check = self._request, self._view.check
         check()
         if request.expands:
             return expanded(self._definition, content, source, check)
-        if not request.returned and not self._definition.on_json and (text := content.get(source)) is not None:
-            return text  # the hash's own field of that name, unformatted
+        if not request.returned and not self._definition.on_json:
+            if (text := content.get(source)) is not None:
+                return text  # the hash's own field of that name, unformatted
+            if getattr(self._sort_field, "sortable", False):
+                return Absent.VALUE if (value := self._sort_value(number)) is None else value
         return returned(self._definition, content, source, request.dialect, check)

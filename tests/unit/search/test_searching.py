@@ -142,11 +142,6 @@ def test_json_documents_are_returned_by_name_or_by_path(shard: OneShard) -> None
         *(
             (name, f"{name.upper()} is not supported")
             for name in (
-                "highlight",
-                "SUMMARIZE",
-                "SLOP",
-                "INORDER",
-                "GEOFILTER",
                 "EXPANDER",
                 "PAYLOAD",
                 "WITHPAYLOADS",
@@ -158,12 +153,12 @@ def test_json_documents_are_returned_by_name_or_by_path(shard: OneShard) -> None
         ("OTHER", "Unknown argument `OTHER`"),
         ("LIMIT 0", "Bad arguments for LIMIT"),
         ("LIMIT -1 1", "Bad arguments for LIMIT"),
-        ("DIALECT 5", "an integer from 1 to 4"),
+        ("DIALECT 5", ">=1 and <= 4"),
         ("RETURN 2 n", "expected 2 arguments"),
         ("RETURN 2 n AS", "Bad arguments for AS"),
         ("FILTER n 1 nan", "`nan` is not a number"),
         ("FILTER tag 1 2", "Expected a NUMERIC field `tag`"),
-        ("INFIELDS 1 other", "Unknown field `other`"),
+        ("INFIELDS 1 other DIALECT 2", "Unknown field `other`"),
         ("SORTBY other", "Property `other` not loaded nor in schema"),
         ("SORTBY n SORTBY n", "Multiple SORTBY"),
         pytest.param("VERBATIM " * 50_000, "50000 arguments", id="arguments"),
