@@ -110,13 +110,15 @@ def ft_dropindex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="index [KEEPDOCS]",
 )
 def ft_drop(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    if args[2:] == [b""]:  # what redis-py sends in place of KEEPDOCS
+    if args[2:] == [b""]:  # what redis-py 4 sends in place of KEEPDOCS
         args = args[:2]
     return _drop(db, args, ctx, deletes_documents=not _has_option(args, b"KEEPDOCS"))
 
 
 def _has_option(args: list[bytes], option: bytes) -> bool:
-    if len(args) > 3 or (len(args) == 3 and args[2].upper() != option):
+    if len(args) > 3:
+        raise errors.arity(args[0].decode().lower())
+    if len(args) == 3 and args[2].upper() != option:
         raise errors.generic("Unknown argument")
     return len(args) == 3
 
@@ -134,7 +136,7 @@ def _delete_documents(db: Db, definition: Definition, ctx: Context) -> None:
     keys_max = db.tunables.index_deleted_keys_max
     with ctx.indexes.open(db, definition, timeout_ms=0, unbuilt_keys_max=keys_max) as view:
         if len(view.visible) > keys_max:
-            raise errors.generic(f"DD deletes at most {keys_max} documents per shard; delete some with UNLINK first")
+            raise errors.generic(f"a drop deletes at most {keys_max} documents per shard; UNLINK some first")
         keys = map_in_chunks(view.index.key_of, view.visible, view.check)
     for key in keys:
         db.delete(key)

@@ -43,7 +43,7 @@ def run_in(shard: OneShard, database: int, line: str) -> object:
         ("FT.INFO missing", "missing: no such index"),
         ("FT.DROPINDEX missing", "Unknown Index name"),
         ("FT.DROPINDEX index KEEPDOCS", "Unknown argument"),
-        ("FT.DROPINDEX index DD DD", "Unknown argument"),
+        ("FT.DROPINDEX index DD DD", "wrong number of arguments"),
         ("FT.TAGVALS index missing", "Unknown field `missing`"),
         ("FT.TAGVALS index n", "Expected a TAG field `n`"),
         ("FT.ALIASLIST alias", "name is an alias itself"),
