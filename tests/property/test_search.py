@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import itertools
 import json
 import os
@@ -27,9 +28,10 @@ TUNABLES = replace(TUNABLES, index_save_bytes_min=0, index_save_every_s=0, data_
 TAGS = ("{a}", "{m}", "{g}", "{s}", "{two}")
 COLORS = ("red", "green", "blue")
 STEMS = {"walk": "walk", "walking": "walk", "walks": "walk", "wall": "wall", "stone": "stone", "stones": "stone"}
+LEAVES = ("tag", "range", "term", "prefix", "phrase", "fuzzy", "wildcard", "slop", "circle")
 VECTOR = "6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2"
 FIELDS = {"color": "TAG", "size": "NUMERIC", "body": "TEXT", "flat": f"VECTOR FLAT {VECTOR}"}
-FIELDS["graph"] = f"VECTOR HNSW {VECTOR}"
+FIELDS |= {"graph": f"VECTOR HNSW {VECTOR}", "place": "GEO"}
 DEFINITIONS = {
     "hashes": "ON HASH PREFIX 1 doc: SCHEMA " + " ".join(f"{name} {kind}" for name, kind in FIELDS.items()),
     "documents": "ON JSON PREFIX 1 doc: SCHEMA " + " ".join(f"$.{f} AS {f} {kind}" for f, kind in FIELDS.items()),
@@ -46,6 +48,8 @@ def packed(vector: list[float]) -> bytes:
 def random_value(rng: random.Random, field: str) -> Any:
     if field in ("flat", "graph"):
         return [rng.randrange(8), rng.randrange(8)]
+    if field == "place":
+        return f"{rng.randrange(8)},0"  # on the equator, where a degree is 111 km
     if field == "body":
         return " ".join(rng.choices(list(STEMS), k=rng.randint(1, 4)))
     return rng.choice(COLORS) if field == "color" else rng.randrange(10)
@@ -53,7 +57,7 @@ def random_value(rng: random.Random, field: str) -> Any:
 
 def random_query(rng: random.Random, depth: int = 2) -> tuple[str, Predicate]:
     """Returns a query, and a function that says whether a document matches it."""
-    kind = rng.choice(["tag", "range", "term", "prefix", "phrase", *["and", "or", "not"] * depth])
+    kind = rng.choice([*LEAVES, *["and", "or", "not"] * 2 * depth])
     if kind in ("and", "or", "not"):
         (left, is_left), (right, is_right) = random_query(rng, depth - 1), random_query(rng, depth - 1)
         return {
@@ -66,7 +70,20 @@ def random_query(rng: random.Random, depth: int = 2) -> tuple[str, Predicate]:
     def words(document: Document) -> list[str]:
         return document.get("body", "").split()
 
+    slop, in_order = rng.randrange(2), rng.random() < 0.5
+    pattern, attributes = f"?{word[1:3]}*{word[-1]}", f"$slop: {slop}; $inorder: {str(in_order).lower()}"
+
+    def is_near(document: Document) -> bool:
+        walks, stones = (
+            [at for at, one in enumerate(words(document)) if STEMS[one] == stem] for stem in ("walk", "stone")
+        )
+        return any(0 < (end - at if in_order else abs(end - at)) <= slop + 1 for at in walks for end in stones)
+
     return {
+        "fuzzy": ("(@body:%walk%)", lambda each: not {"walk", "walks", "wall"}.isdisjoint(words(each))),
+        "wildcard": (f"(@body:w'{pattern}')", lambda each: bool(fnmatch.filter(words(each), pattern))),
+        "slop": (f"((@body:(walk stone))=>{{{attributes}}})", is_near),
+        "circle": (f"(@place:[{low} 0 250 km])", lambda each: abs(int(each.get("place", "99,0")[:-2]) - low) <= 2),
         "tag": (f"(@color:{{{'|'.join(colors)}}})", lambda each: each.get("color") in colors),
         "range": (f"(@size:[{low} ({low + 4}])", lambda each: low <= each.get("size", -1) < low + 4),
         "term": (f"(@body:{word})", lambda each: STEMS[word] in map(STEMS.get, words(each))),
@@ -197,7 +214,7 @@ class Run:
         if index == "documents":
             texts = zip(keys, self.call(*([b"JSON.GET", key] for key in keys)), strict=True)
             return {key: json.loads(text) for key, text in texts if isinstance(text, bytes)}
-        decoders = {b"color": bytes.decode, b"body": bytes.decode, b"size": int}
+        decoders = {b"color": bytes.decode, b"body": bytes.decode, b"place": bytes.decode, b"size": int}
         hashes = zip(keys, self.call(*([b"HGETALL", key] for key in keys)), strict=True)
         return {
             key: {

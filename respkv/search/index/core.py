@@ -24,6 +24,7 @@ from respkv.search.index.geo import GeoIndex
 from respkv.search.index.language import Language
 from respkv.search.index.numeric import NumericIndex, ScoreIndex
 from respkv.search.index.ordering import Order
+from respkv.search.index.positions import Operand
 from respkv.search.index.selection import QueryTerms, Selection
 from respkv.search.index.text import TextIndex
 from respkv.search.query.tree import Query
@@ -235,20 +236,19 @@ class Index:
             scorer=name if scores_tags else None,
             dialect=dialect,
         )
-        numbers = BitMap(evaluation.matches(query, among) or (), optimize=False)
-        clauses = evaluation.clauses if is_scored else []
+        root = evaluation.evaluate(query, among) or Operand(BitMap(), [])
+        clauses = root.clauses if is_scored else []
         terms = QueryTerms(clauses, evaluation.tags, self._fields.values(), self._keys.end, check)
         scores = self.document_scores if scorer and self.definition.score_field else None
         statistics = scoring.Statistics(
-            1.0 if scores else self.definition.score,
-            bool(clauses),
+            1.0 if scores or name == "DISMAX" else self.definition.score,
+            bool(clauses) and name != "DISMAX",
             len(self),
             tuple((index.field.weight, index.length) for index in self._texts),
             terms.frequencies(check),
         )
-        return Selection(
-            numbers, evaluation.distances, statistics, name, terms, evaluation.clauses, evaluation.operands, scores
-        )
+        numbers = BitMap(root.matches, optimize=False)
+        return Selection(numbers, evaluation.distances, statistics, name, terms, root, scores)
 
     def document_scores(self, numbers: Array) -> Array:
         """For each document, the number in its SCORE_FIELD, which may be negative, or else the definition's SCORE."""

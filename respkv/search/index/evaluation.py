@@ -7,7 +7,9 @@ Every subquery is visited even if no document is left, because errors and statis
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import reduce
 from itertools import islice
+from operator import or_
 from typing import Final, TypeVar
 
 from pyroaring import BitMap
@@ -83,11 +85,10 @@ def ranks(query: tree.Query) -> bool:
 
 
 class QueryEvaluation:
-    """The evaluation of one query. Only if there is a `scorer`, anything but words adds to `clauses`.
+    """The evaluation of one query. Only if there is a `scorer`, anything but words has clauses.
 
     Attributes:
-        tags: by name, all documents of the tags in `clauses`.
-        operands: those of the last intersection, union or phrase, unless another subquery has followed.
+        tags: by name, all documents of the tags in the clauses.
     """
 
     def __init__(
@@ -102,9 +103,7 @@ class QueryEvaluation:
         dialect: int,
     ) -> None:
         self.distances: dict[bytes, dict[int, float]] = {}
-        self.clauses: list[Clause] = []
         self.tags: dict[bytes, BitMap] = {}
-        self.operands: list[Operand] = []
         self._fields = fields
         self._texts = [index for index in fields.values() if isinstance(index, TextIndex)]
         self._keys = keys
@@ -115,22 +114,23 @@ class QueryEvaluation:
         self._dialect = dialect
         self._expansions = 0
 
-    def matches(self, query: tree.Query, among: BitMap) -> BitMap | None:
-        """The documents of `among` that `query` selects, which the caller must not modify.
+    def evaluate(self, query: tree.Query, among: BitMap) -> Operand | None:
+        """What `query` selects of `among`. The caller must not modify the matches.
 
         Returns None for a query that has only stopwords. Such a query is left out of the expression around it.
         """
         self._check()
-        self.operands = []
         match query:
             case tree.And():
                 return self._intersection(query, among)
             case tree.Proximity(tree.And() as child):
                 return self._intersection(child, among, query.slop, query.in_order)
+            case tree.Proximity():
+                return self.evaluate(query.child, among)
             case tree.Or():
-                self.operands = [each for child in query.children if (each := self._operand(child, among))]
-                return _union(operand.matches for operand in self.operands)
-            case tree.Not() | tree.Optional() | tree.Weighted() | tree.Proximity():
+                parts = [part for child in query.children if (part := self.evaluate(child, among))]
+                return _joined(_union(part.matches for part in parts), parts, is_union=True) if parts else None
+            case tree.Not() | tree.Optional() | tree.Weighted():
                 return self._modified(query, among)
             case tree.Term() | tree.Phrase() | tree.Affix():
                 return self._text(query, among)
@@ -142,7 +142,7 @@ class QueryEvaluation:
                 index = find_field(self._fields, query.field, FieldIndex)  # type: ignore[type-abstract]
                 if not index.field.index_missing:
                     raise errors.generic("'ismissing' requires field to be defined with 'INDEXMISSING'")
-                return index.missing & among
+                return Operand(index.missing & among, [])
             case _:
                 assert isinstance(query, tree.Nearest | tree.VectorRange)
                 return self._vectors(query, among)
@@ -153,82 +153,70 @@ class QueryEvaluation:
             return None
         return find_field(self._fields, name, kind)
 
-    def _operand(self, query: tree.Query, among: BitMap) -> Operand | None:
-        start = len(self.clauses)
-        matches = self.matches(query, among)
-        return None if matches is None else Operand(matches, self.clauses[start:])
-
     def _intersection(
         self, query: tree.And, among: BitMap, slop: int | None = None, in_order: bool = False
-    ) -> BitMap | None:
-        start, found = len(self.clauses), {}
-        costs = [_COST_RANKS.get(type(child), _DEFAULT_COST_RANK) for child in query.children]
+    ) -> Operand | None:
+        found, costs = {}, [_COST_RANKS.get(type(child), _DEFAULT_COST_RANK) for child in query.children]
         for at in sorted(range(len(costs)), key=costs.__getitem__):
-            if operand := self._operand(query.children[at], among):
-                found[at], among = operand, operand.matches
-        self.operands = [found[at] for at in sorted(found)]
+            if part := self.evaluate(query.children[at], among):
+                found[at], among = part, part.matches
+        parts = [found[at] for at in sorted(found)]
         if slop is not None or in_order:
-            worded = [operand for operand in self.operands if any(clause.fields for clause in operand.clauses)]
+            worded = [part for part in parts if any(clause.fields for clause in part.clauses)]
             if len(worded) > 1:
                 among = near(self._texts, worded, among, slop, in_order, self._check)
-        for clause in self.clauses[start:]:
+        whole = _joined(among, parts)
+        for clause in whole.clauses:
             clause.numbers = among if clause.numbers is None else clause.numbers & among
             self._check()
-        return among if found else None
+        return whole if parts else None
 
-    def _modified(
-        self, query: tree.Not | tree.Optional | tree.Weighted | tree.Proximity, among: BitMap
-    ) -> BitMap | None:
-        start = len(self.clauses)
-        matches = self.matches(query.child, among)
-        if matches is None or isinstance(query, tree.Proximity):
-            return matches
+    def _modified(self, query: tree.Not | tree.Optional | tree.Weighted, among: BitMap) -> Operand | None:
+        child = self.evaluate(query.child, among)
+        if child is None:
+            return None
         if isinstance(query, tree.Not):
-            del self.clauses[start:], self.operands[:]
-            return among - matches
+            return Operand(among - child.matches, [])
         if isinstance(query, tree.Optional):
-            return among
-        for clause in self.clauses[start:]:
-            clause.weight *= query.weight
-        return matches
+            child.matches = among
+        else:
+            for clause in child.clauses:
+                clause.weight *= query.weight
+        return child
 
-    def _tags(self, query: tree.Tags, among: BitMap) -> BitMap:
+    def _tags(self, query: tree.Tags, among: BitMap) -> Operand:
         tags = self._searchable(query.field, TagIndex)
         if tags and "" in query.values and not tags.field.index_empty:
             raise _empty_not_indexed()
         if tags is None or tags.field.no_index:
-            return BitMap()
+            return Operand(BitMap(), [])
         if self._scorer is None:
-            return tags.matching(query.values, self._check) & among
+            return Operand(tags.matching(query.values, self._check) & among, [])
         names, at = {}, list(self._fields).index(query.field)
         for value in query.values:  # a pattern counts as one tag
             kind, text = ("", value) if isinstance(value, str) else (value.kind, value.text)
             name = b"{%x%s}%s" % (at, kind.encode(), encode(text))
             names[name], self.tags[name] = name, tags.matching((value,), self._check)
-        self.clauses.append(Clause([], names, None))
-        return unite(map(self.tags.__getitem__, names), self._check) & among
+        return Operand(unite(map(self.tags.__getitem__, names), self._check) & among, [Clause([], names, None)])
 
-    def _constant(self, query: tree.Everything | tree.Range | tree.Circle, among: BitMap) -> BitMap:
+    def _constant(self, query: tree.Everything | tree.Range | tree.Circle, among: BitMap) -> Operand:
         if isinstance(query, tree.Range):
             numeric = self._searchable(query.field, NumericIndex)
-            if numeric is None or numeric.field.no_index:
-                return BitMap()
-            among = numeric.matching(query, among, self._check)
+            among = numeric.matching(query, among, self._check) if numeric and not numeric.field.no_index else BitMap()
         elif isinstance(query, tree.Circle):
-            geo = self._searchable(query.field, GeoIndex)
-            if geo is None or geo.field.no_index:
-                return BitMap()
-            among = geo.within(query.longitude, query.latitude, query.radius_m, self._check) & among
-        if self._scorer not in (None, DEFAULT_SCORER):
-            self.tags[CONSTANT] = self._keys.numbers
-            self.clauses.append(Clause([], {CONSTANT: CONSTANT}, among))
-        return among
+            geo, circle = self._searchable(query.field, GeoIndex), (query.longitude, query.latitude, query.radius_m)
+            among = geo.within(*circle, self._check) & among if geo and not geo.field.no_index else BitMap()
+        if self._scorer in (None, DEFAULT_SCORER):
+            return Operand(among, [])
+        self.tags[CONSTANT] = self._keys.numbers
+        return Operand(among, [Clause([], {CONSTANT: CONSTANT}, among)])
 
-    def _vectors(self, query: tree.Nearest | tree.VectorRange, among: BitMap) -> BitMap:
+    def _vectors(self, query: tree.Nearest | tree.VectorRange, among: BitMap) -> Operand:
         vectors = find_field(self._fields, query.field, VectorIndex).vectors
+        parts = []
         if isinstance(query, tree.Nearest):
-            among = self.matches(query.filter, among) or BitMap()
-            self.operands, key_of = [], self._keys.string_of
+            parts = [self.evaluate(query.filter, among) or Operand(BitMap(), [])]
+            among, key_of = parts[0].matches, self._keys.string_of
             distances = vectors.nearest(query.vector, query.count, among, self._check, query.ef_runtime, key_of)
         else:
             distances = vectors.within(query.vector, query.radius, among, self._check, query.epsilon)
@@ -236,11 +224,11 @@ class QueryEvaluation:
             raise errors.generic(f"Property `{printable(query.alias)}` specified more than once")
         if query.alias is not None:
             self.distances[query.alias] = distances
-        return BitMap(distances)
+        return _joined(BitMap(distances), parts)
 
     # --- TEXT fields
 
-    def _text(self, query: tree.Term | tree.Phrase | tree.Affix, among: BitMap) -> BitMap | None:
+    def _text(self, query: tree.Term | tree.Phrase | tree.Affix, among: BitMap) -> Operand | None:
         fields = self._texts
         if query.fields:
             fields = [each for name in dict.fromkeys(query.fields) if (each := self._searchable(name, TextIndex))]
@@ -258,7 +246,7 @@ class QueryEvaluation:
             return None
         return self._phrase(fields, [text], among) if self._verbatim else self._word(fields, text, among)
 
-    def _word(self, fields: list[TextIndex], term: bytes, among: BitMap) -> BitMap:
+    def _word(self, fields: list[TextIndex], term: bytes, among: BitMap) -> Operand:
         """As in Redis, the term, its stem and the stem's inflections each add to the score."""
         found = self._any(fields, {term: b"=" + term}, among)
         if stemmed := [index for index in fields if not index.field.no_stem]:
@@ -266,10 +254,11 @@ class QueryEvaluation:
             names = {each: STEM + stem for index in self._texts for each in index.inflections(stem, self._check)}
             if stem != term:
                 names[stem] = b"=" + stem
-            found = found | self._any(stemmed, names, among)
+            inflected = self._any(stemmed, names, among)
+            found = Operand(found.matches | inflected.matches, found.clauses + inflected.clauses)
         return found
 
-    def _affix(self, fields: list[TextIndex], text: bytes, affix: tree.Affix, among: BitMap) -> BitMap:
+    def _affix(self, fields: list[TextIndex], text: bytes, affix: tree.Affix, among: BitMap) -> Operand:
         names: dict[bytes, bytes] = {}
         for index in fields:
             for term in islice(index.expand(text, affix.kind, self._check, affix.distance), EXPANSIONS_MAX + 1):
@@ -281,23 +270,21 @@ class QueryEvaluation:
         self._expansions += len(names)
         return self._any(fields, names, among)
 
-    def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> BitMap:
-        self._add_clause(fields, names, None)
-        return _union(index.with_any(names, among, self._check) for index in fields) or BitMap()
+    def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> Operand:
+        found = _union(index.with_any(names, among, self._check) for index in fields)
+        return Operand(found, [Clause(fields, names if fields else {}, None)])
 
-    def _phrase(self, fields: list[TextIndex], terms: list[bytes], among: BitMap) -> BitMap:
-        found = _union(index.with_phrase(terms, among, self._check) for index in fields) or BitMap()
-        self._add_clause(fields, {term: b"=" + term for term in terms}, found if len(terms) > 1 else None)
-        self.operands = [Operand(found, [Clause(fields, {term: term}, None)]) for term in terms]
-        return found
-
-    def _add_clause(self, fields: list[TextIndex], names: dict[bytes, bytes], numbers: BitMap | None) -> None:
-        self.clauses.append(Clause(fields, names if fields else {}, numbers))
+    def _phrase(self, fields: list[TextIndex], terms: list[bytes], among: BitMap) -> Operand:
+        if len(terms) == 1 or not fields:
+            return self._any(fields, {terms[0]: b"=" + terms[0]}, among)
+        found = _union(index.with_phrase(terms, among, self._check) for index in fields)
+        clauses = [Clause(fields, {term: b"=" + term}, found) for term in dict.fromkeys(terms)]
+        return _joined(found, [Operand(found, [clause]) for clause in clauses])
 
 
-def _union(parts: Iterable[BitMap | None]) -> BitMap | None:
-    found = None
-    for part in parts:
-        if part is not None:
-            found = part if found is None else found | part
-    return found
+def _joined(matches: BitMap, parts: list[Operand], *, is_union: bool = False) -> Operand:
+    return Operand(matches, [clause for part in parts for clause in part.clauses], parts, is_union)
+
+
+def _union(parts: Iterable[BitMap]) -> BitMap:
+    return reduce(or_, parts, BitMap())

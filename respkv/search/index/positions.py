@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count
-from typing import Final, NamedTuple
+from typing import Final
 
 from pyroaring import BitMap
 
@@ -25,7 +25,7 @@ _OTHER_DOCUMENT: Final = 1 << _POSITION_BITS - 1  # a distance that no two posit
 _NO_POSITION: Final = 1 << 62
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Clause:
     """A part of a query that adds to the score with `weight`. If `numbers` is set, it counts only for those documents.
 
@@ -38,11 +38,14 @@ class Clause:
     weight: float = 1.0
 
 
-class Operand(NamedTuple):
-    """An operand of an intersection or a union."""
+@dataclass(slots=True)
+class Operand:
+    """An evaluated subquery. `parts` are its own operands, if it is an intersection, a union or a phrase."""
 
     matches: BitMap
     clauses: list[Clause]
+    parts: Sequence[Operand] = ()
+    is_union: bool = False
 
 
 class _Batch:

@@ -20,12 +20,13 @@ from respkv.search.words import unsupported
 
 _K1: Final = 1.2
 _B: Final = 0.75
+_K1_SINGLE: Final = 1.2000000476837158  # Redis's BM25 has it in single precision
 _ROUNDING: Final = 1 + 1e-6  # more than the relative rounding error of any score
-_SCORERS: Final = ("BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DOCSCORE")
+_SCORERS: Final = ("BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DISMAX", "DOCSCORE")
 
 DEFAULT_SCORER: Final = "BM25STD"
 CONSTANT: Final = b"~"
-"""The name under which `*`, a range or a circle counts in TFIDF and BM25. Its rarity is 1."""
+"""The name under which `*`, a range or a circle counts, except in BM25STD. Its rarity is 1."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 _Weight = Annotated[float, msgspec.Meta(ge=0)]
@@ -38,8 +39,8 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
         length: the number of the document's terms.
         hits: for each query term that counts, its name in the statistics, its weight and its frequency. They are
             in the order of their distinct names, and no weight or frequency is 0, so equal evidence has one form.
-        factor: the number in the SCORE_FIELD, divided by the scorer's norm and distance penalty. Nodes of cluster
-            version 3 neither send nor read it.
+        factor: the number in the SCORE_FIELD, divided by the scorer's norm and distance penalty. For DISMAX it is the
+            whole score. Nodes of cluster version 3 neither send nor read it.
     """
 
     length: float = 0.0
@@ -51,8 +52,8 @@ class Statistics(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     """The counts that scores depend on. They are integers, so that their sums do not depend on the order of shards.
 
     Attributes:
-        document_score: the definition's SCORE, or 1 if it has a SCORE_FIELD.
-        has_terms: whether the score depends on terms. If not, it is `document_score` times the factor.
+        document_score: the definition's SCORE, or 1 if the factor replaces it.
+        has_terms: whether the score has shares. If not, it is `document_score` times the factor.
         documents: the number of documents in the index.
         lengths: for each TEXT field, its weight and its number of terms in all documents.
         frequencies: for each query term or tag, the number of documents that have it.
@@ -104,7 +105,8 @@ def share(weight: Any, rarity: Any, frequency: Any, length: Any, statistics: Sta
         saturation = _K1 * (1 - _B + (_B * length * statistics.documents / total_length if total_length else 0))
         return weight * rarity * frequency * (_K1 + 1) / (frequency + saturation)
     if scorer == "BM25":  # Redis's formula has the mean length where the relative length belongs
-        return weight * rarity * frequency / (frequency + _K1 * (1 + total_length / max(statistics.documents, 1)) / 2)
+        saturation = _K1_SINGLE * (1 + total_length / max(statistics.documents, 1)) / 2
+        return weight * rarity * frequency / (frequency + saturation)
     return weight * rarity * frequency
 
 

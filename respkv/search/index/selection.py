@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property, partial, reduce
 from typing import Final, NamedTuple
 
 from pyroaring import BitMap
@@ -41,7 +41,7 @@ class QueryTerms:
     with the searched fields, and that of a tag is a key of `tags`, which has its documents.
 
     Attributes:
-        clauses: each clause, with the positions of its names in `names`.
+        clauses: for each clause, the positions of its names in `names`.
     """
 
     def __init__(
@@ -60,11 +60,10 @@ class QueryTerms:
             check()
         self.names = sorted(set[bytes]().union(*own))  # the names of tags come last
         position = {name: at for at, name in enumerate(self.names)}
-        self.clauses = [
-            (clause, np.array([position[name] for name in names]))
+        self.clauses = {
+            clause: np.array([position[name] for name in names], np.intp)
             for clause, names in zip(clauses, own, strict=True)
-            if names
-        ]
+        }
         found: dict[TextIndex, list[tuple[int, int, bool]]] = {text: [] for text in texts}
         for name, (fields, forms, is_stem) in terms.items():
             for text in texts:
@@ -142,7 +141,7 @@ class Selection:
 
     Attributes:
         distances: by alias, the distances that vector queries yield.
-        operands: those of the query's outermost intersection, union or phrase.
+        root: the evaluated query.
         document_scores: returns the scores of an index with a SCORE_FIELD.
     """
 
@@ -151,14 +150,13 @@ class Selection:
     statistics: Statistics
     scorer: str
     terms: QueryTerms
-    clauses: list[Clause]
-    operands: list[Operand]
+    root: Operand
     document_scores: Callable[[Array], Array] | None
 
     def matched_terms(self, number: int) -> set[bytes]:
         """The terms of a selected document by which it matches the query."""
         terms, found = {text: text.terms_of(number) for text in self.terms.texts}, set[bytes]()
-        for clause in self.clauses:
+        for clause in self.root.clauses:
             if clause.numbers is None or number in clause.numbers:
                 found.update(*[clause.names.keys() & terms[text] for text in clause.fields])
         return found
@@ -166,7 +164,7 @@ class Selection:
     def by_score(self, check: Check, statistics: Statistics | None = None) -> list[Order]:
         """The order from the highest score down. The default `statistics` are the index's."""
         if not self.statistics.has_terms:
-            return [Order(self.document_scores, descending=True)] if self.document_scores else []
+            return [Order(partial(self._factors, check=check), descending=True)] if self._is_by_factor else []
         if not self.terms.names:
             return []
         statistics = statistics or self.statistics
@@ -183,8 +181,9 @@ class Selection:
 
     def evidence(self, numbers: Sequence[int], check: Check) -> list[Evidence]:
         """The evidence of each of `numbers`, which must be selected."""
-        if self.document_scores and not self.statistics.has_terms:
-            scores = self.document_scores(np.array(numbers, np.intp)).tolist()
+        if self._is_by_factor and len(numbers):
+            ascending = to_array(BitMap(numbers))
+            scores = self._factors(ascending, check)[ascending.searchsorted(numbers)].tolist()
             return [Evidence(factor=score) for chunk in in_chunks(scores, check) for score in chunk]
         hits: dict[int, list[tuple[bytes, float, float]]] = {}
         lengths: dict[int, float] = {}
@@ -219,15 +218,37 @@ class Selection:
             scores.append(totals)
         return np.concatenate(scores)
 
+    @property
+    def _is_by_factor(self) -> bool:
+        return not self.statistics.has_terms and (self.scorer == "DISMAX" or self.document_scores is not None)
+
     def _factors(self, numbers: Array, check: Check) -> Array:
+        if self.scorer == "DISMAX":
+            parts = self.terms.occurrences(numbers, check)
+            return np.concatenate([self._dismax(self.root, part, found, check) for part, found in parts])
         factors = self.document_scores(numbers) if self.document_scores else np.ones(len(numbers))
+        if not self.statistics.has_terms:
+            return factors
         if self.scorer in ("TFIDF", "TFIDF.DOCNORM"):
             norms = self._peaks.of(numbers, check) if self.scorer == "TFIDF" else self._lengths(numbers)
             with np.errstate(all="ignore"):
                 factors = np.where(norms > 0, factors / norms, 0.0)
-        if self.scorer != "BM25STD" and len(self.operands) > 1:
-            factors = factors / penalties(self.terms.texts, self.operands, numbers, check)
+        if self.scorer != "BM25STD" and len(self.root.parts) > 1:
+            factors = factors / penalties(self.terms.texts, self.root.parts, numbers, check)
         return factors
+
+    def _dismax(self, operand: Operand, numbers: Array, found: Occurrences, check: Check) -> Array:
+        """The weighted frequencies, of which an intersection takes the sum, and anything else the maximum."""
+        if operand.parts:
+            parts = (self._dismax(part, numbers, found, check) for part in operand.parts)
+            return reduce(np.maximum if operand.is_union else np.add, parts)
+        best = np.zeros(len(numbers))
+        for clause in operand.clauses:
+            at, weights = self._counted(clause, numbers, found)
+            with np.errstate(all="ignore"):
+                np.fmax.at(best, numbers.searchsorted(found.numbers[at]), weights * found.frequencies[at])
+            check()
+        return best
 
     @cached_property
     def _peaks(self) -> PeakFrequencies:
@@ -236,19 +257,24 @@ class Selection:
     def _hits(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences, Array]]:
         """Yields `numbers` in parts, each with those of its records that count, and their weights."""
         for part, found in self.terms.occurrences(numbers, check):
-            bounds = found.terms.searchsorted(np.arange(len(self.terms.names) + 1))
             weights = np.zeros(len(found.terms))
-            for clause, names in self.terms.clauses:
-                at, weight = spans(bounds[names], bounds[names + 1]), np.array(clause.weight)
-                if clause.numbers is not None and not self.numbers.issubset(clause.numbers):
-                    is_counted = mask(to_array(clause.numbers & BitMap(range(part[0], part[-1] + 1))), part[-1] + 1)
-                    weight = np.where(is_counted[found.numbers[at]], weight, 0.0)
+            for clause in [clause for clause in self.terms.clauses if clause.names]:
+                at, weight = self._counted(clause, part, found)
                 with np.errstate(all="ignore"):
                     weights[at] += weight
                 check()
             if not (is_hit := (weights != 0) & (found.frequencies != 0)).all():
                 found, weights = Occurrences(*[each[is_hit] for each in found]), weights[is_hit]
             yield part, found, weights
+
+    def _counted(self, clause: Clause, part: Array, found: Occurrences) -> tuple[Array | slice, Array]:
+        """Which of the records of `part` are those of a clause, and the weight with which they count in it."""
+        names, weight = self.terms.clauses[clause], np.array(clause.weight)
+        at = spans(found.terms.searchsorted(names), found.terms.searchsorted(names, "right"))
+        if clause.numbers is not None and not self.numbers.issubset(clause.numbers):
+            is_counted = mask(to_array(clause.numbers & BitMap(range(part[0], part[-1] + 1))), part[-1] + 1)
+            weight = np.where(is_counted[found.numbers[at]], weight, 0.0)
+        return at, weight
 
     def _lengths(self, numbers: Array) -> Array:
         total = np.zeros(len(numbers))
