@@ -78,7 +78,9 @@ def _fused(request: Request, results: list[ShardResult], check: Check) -> list[R
                 rows[key].properties[alias] = score
         check()
     for key, score in fused.items():
-        rows[key].properties.update(dict.fromkeys(request.score_names, score))
+        properties = rows[key].properties | dict.fromkeys(request.score_names, score)
+        rows[key].properties = {name: None for name in request.first_names if name in properties} | properties
+        check()
     return [rows[key] for key in sorted(fused, key=lambda key: (-fused[key], key))]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import astuple
 
@@ -22,7 +22,6 @@ DIALECT: Final = 2
 
 _DISTANCE: Final = b"\0distance"
 _UNSUPPORTED: Final = (b"DIALECT", b"EXPLAINSCORE", b"FORMAT", b"WITHCURSOR")
-_VECTOR_QUERIES: Final = (tree.Nearest, tree.VectorRange)
 
 
 @dataclass(slots=True)
@@ -33,6 +32,7 @@ class Request:
         weights: ALPHA and BETA, or None for RRF.
         aliases: the properties that hold the scores of the subqueries, if any.
         score_names: the properties that hold the fused score.
+        first_names: the properties that lead a row of the reply, in order.
         loads: the LOAD steps, which precede all other `steps`, as in Redis.
     """
 
@@ -44,6 +44,7 @@ class Request:
     weights: tuple[float, float] | None
     aliases: tuple[bytes | None, bytes | None]
     score_names: tuple[bytes, ...] = ()
+    first_names: tuple[bytes, ...] = ()
     loads: tuple[Step, ...] = ()
     steps: tuple[Step, ...] = ()
     timeout_ms: int | None = None
@@ -107,12 +108,18 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
 
 
 def _subquery(text: bytes, params: dict[bytes, bytes], clause: str) -> tree.Query:
-    query = parse_query(text, params, DIALECT)
-    pending: list[object] = [query]
-    while pending:
-        if isinstance(node := pending.pop(), _VECTOR_QUERIES):
+    def adapted(node: Any) -> Any:
+        if isinstance(node, tree.Nearest | tree.VectorRange):
             raise errors.generic(f"Vector expressions are not allowed in FT.HYBRID {clause}")
-        pending += astuple(node) if isinstance(node, tree.Query) else node if isinstance(node, tuple) else ()
+        if isinstance(node, tree.Weighted) and clause != "SEARCH":
+            raise errors.generic(f"Weight attributes are not allowed in FT.HYBRID {clause}")
+        if isinstance(node, tree.Tags):
+            return tree.Weighted(node, 0.0)  # as in Redis, tags only filter here
+        if isinstance(node, tree.Query):
+            return type(node)(*map(adapted, astuple(node)))
+        return tuple(map(adapted, node)) if isinstance(node, tuple) else node
+
+    query: tree.Query = adapted(parse_query(text, params, DIALECT))
     return query
 
 
@@ -198,6 +205,7 @@ class _Tail:
         names = [source.name for source in sources if source.identifier == SCORE]
         request.score_names = (score_alias,) if score_alias is not None else tuple(names)
         scores = [name for name in (*request.aliases, *request.score_names) if name is not None]
+        request.first_names = (*(source.name for source in sources), *scores)
         if len(set(scores)) < len(scores):
             raise errors.generic("Could not create score alias, name already exists in query")
         for step in resolve(loads + steps, set(scores)):

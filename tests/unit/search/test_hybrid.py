@@ -54,6 +54,16 @@ def test_linear_weighs_the_scores_of_the_subqueries() -> None:
     assert scores(line, b"near", "COSINE") == pytest.approx({b"a": 1, b"b": 1, b"c": (1 + 0.5**0.5) / 2})
 
 
+def test_tags_filter_without_adding_to_the_score() -> None:
+    shards, tail = Shards(SCHEMA + "L2", HASHES), "VSIM @v $q COMBINE LINEAR 2 WINDOW 9"
+    assert shards.ask(f"SEARCH 'shoes @kind:{{x|y}}' {tail}") == shards.ask(f"SEARCH shoes {tail}")
+
+
+def test_properties_are_in_the_order_of_load() -> None:
+    row = rows("VSIM @v $q YIELD_SCORE_AS near LOAD 2 @__score @kind SORTBY 1 @price")[0]
+    assert list(row) == [b"__score", b"kind", b"near", b"price"]
+
+
 @pytest.mark.parametrize(
     ("clause", "keys"),
     [
