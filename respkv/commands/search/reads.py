@@ -73,7 +73,7 @@ def header_of(args: list[bytes]) -> IndexHeader | None:
 
 def definition_to_read(db: Db, name: bytes, args: list[bytes], ctx: Context) -> Definition:
     """Raises RespError if there is no such index, or if the client's user may not read it."""
-    definition = catalog.find(db, name)
+    definition = catalog.find(db, name, args[0])
     ctx.indexes.authorize(definition, args)
     return definition
 

@@ -53,6 +53,7 @@ class Indexes:
         self.suspender = Suspender(now)
         self.is_suspended = False
         self._releasing: list[Iterator[None]] = []
+        self._unscanned: dict[Definition, set[bytes]] = {}  # the keys written since FT.CREATE SKIPINITIALSCAN
         self.load_definitions()
 
     @property
@@ -62,15 +63,32 @@ class Indexes:
 
     # -- applied entries
 
-    def load_definitions(self) -> None:
-        """Adopts the stored definitions, and restarts failed indexes. Call it after an entry has changed those."""
+    def load_definitions(self, *, may_skip_scan: bool = False) -> None:
+        """Adopts the stored definitions, and restarts failed indexes. Call it after an entry has changed those.
+
+        `may_skip_scan` says that commands changed them. As in Redis, only then does SKIPINITIALSCAN apply.
+        """
         with suppress(Damaged):  # the engine has reported it to the replica
+            stored = catalog.definitions(self._db)
+            self._unscanned = {each: keys for each, keys in self._unscanned.items() if each in stored}
+            if may_skip_scan:
+                self._skip_scans(stored)
             intact = {indexer.definition: indexer for indexer in self.started if not indexer.is_broken}
-            indexers = {each: intact.get(each) for each in catalog.definitions(self._db)}
+            indexers = {each: intact.get(each) for each in stored}
             self._release([each for each in self.started if indexers.get(each.definition) is not each])
             self.indexers = indexers
             for indexer in self.started:  # an alias may have pointed elsewhere between two views
                 indexer.version += 1
+
+    def _skip_scans(self, stored: list[Definition]) -> None:
+        by_name = {definition.name: indexer for definition, indexer in self.indexers.items()}
+        for definition in stored:
+            indexer = by_name.get(definition.name)
+            if definition.name not in by_name and definition.scanned_fields == 0:
+                self._unscanned[definition] = set()
+            elif indexer is not None and indexer.is_extensible and definition.extends_without_scan(indexer.definition):
+                with failing_on_bugs(indexer):
+                    indexer.extend(definition)
 
     def before_apply(self, columns: Columns) -> None:
         """Lets each pin keep the documents that the entry with the records `columns` is about to change."""
@@ -91,6 +109,8 @@ class Indexes:
         keys, sizes = list(compress(columns.keys, selected)), list(compress(columns.sizes, selected))
         if PAGES_BUCKET in columns.buckets:
             self._add_pages(keys, sizes, sum(compress(columns.sizes, map(PAGES_BUCKET.__eq__, columns.buckets))))
+        for written in self._unscanned.values():
+            written.update(keys)
         for indexer in self.started:
             if columns.fields:
                 indexer.mark(keys, sizes)
@@ -177,7 +197,9 @@ class Indexes:
     def indexer_of(self, definition: Definition) -> Indexer:
         indexer = self.indexers[definition]
         if indexer is None:
-            indexer = self.indexers[definition] = new_indexer(definition, self._db)
+            written = self._unscanned.pop(definition, None)
+            indexer = self.indexers[definition] = new_indexer(definition, self._db, is_empty=written is not None)
+            indexer.mark(written or ())
         return indexer
 
 

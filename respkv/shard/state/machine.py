@@ -256,7 +256,7 @@ class Machine:
         """
         keys = [key for bucket, key in zip(columns.buckets, columns.keys, strict=True) if bucket == RECORDS_BUCKET]
         if any(key.startswith(index_key(b"")) for key in keys):
-            self.indexes.load_definitions()
+            self.indexes.load_definitions(may_skip_scan=SLOT_RECORD_KEY not in keys)  # not if a handover copied them
         if SLOT_RECORD_KEY in keys:
             if not columns.records or MARKER_VALUE in columns.records:  # a migration has copied lost keys
                 report_markers(self.engine, columns)

@@ -64,16 +64,12 @@ def test_snowball_has_every_language() -> None:
 @pytest.mark.parametrize(
     ("text", "feature"),
     [
-        ("SCHEMA a GEO", "GEO"),
         ("SCHEMA a GEOSHAPE FLAT", "GEOSHAPE"),
         ("SCHEMA a TEXT PHONETIC dm:en", "PHONETIC"),
         (f"SCHEMA a VECTOR SVS-VAMANA 6 {FLAT}", "SVS-VAMANA"),
         (f"SCHEMA a VECTOR FLAT 8 {FLAT} M 4", "M"),
         ("LANGUAGE chinese SCHEMA a TEXT", "chinese`"),
-        *(
-            (f"{option} 1 SCHEMA a TAG", option)
-            for option in ("FILTER", "TEMPORARY", "SKIPINITIALSCAN", "LANGUAGE_FIELD", "SCORE_FIELD", "NOOFFSETS")
-        ),
+        *((f"{option} 1 SCHEMA a TAG", option) for option in ("TEMPORARY", "LANGUAGE_FIELD", "NOOFFSETS")),
     ],
 )
 def test_an_unsupported_feature_is_refused_by_name(text: str, feature: str) -> None:
