@@ -10,7 +10,7 @@ import msgspec
 from respkv import errors
 from respkv.search.declaring import read_language
 from respkv.search.index.scoring import Statistics, uses_terms
-from respkv.search.query.parser import parse_number, parse_query, read_geo_filter, read_params
+from respkv.search.query.parser import parse_number, parse_query, read_dialect, read_geo_filter, read_params
 from respkv.search.query.tree import Circle, Everything, Query, Range
 from respkv.search.searching.highlighting import Markup
 from respkv.search.searching.limits import ARGUMENTS_MAX, FILTERS_MAX, check_fields, exceeded
@@ -105,12 +105,14 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
     text = words.take("the query")
     params: dict[bytes, bytes] = {}
     fields: tuple[bytes, ...] = ()
-    slop, in_order, dialect = -1, False, None
+    slop, in_order = -1, False
     while words:
         if words.accept(b"PARAMS"):
             params |= read_params(words)
         elif words.accept(b"DIALECT"):
-            request.dialect = dialect = _read_dialect(words)
+            request.dialect = read_dialect(words)
+            if request.expands and request.dialect < 3:  # as in Redis, an earlier DIALECT is not checked
+                raise errors.generic("EXPAND format requires dialect 3 or greater")
         elif words.accept(b"TIMEOUT"):
             request.timeout_ms = words.integer("TIMEOUT")
         elif words.accept(b"INFIELDS"):
@@ -124,8 +126,6 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
             _read_option(request, words)
     if len(request.filters) > FILTERS_MAX:
         raise exceeded(f"{FILTERS_MAX} FILTER options", "put the ranges in the query")
-    if request.expands and dialect in (1, 2):
-        raise errors.generic("EXPAND format requires dialect 3 or greater")
     request.query = parse_query(
         text, params, request.dialect, fields, slop=None if slop < 0 else slop, in_order=in_order
     )
@@ -176,15 +176,9 @@ def _read_option(request: Request, words: Words) -> None:
             raise errors.generic(f"Unknown argument `{errors.quoted(word)}`")
 
 
-def _read_dialect(words: Words) -> int:
-    if not words:
-        raise errors.generic("Need an argument for DIALECT")
-    if (text := words.take("DIALECT")) not in (b"1", b"2", b"3", b"4"):
-        raise errors.generic("DIALECT requires a non negative integer >=1 and <= 4")
-    return int(text)
-
-
 def _expands(words: Words) -> bool:
+    if not words:
+        raise errors.generic("Need an argument for FORMAT")
     if (name := words.take("FORMAT")).upper() not in (b"STRING", b"EXPAND"):
         raise errors.generic(f"FORMAT {errors.quoted(name)} is not supported")
     return name.upper() == b"EXPAND"

@@ -88,6 +88,8 @@ def _validate(request: Request, view: View) -> None:
     definition = view.index.definition
     if request.expands and not definition.on_json:
         raise errors.generic("EXPAND format is only supported with JSON")
+    if request.markup and definition.no_highlight:
+        raise errors.generic("Cannot use highlight/summarize because the index was created with NOHL")
     if request.markup and definition.on_json and (not request.returned or request.dialect > 2 or request.expands):
         raise unsupported("HIGHLIGHT or SUMMARIZE of JSON without RETURN, or from DIALECT 3 on,")
     for name in request.markup.named:
@@ -132,6 +134,7 @@ class _Search:
         self._distances = self._selection.distances
         self._nearest = self._distances[request.query.alias] if isinstance(request.query, Nearest) else None
         self._sort_field = self._find_sort_field()
+        self._sources = self._find_sources()
         self._with_content = request.with_content
         self._highlighter = request.markup and Highlighter(
             request.markup, view.index.language, request.tunables, view.check
@@ -148,6 +151,13 @@ class _Search:
         if isinstance(field, VectorField):
             raise unsupported("SORTBY on a VECTOR field")
         return field
+
+    def _find_sources(self) -> dict[bytes, bytes]:
+        """The source of each named field of the reply. As in Redis, the distances and the field of SORTBY are first."""
+        request = self._request
+        names = [request.query.alias] if isinstance(request.query, Nearest) else []
+        names += [*self._distances] if request.sort_by is None else [*self._distances, request.sort_by]
+        return {name: name for name in names if name in request.returned or not request.returned} | request.returned
 
     def result(self) -> ShardResult:
         selection, view = self._selection, self._view
@@ -305,18 +315,12 @@ class _Search:
                 yield name, value
 
     def _fields(self, number: int, key: bytes) -> Iterator[tuple[bytes, Any]]:
-        """As in Redis, the distances and the fields that other options name come first if there is no RETURN."""
-        request, view = self._request, self._view
-        nearest = [request.query.alias] if isinstance(request.query, Nearest) else []
-        sources = request.returned or {name: name for name in (*nearest, *self._distances)}
+        request, view, sources = self._request, self._view, self._sources
         content: Any = None
         if not request.returned or not self._distances.keys() >= set(sources.values()):
             content = view.content(key)
-        if not request.returned and self._sort_field is not None:
-            sources[self._sort_field.name] = self._sort_field.name
-        for name in () if request.returned else request.markup.named:
-            if content.get(name) is not None:
-                sources[name] = name
+        if not request.returned and request.markup.named:
+            sources = sources | {name: name for name in request.markup.named if content.get(name) is not None}
         for name, source in sources.items():
             if source in self._distances:
                 yield name, self._distances[source].get(number, Absent.VALUE)

@@ -100,6 +100,12 @@ def test_named_fields_come_first_and_only_they_are_changed() -> None:
     assert "No such property `c`" in search("absent SUMMARIZE FIELDS 1 c").text
 
 
+def test_the_field_of_sortby_comes_first_and_is_normalized_unless_it_is_loaded() -> None:
+    search = searcher({b"a": b"Fox", b"b": b"1"}, "a AS name TEXT SORTABLE")
+    assert fields_of(search("* SORTBY name RETURN 2 b name")) == [(b"name", b"Fox"), (b"b", b"1")]
+    assert fields_of(search("* SORTBY name")) == [(b"name", b"fox"), (b"a", b"Fox"), (b"b", b"1")]
+
+
 def test_a_long_text_is_tagged_in_steps_and_within_the_size_limit() -> None:
     search = searcher({b"t": b"fox " * 20_000}, "t TEXT")
     assert fields_of(search("fox HIGHLIGHT")) == [(b"t", b"<b>fox</b> " * 20_000)]
