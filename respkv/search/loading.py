@@ -76,11 +76,15 @@ def expanded(definition: Definition, content: Json, name: bytes, check: Check) -
         if isinstance(value, dict):
             return {key.encode(): expand(each) for chunk in in_chunks(value.items(), check) for key, each in chunk}
         if isinstance(value, int | float):
-            return int(number) if (number := float(value)).is_integer() and abs(number) < 1 << 63 else number
+            return expanded_number(float(value))
         return None if value is None else value.encode()
 
     values = _values(definition, content, name, check)
     return expand(values) if values and values[0] != [] else Absent.VALUE
+
+
+def expanded_number(number: float) -> int | float:
+    return int(number) if number.is_integer() and abs(number) < 1 << 63 else number
 
 
 def load_all(definition: Definition, content: Any, dialect: int, check: Check) -> dict[bytes, bytes]:

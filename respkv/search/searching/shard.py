@@ -14,7 +14,7 @@ from respkv.keyspace.suspension import in_chunks, map_in_chunks, sorted_in_chunk
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
-from respkv.search.loading import Absent, expanded, load, load_all, returned
+from respkv.search.loading import Absent, expanded, expanded_number, load, load_all, returned
 from respkv.search.query.tree import Nearest
 from respkv.search.schema import AnyField, TextField, VectorField
 from respkv.search.searching import limits
@@ -135,6 +135,7 @@ class _Search:
         self._nearest = self._distances[request.query.alias] if isinstance(request.query, Nearest) else None
         self._sort_field = self._find_sort_field()
         self._sources = self._find_sources()
+        self._format = expanded_number if request.expands else to_text
         self._with_content = request.with_content
         self._highlighter = request.markup and Highlighter(
             request.markup, view.index.language, request.tunables, view.check
@@ -293,7 +294,7 @@ class _Search:
                 nulls.append((len(fields) + len(nulls), name))
                 size_bytes += len(name) + limits.FIELD_OVERHEAD_BYTES
             elif value is not Absent.VALUE and name not in fields:
-                fields[name] = value = to_text(value) if type(value) is float else value
+                fields[name] = value = self._format(value) if type(value) is float else value
                 size_bytes += len(name) + limits.size_of(value, self._view.check)
                 if size_bytes > self._tunables.search_result_bytes_max:
                     raise limits.too_large(self._tunables)
