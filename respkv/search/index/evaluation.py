@@ -141,7 +141,10 @@ class QueryEvaluation:
             case tree.Missing():
                 index = find_field(self._fields, query.field, FieldIndex)  # type: ignore[type-abstract]
                 if not index.field.index_missing:
-                    raise errors.generic("'ismissing' requires field to be defined with 'INDEXMISSING'")
+                    raise errors.generic(
+                        "'ismissing' requires field to be defined with 'INDEXMISSING', "
+                        f"field: '{printable(query.field[:128])}'"
+                    )
                 return Operand(index.missing & among, [])
             case _:
                 assert isinstance(query, tree.Nearest | tree.VectorRange)
@@ -236,7 +239,7 @@ class QueryEvaluation:
         if isinstance(query, tree.Affix):
             return self._affix(fields, text, query, among)
         if not text:
-            if fields and not any(index.field.index_empty for index in fields):
+            if query.fields and fields and not any(index.field.index_empty for index in fields):
                 raise _empty_not_indexed()
             return self._phrase(fields, [EMPTY], among)
         if isinstance(query, tree.Phrase):

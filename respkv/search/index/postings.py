@@ -10,14 +10,14 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
-from itertools import chain, compress, islice, repeat
+from itertools import compress, islice, repeat
 from struct import Struct
 from typing import Any, Final
 
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-from respkv.search.index.patterns import Wildcard, within_distance
+from respkv.search.index.patterns import Wildcard
 
 Posting = int | bytes | BitMap
 """One document number, a few packed ones, or many. A sparse bitmap would take up to 80 bytes for each number."""
@@ -26,7 +26,6 @@ _LEAF_VALUES_MAX: Final = 680  # CPython doubles a dict's table at 683 entries
 _LEAF_VALUES_MIN: Final = 100
 _PACKED_BYTES_MAX: Final = 4 * 128
 _UNITED_TOGETHER: Final = 128
-_FUZZY_LEAVES_TOGETHER: Final = 16
 _MATCHES: Final[dict[str, Any]] = {"prefix": bytes.startswith, "suffix": bytes.endswith, "infix": bytes.__contains__}
 _pack: Final = Struct("I").pack
 
@@ -172,15 +171,9 @@ class Postings:
         if self._summaries:
             self._summaries[start:stop] = [unite(leaf.values(), no_check) for leaf in leaves]
 
-    def expand(self, text: bytes, kind: str, check: Check, distance: int = 0) -> Iterator[tuple[bytes, Posting]]:
-        """The values that an `Affix` with these attributes matches, with their postings, in no particular order."""
-        if kind == "fuzzy":
-            for start in range(0, len(self._leaves), _FUZZY_LEAVES_TOGETHER):
-                values = chain.from_iterable(self._leaves[start : start + _FUZZY_LEAVES_TOGETHER])
-                similar = within_distance(values, text, distance)
-                yield from zip(similar, self.get_each(similar), strict=True)
-                check()
-        elif kind == "wildcard":
+    def expand(self, text: bytes, kind: str, check: Check) -> Iterator[tuple[bytes, Posting]]:
+        """The values that an `Affix` other than a fuzzy word matches, with their postings, in no particular order."""
+        if kind == "wildcard":
             pattern = Wildcard(text)
             for at in self._leaves_with_prefix(pattern.prefix):
                 candidates = self._matches_in(at, pattern.infix, "infix")

@@ -50,27 +50,35 @@ class QueryTerms:
         bits = {index: 1 << at for at, index in enumerate(indexes) if isinstance(index, TextIndex)}
         self.texts = texts = list(bits)
         self._end = end
-        terms: dict[bytes, tuple[list[TextIndex], set[bytes], bool]] = {}
-        own: list[set[bytes]] = []
+        scopes: dict[bytes, tuple[list[TextIndex], set[tuple[bytes, bytes]]]] = {}  # the fields, names and terms
+        own: list[list[bytes]] = []
         for clause in clauses:
             scope = b"%x" % sum([bits[text] for text in clause.fields]) if clause.fields else b""
-            own.append({scope + name for name in clause.names.values()})
-            for term, name in clause.names.items() if clause.fields else ():
-                terms.setdefault(scope + name, (clause.fields, set(), name.startswith(STEM)))[1].add(term)
+            own.append([scope + name for name in clause.names.values()])
+            if clause.fields:
+                scopes.setdefault(scope, (clause.fields, set()))[1].update(zip(own[-1], clause.names, strict=True))
             check()
         self.names = sorted(set[bytes]().union(*own))  # the names of tags come last
         position = {name: at for at, name in enumerate(self.names)}
         self.clauses = {
-            clause: np.array([position[name] for name in names], np.intp)
+            clause: np.array(sorted({position[name] for name in names}), np.intp)
             for clause, names in zip(clauses, own, strict=True)
         }
         found: dict[TextIndex, list[tuple[int, int, bool]]] = {text: [] for text in texts}
-        for name, (fields, forms, is_stem) in terms.items():
+        for scope, (fields, pairs) in scopes.items():
+            ordered = sorted(pairs)  # so that the sum of floats is the same on every node
             for text in texts:
-                if not (is_stem and text.field.no_stem):
-                    # In order, so that the sum of floats is the same on every node.
-                    found[text] += [(code, position[name], text in fields) for code in text.codes_of(sorted(forms))]
-            check()
+                counted = (
+                    [each for each in ordered if not each[0].startswith(scope + STEM)]
+                    if text.field.no_stem
+                    else ordered
+                )
+                rows, is_searched = (
+                    zip(text.code_of_each([term for _, term in counted]), counted, strict=True),
+                    text in fields,
+                )
+                found[text] += [(code, position[name], is_searched) for code, (name, _) in rows if code is not None]
+                check()
         self._lookups = [_Lookup(text, *np.array(rows).T) for text, rows in found.items() if rows]
         self._postings = [(at, tags[name]) for name, at in position.items() if name in tags]
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import chain, count
+from itertools import chain, count, filterfalse
 from typing import Any, Final
 
 import msgspec
@@ -210,6 +210,9 @@ class TextIndex(FieldIndex):
 
     # --- queries
 
+    def code_of_each(self, terms: Iterable[bytes]) -> list[int | None]:
+        return self._terms.postings.get_each(terms)
+
     def codes_of(self, terms: Iterable[bytes]) -> list[int]:
         """The codes of those of `terms` that a document has."""
         return [code for code in self._terms.postings.get_each(terms) if code is not None]
@@ -226,8 +229,7 @@ class TextIndex(FieldIndex):
         """The terms that an `Affix` matches."""
         if not text.strip(b"*") if kind == "wildcard" else kind == "fuzzy" and len(text) <= distance:
             yield EMPTY
-        terms = (term for term, _ in self._terms.postings.expand(text, kind, check, distance))
-        yield from (term for term in terms if term not in (EMPTY, _BETWEEN_STRINGS))
+        yield from filterfalse({EMPTY, _BETWEEN_STRINGS}.__contains__, self._terms.expand(text, kind, check, distance))
 
     def terms_of(self, number: int) -> set[bytes]:
         return set(self._terms.strings.items[self.layers.concatenated(np.array([number]))[0]].tolist())
