@@ -47,7 +47,7 @@ def test_every_node_gives_the_results_of_the_release(released: Program, tmp_path
         fill(alone)
         expected, matches = replies(alone), {}
         for query in RESCORED:
-            total, *keys = alone.call("FT.SEARCH", "docs", *query.split(), "NOCONTENT", "LIMIT", 0, 400)
+            total, *keys = alone.call("FT.SEARCH", "docs", *query.split(), "NOCONTENT", "LIMIT", "0", "400")
             matches[query] = total, set(keys)
     with cluster(tmp_path / "mixed", start=False, **STABLE_LEADERS) as nodes:
         released.run(nodes["n3"])
@@ -57,7 +57,9 @@ def test_every_node_gives_the_results_of_the_release(released: Program, tmp_path
         fill(nodes["n1"])
         assert [replies(node) for node in nodes.nodes] == [expected] * 3
         for node, query in product(nodes.nodes, RESCORED):
-            total, *found = node.call("FT.SEARCH", "docs", *query.split(), "NOCONTENT", "WITHSCORES", "LIMIT", 0, 400)
+            total, *found = node.call(
+                "FT.SEARCH", "docs", *query.split(), "NOCONTENT", "WITHSCORES", "LIMIT", "0", "400"
+            )
             scores = list(map(float, found[1::2]))
             assert (total, set(found[::2])) == matches[query]
             assert scores == sorted(scores, reverse=True)

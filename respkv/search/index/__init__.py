@@ -9,7 +9,8 @@
 - A *selection* is the result of a query on one index.
 
 `Index` (`core`) has one field index per field (`fields`, `numeric`, `text`, `vectors`). `evaluation` finds the
-documents of a query as bitmaps, and `selection` and `ordering` score and order them as arrays.
+documents of a query as bitmaps, and `selection` and `ordering` score and order them as arrays. `positions` has
+what both need of the order of terms.
 """
 
 from __future__ import annotations

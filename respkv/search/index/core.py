@@ -242,7 +242,7 @@ class Index:
         scores = self.document_scores if scorer and self.definition.score_field else None
         statistics = scoring.Statistics(
             1.0 if scores or name == "DISMAX" else self.definition.score,
-            bool(clauses) and name != "DISMAX",
+            bool(clauses) if name == scoring.DEFAULT_SCORER else is_scored and name != "DISMAX",
             len(self),
             tuple((index.field.weight, index.length) for index in self._texts),
             terms.frequencies(check),

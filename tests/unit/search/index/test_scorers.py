@@ -37,6 +37,7 @@ def tag_share(having: int, length: int) -> float:
         ("TFIDF", "red ~stone tea", {"a": 5 / 3, "b": 0.5 * 3 / 4 / 5}),
         ("TFIDF", "stone @kind:{new} @n:[0 5]", {"c": (2 + 2 + 1) / 2}),
         ("TFIDF", "%stome% | w'r?d'", {"c": 2, "a": 2 / 3, "b": 0.5 * 2 / 4}),
+        ("TFIDF", "-red", {"c": 0}),
         ("tfidf.docnorm", "@title:tea", {"a": 3 / 5}),
         ("BM25", "tea", {"a": 3 / (3 + SATURATION), "b": 0.5 / (1 + SATURATION)}),
         ("BM25", "*", {"a": 1 / (1 + SATURATION), "c": 1 / (1 + SATURATION), "b": 0.5 / (1 + SATURATION)}),
