@@ -194,6 +194,7 @@ class ServerComponents:
             clock=self.clock,
             config=self.config,
             cross_shard=self.cross_shard.stats,
+            cursors=self.cursors,
             evictor=self.evictor,
             journal=self.journal,
             migration=self.migration_stats,

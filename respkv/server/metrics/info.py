@@ -98,7 +98,8 @@ def memory(sources: MetricSources) -> Fields:
     log_bytes = sum(replica.group.log.bytes for replica in sources.replicas)
     clients_bytes = sum(each.total for each in sources.clients.buffers())
     links_bytes = sum(link.waiting_bytes for link in sources.peers.links.values())
-    overhead = min(used, sources.process.startup_bytes + log_bytes + clients_bytes + links_bytes)
+    cursors_bytes = sources.cursors.used_bytes
+    overhead = min(used, sources.process.startup_bytes + log_bytes + clients_bytes + links_bytes + cursors_bytes)
     counts = [replica.machine.scripts.counts() for replica in sources.replicas]
     scripts, functions, libraries = max(counts, default=(0, 0, 0))
     return {
@@ -117,6 +118,7 @@ def memory(sources: MetricSources) -> Fields:
         "used_memory_keys": keys_bytes,
         "used_memory_collections": collection_bytes,
         "used_memory_indexes": index_bytes,
+        "used_memory_cursors": cursors_bytes,
         "allocator_allocated": used,
         "allocator_active": resident,
         "allocator_resident": resident,

@@ -13,6 +13,7 @@ from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.server.auth.access import Access
 from respkv.server.backup.archivers import Archivers
+from respkv.server.clients.cursors import Cursors
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.events.channels import Channels
 from respkv.server.events.tracking import Tracking
@@ -43,6 +44,7 @@ class MetricSources:
     clock: Clock
     config: Live
     cross_shard: CrossShardStats
+    cursors: Cursors
     evictor: Evictor
     journal: Journal
     migration: MigrationStats
