@@ -277,5 +277,5 @@ class ExpressionParser:
         except UnexpectedInput as error:
             offset = error.pos_in_stream
             near = printable(text[offset:][:20])
-            raise errors.generic(f"Syntax error in an expression at offset {offset} near '{near}'") from None
+            raise errors.generic(f"Syntax error at offset {offset} near '{near}'") from None
         return expression

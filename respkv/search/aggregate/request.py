@@ -33,7 +33,7 @@ from respkv.search.aggregate.steps import (
     Step,
 )
 from respkv.search.index.scoring import uses_terms
-from respkv.search.query.parser import parse_query, read_params
+from respkv.search.query.parser import parse_query, read_dialect, read_params
 from respkv.search.query.tree import Nearest, Query
 from respkv.search.words import Words, unsupported
 
@@ -96,7 +96,7 @@ def parse(args: list[bytes]) -> Request:
         elif words.accept(b"PARAMS"):
             params |= read_params(words)
         elif words.accept(b"DIALECT"):
-            dialect = words.integer("DIALECT", 1, 4)
+            dialect = read_dialect(words)
         elif words.accept(b"TIMEOUT"):
             timeout_ms = words.integer("TIMEOUT")
         elif words.accept(b"WITHCURSOR"):
@@ -286,6 +286,8 @@ def _reducer(words: Words) -> Reducer:
     listed = words.counted(option)
     generated = b"__generated_alias" + (function + b",".join(each.lstrip(b"@") for each in listed)).lower()
     arguments, reducer = Words(listed), Reducer(function, _alias(words, generated))
+    if function == b"COUNT" and arguments:
+        raise errors.generic("Count accepts 0 values only")
     if function != b"COUNT":
         reducer = replace(reducer, source=_property(arguments, option))
     if function == b"QUANTILE":

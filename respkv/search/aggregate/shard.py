@@ -22,11 +22,11 @@ from respkv import errors
 from respkv.documents.codec import DOCUMENT_BYTES_MAX, printer
 from respkv.documents.lazy_free import is_held
 from respkv.documents.paths import compile_path
+from respkv.keyspace.suspension import sorted_in_chunks
 from respkv.printable import printable
 from respkv.search.aggregate.batches import Batch, NotVectorized, is_numeric
 from respkv.search.aggregate.groups import Groups, PartialGroup
 from respkv.search.aggregate.limits import Budget
-from respkv.search.aggregate.reducers import Lowest
 from respkv.search.aggregate.request import Request
 from respkv.search.aggregate.steps import (
     KEY,
@@ -122,7 +122,7 @@ class _Aggregation:
         excess = self._request.limits.rows + 1
         order, count = ((), excess) if step is None else (step.order, min(step.offset + step.count, excess))
         names = [key.name for key in order]
-        first, total = Lowest[int](count, self._budget), 0
+        first, total = list[tuple[bytes, int]](), 0
         for batch, is_complete in self._batches(names):
             if is_complete:
                 positions = self._first_positions(batch, order, count)
@@ -132,19 +132,27 @@ class _Aggregation:
             else:
                 rows = self._one_by_one(batch)
             for number, properties in rows:
-                first.offer(
-                    rank_by(order, Row(batch.key_of(number), properties), self._budget, sorts_nulls=True), number
-                )
-                self._budget.check_rows(len(first.items))
+                rank = rank_by(order, Row(batch.key_of(number), properties), self._budget, sorts_nulls=True)
+                first.append((rank, number))
+                self._budget.hold(len(rank))
+                self._budget.check_rows(min(count, len(first)))
+                if len(first) > count + count // 4:
+                    first = self._lowest(first, count)
                 total += 1
-        result = ShardResult(total, list(map(self._whole_row, first.items, first.ranks)))
+        first = self._lowest(first, count)
+        result = ShardResult(total, [self._whole_row(number, rank) for rank, number in first])
         if self._request.scorer is not None:
             result.statistics = self._selection.statistics
-            result.evidence = self._selection.evidence(first.items, self._view.check)
+            result.evidence = self._selection.evidence([number for _, number in first], self._view.check)
             for evidence in result.evidence:
                 self._budget.hold(len(msgspec.msgpack.encode(evidence)))
                 self._view.check()
         return result
+
+    def _lowest(self, ranked: list[tuple[bytes, int]], count: int) -> list[tuple[bytes, int]]:
+        ranked = sorted_in_chunks(ranked, self._view.check)
+        self._budget.hold(-sum(len(rank) for rank, _ in ranked[count:]))
+        return ranked[:count]
 
     def _read_as_first_value(self) -> dict[bytes, bytes]:
         """The source of each property that only the shard's steps read, so that it can become an array after them."""

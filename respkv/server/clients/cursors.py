@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -25,11 +26,15 @@ _OVERHEAD_BYTES: Final = 2048
 
 @dataclass(slots=True)
 class Cursor:
-    """`index` is the name or alias that was queried. `is_busy` is true during a read."""
+    """`index` is the name or alias that was queried. `is_busy` is true during a read.
+
+    `is_dropped` tells whether this node has seen the index dropped, even if it was then created again.
+    """
 
     user: bytes
     index: bytes
     pages: Pages
+    is_dropped: Callable[[], bool]
     is_busy: bool = False
     expiry: asyncio.TimerHandle | None = None
 
@@ -42,6 +47,7 @@ class Cursors:
 
     def add(self, cursor: Cursor) -> int:
         """Returns the cursor's ID. Raises RespError at a limit."""
+        self._remove_dropped()
         remedy = "read cursors to their end, or delete them with FT.CURSOR DEL"
         if self._count(cursor.index) >= CURSORS_PER_INDEX_MAX:
             raise errors.generic(f"INDEX_CURSOR_LIMIT of {CURSORS_PER_INDEX_MAX} has been reached; {remedy}")
@@ -54,10 +60,15 @@ class Cursors:
         self.touch(cursor_id)
         return cursor_id
 
+    def _remove_dropped(self) -> None:
+        for cursor_id in [each for each, cursor in self._by_id.items() if cursor.is_dropped()]:
+            self.remove(cursor_id)
+
     def _count(self, index: bytes) -> int:
         return sum(cursor.index == index for cursor in self._by_id.values())
 
     def statistics(self, index: bytes) -> dict[bytes, int]:
+        self._remove_dropped()
         return {
             b"global_idle": sum(not cursor.is_busy for cursor in self._by_id.values()),
             b"global_total": len(self._by_id),

@@ -70,7 +70,7 @@ def _read(call: MultiStepCall, cursors: Cursors, cursor_id: int, cursor: Cursor,
     # A shard checks that the index exists and that the user may query it, and then refuses the checksum.
     probe = IndexHeader(cursor.index, checksum=_NO_CHECKSUM).command([b"FT.AGGREGATE", cursor.index, b"*"])
     [refusal] = yield from call.ask([(call.router.ownership.owning[0], probe)])
-    if errors.KnownError.of(refusal) is errors.KnownError.NO_SUCH_INDEX:
+    if cursor.is_dropped() or errors.KnownError.of(refusal) is errors.KnownError.NO_SUCH_INDEX:
         cursors.remove(cursor_id)
         raise errors.generic("The index was dropped while the cursor was idle")
     if not errors.is_index_not_ready(refusal):

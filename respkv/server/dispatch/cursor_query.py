@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from respkv.commands.core.fanout import NextPass, Part
@@ -14,6 +16,7 @@ from respkv.server.clients.cursors import Cursor, Cursors
 from respkv.server.dispatch.index_query import IndexQuery
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.shard.handle import ShardHandle
 
 if TYPE_CHECKING:
     from respkv.search.aggregate.paging import Pages
@@ -35,6 +38,28 @@ def next_page(call: MultiStepCall, pages: Pages) -> Steps[Encoded]:
     return call.in_slices(lambda check: Encoded(encode_checked(pages.page(check), protocol, check)))
 
 
+def _watch(handles: Iterable[ShardHandle], name: bytes) -> Callable[[], bool]:
+    """Returns `Cursor.is_dropped`. It needs a local leader, because a follower may still have an earlier index."""
+    local = (handle.machine.indexes for handle in handles if handle.serves_reads and handle.machine is not None)
+    indexes = next(local, None)
+    indexer = (
+        None if indexes is None else next((each for each in indexes.started if each.definition.name == name), None)
+    )
+    if indexes is None or indexer is None:
+        return lambda: False
+    owner, original, definition = weakref.ref(indexes), weakref.ref(indexer), indexer.definition
+
+    def is_dropped() -> bool:
+        if (current := owner()) is None or original() in current.started:
+            return False
+        fields = definition.fields  # FT.ALTER also replaces the indexer, but only appends fields
+        return not any(
+            each.name == name and each.fields[: len(fields)] == fields != each.fields for each in current.indexers
+        )
+
+    return is_dropped
+
+
 class _CursorQuery(IndexQuery):
     """Replies as usual if the word WITHCURSOR turns out not to be the option."""
 
@@ -45,11 +70,12 @@ class _CursorQuery(IndexQuery):
         reply = yield from self.run()
         if (pages := self._pages) is None:
             return reply
+        is_dropped = _watch(self._call.router.owning_handles, self.index)
         page = yield from next_page(self._call, pages)
         if pages.is_last:
             return [page, 0]
         pages.position += pages.count
-        return [page, cursors.add(Cursor(self._call.session.user.name, self.index, pages))]
+        return [page, cursors.add(Cursor(self._call.session.user.name, self.index, pages, is_dropped))]
 
     def _split(self) -> list[Part]:
         return IndexHeader(self.index).parts(self._call.args, self._call.router.ownership.owning)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from respkv import errors
 from respkv.peers.capabilities import Capabilities
 from respkv.reply import RespError
 from respkv.server.clients.flow_control import HELD
@@ -51,9 +50,8 @@ class DocumentsCheck:
         """Returns the call, or the error that refuses it. A client that must log in first gets NOAUTH later."""
         try:
             if call.session.authenticated:
-                self._capabilities.require_documents()
-                if not self.has_query_options() and (name := call.spec.name.upper()) in _SINCE_VERSION_4:
-                    raise errors.generic(f"{name} needs cluster version 4; upgrade all nodes, and raise the version")
+                name = call.spec.name.upper()
+                self._capabilities.require_documents(name if name in _SINCE_VERSION_4 else "")
         except RespError as error:
             return error.with_traceback(None)
         return call

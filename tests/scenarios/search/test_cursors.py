@@ -71,8 +71,19 @@ def test_each_read_needs_the_owner_its_permission_and_the_index(sim: Sim) -> Non
     assert "NOPERM" in str(owner(read))
     admin("ACL SETUSER app allkeys")
     assert owner(read)[0] == [2, *ROWS[2:4]]
+    admin("FT.ALTER idx SCHEMA ADD t TAG")
+    assert owner(f"{read} COUNT 1")[0] == [1, ROWS[4]]
     admin("FT.DROPINDEX idx")
     assert "The index was dropped" in str(owner(read))
+
+
+def test_a_cursor_does_not_pass_to_a_new_index_of_the_same_name(sim: Sim) -> None:
+    wire = sim.connect("a")
+    cursor, _ = wire(OPEN)[1], wire(OPEN)
+    wire("FLUSHALL")
+    fill(sim)
+    assert "The index was dropped" in str(wire(f"FT.CURSOR READ idx {cursor}"))
+    assert all(wire(OPEN)[1] for _ in range(2))
 
 
 def test_transactions_and_scripts_cannot_open_a_cursor(sim: Sim) -> None:

@@ -147,7 +147,6 @@ def test_bad_requests_are_refused(aggregate: Aggregate) -> None:
     for steps, message in {
         "WITHCURSOR COUNT 0": "Bad arguments for COUNT",
         "GROUPBY 0 REDUCE COLLECT 0": "The reducer COLLECT is not supported",
-        "SCORER DISMAX": "DISMAX is not supported",
         "NONSENSE": "Unknown argument `NONSENSE`",
         "GROUPBY 1 color": "Did you mean `@color`?",
         "GROUPBY 2 @color": "expected 2 arguments",
@@ -156,7 +155,7 @@ def test_bad_requests_are_refused(aggregate: Aggregate) -> None:
         "GROUPBY 1 @color SORTBY 1 @price": "Property `price` not loaded nor in pipeline",
         "GROUPBY 1 @color LOAD *": "LOAD cannot be applied after GROUPBY",
         "GROUPBY 1 @color REDUCE COUNT 0 AS color": "specified more than once",
-        "GROUPBY 0 REDUCE COUNT 1 @price": "unexpected `@price`",
+        "GROUPBY 0 REDUCE COUNT 1 @price": "Count accepts 0 values only",
         "GROUPBY 0 REDUCE QUANTILE 2 @price 2": "from 0 to 1",
         "SORTBY 0": "Bad arguments for SORTBY",
         "SORTBY 9" + " @price" * 9: "more than 8 fields",
