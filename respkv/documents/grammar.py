@@ -22,7 +22,7 @@ NESTING_MAX: Final = 16
 """The number of brackets and parentheses that may enclose each other."""
 
 _STRING: Final = r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'"""
-_ESCAPE: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\.", re.S)  # a surrogate pair is decoded as a whole
+_ESCAPE: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+|\\[\\/\"'bfnrt]")  # a surrogate pair is decoded as a whole
 _GRAMMAR: Final = rf"""
 start: "$" selectors
 selectors: (_dotted | "."? _bracket | descent)*
@@ -130,7 +130,10 @@ def _operand(item: Operand | Token, *, is_pattern: bool = False) -> Operand:
 
 
 def _unescaped(string: Token) -> str:
-    """Returns the value of a quoted string, with the escapes of RFC 9535, section 2.3.1.1. Raises RespError."""
+    """Returns the value of a quoted string, with the escapes of RFC 9535, section 2.3.1.1. Raises RespError.
+
+    Any other backslash is literal, because stored index definitions may have one.
+    """
 
     def character(escape: re.Match[str]) -> str:
         try:

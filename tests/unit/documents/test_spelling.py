@@ -23,11 +23,15 @@ def test_escapes_in_names_and_filters_are_those_of_json(name: str) -> None:
         assert values(f"$[?(@ == {quoted} && {quoted} == @)]", [name, "other"]) == [name]
 
 
-@pytest.mark.parametrize("escape", [r"\x41", r"\.", r"\u12", r"\ud83d", r"\ude00\ud83d", "\\\n"])
+@pytest.mark.parametrize("escape", [r"\ud83d", r"\ude00\ud83d"])
 @pytest.mark.parametrize("path", ['$["a%s"]', '$[?(@ == "%s")]'])
-def test_other_escapes_are_refused(path: str, escape: str) -> None:
+def test_a_lone_surrogate_is_refused(path: str, escape: str) -> None:
     with pytest.raises(RespError, match="invalid path: invalid escape"):
         values(path % escape, {})
+
+
+def test_a_backslash_that_starts_no_escape_is_literal() -> None:
+    assert compile_path(rb'$["C:\users\dir"]').steps == (r"C:\users\dir",)
 
 
 def test_a_regular_expression_keeps_its_own_escapes() -> None:
