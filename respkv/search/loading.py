@@ -1,7 +1,7 @@
 """The values of a document as RETURN and LOAD give them.
 
 Up to dialect 2, a JSON path gives its first value, and a string has no quotes. From dialect 3 on, it gives a JSON array
-of all its values. A number outside such an array has the precision of a double, and a fraction has 12 digits.
+of all its values. A number outside such an array is formatted as in Redis, unless that could round it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from respkv.keyspace.suspension import Check, in_chunks
 from respkv.search.contents import LargeHash
 from respkv.search.schema import Definition, NumericField
 
-_ARRAYS_DIALECT: Final = 3
+ARRAYS_DIALECT: Final = 3
+_NUMBER_DIGITS_MAX: Final = 12  # that Redis prints of a fraction
 
 
 def load(definition: Definition, content: Any, name: bytes, dialect: int, check: Check) -> bytes | None:
@@ -31,8 +32,8 @@ def load(definition: Definition, content: Any, name: bytes, dialect: int, check:
         return value
     if not (values := _values(definition, content, name, check)):
         return None
-    if dialect < _ARRAYS_DIALECT:
-        return _text(values[0], printer(_size_bound(content), check))
+    if dialect < ARRAYS_DIALECT:
+        return _text(values[0], printer_for(content, check))
     return _array(values, content, check)
 
 
@@ -45,18 +46,16 @@ class Absent(Enum):
 def returned(
     definition: Definition, content: Any, name: bytes, dialect: int, check: Check
 ) -> bytes | float | Absent | None:
-    """Like `load`, but a number is not formatted yet, and None is a JSON null."""
+    """Like `load`, but a short number is not formatted yet, and None is a JSON null."""
     field = definition.field_named(name)
     if not definition.on_json:
         if (text := load(definition, content, name, dialect, check)) is None:
             return Absent.VALUE
-        with suppress(ValueError):  # a NOINDEX field may hold any text
-            return float(text) if isinstance(field, NumericField) else text
-        return text
+        return _number(text) if isinstance(field, NumericField) else text
     if not (values := _values(definition, content, name, check)):
         return Absent.VALUE
     value = values[0]
-    if dialect >= _ARRAYS_DIALECT:
+    if dialect >= ARRAYS_DIALECT:
         # Redis takes the only value of a SORTABLE field from the index, which has no array around it.
         if not (getattr(field, "sortable", False) and len(values) == 1 and not isinstance(value, list)):
             return Absent.VALUE if value == [] else _array(values, content, check)
@@ -64,7 +63,15 @@ def returned(
             return Absent.VALUE
         if isinstance(value, bool):
             return b"true" if value else b"false"
-    return float(value) if isinstance(value, int | float) else _text(value, printer(_size_bound(content), check))
+    text = _text(value, printer_for(content, check))
+    return _number(text) if text and isinstance(value, int | float) else text
+
+
+def _number(text: bytes) -> bytes | float:
+    with suppress(ValueError):  # a NOINDEX field may hold any text
+        if len(text) <= _NUMBER_DIGITS_MAX:
+            return float(text)
+    return text
 
 
 def expanded(definition: Definition, content: Json, name: bytes, check: Check) -> Any:
@@ -91,8 +98,8 @@ def load_all(definition: Definition, content: Any, dialect: int, check: Check) -
     """All fields of a hash, or the whole of a JSON document under the name `$`."""
     if not definition.on_json:
         return content.read_all() if isinstance(content, LargeHash) else dict(content)
-    text = printer(_size_bound(content), check)(content)
-    return {b"$": b"[%b]" % text if dialect >= _ARRAYS_DIALECT else text}
+    text = printer_for(content, check)(content)
+    return {b"$": b"[%b]" % text if dialect >= ARRAYS_DIALECT else text}
 
 
 def _values(definition: Definition, content: Json, name: bytes, check: Check) -> list[Json]:
@@ -104,6 +111,11 @@ def _values(definition: Definition, content: Json, name: bytes, check: Check) ->
 
 def _array(values: list[Json], content: Json, check: Check) -> bytes:
     return b"[%b]" % b",".join(serialize_each(values, _size_bound(content), check))
+
+
+def printer_for(content: Json, check: Check) -> Printer:
+    """Returns a printer for the values in the document `content`."""
+    return printer(_size_bound(content), check)
 
 
 def _size_bound(content: Json) -> int:

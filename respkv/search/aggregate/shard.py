@@ -19,8 +19,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from respkv import errors
-from respkv.documents.codec import DOCUMENT_BYTES_MAX, printer
-from respkv.documents.lazy_free import is_held
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import sorted_in_chunks
 from respkv.printable import printable
@@ -46,13 +44,12 @@ from respkv.search.aggregate.values import Properties, Value, from_json, size_by
 from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_array, to_bitmap
 from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
-from respkv.search.loading import load, load_all
+from respkv.search.loading import ARRAYS_DIALECT, load, load_all, printer_for
 from respkv.search.schema import AnyField, GeoField, NumericField, TagField
 
 if TYPE_CHECKING:
     from respkv.search.view import View
 
-_ARRAYS_DIALECT: Final = 3
 _FULL_ARRAYS_MAX: Final = 16  # a request with more steps gets smaller batches, because each step may add an array
 
 
@@ -100,7 +97,7 @@ class _Aggregation:
             for step in request.steps[: request.merge_point]
             if not isinstance(step, LoadAll)
         ]
-        self._shows_arrays = self._definition.on_json and request.dialect >= _ARRAYS_DIALECT
+        self._shows_arrays = self._definition.on_json and request.dialect >= ARRAYS_DIALECT
         self._arrays = self._read_as_first_value() if self._shows_arrays else {}
         self._last_content: tuple[int, Any] = (-1, None)
         for step in request.steps:
@@ -302,7 +299,7 @@ class _Aggregation:
     def _all_values(self, identifier: bytes, number: int) -> bytes | None:
         if identifier == KEY or identifier in self._selection.distances:
             return None
-        text = load(self._definition, self._content(number), identifier, _ARRAYS_DIALECT, self._view.check)
+        text = load(self._definition, self._content(number), identifier, ARRAYS_DIALECT, self._view.check)
         return None if text == b"[[]]" else text
 
     def _is_sorted(self, identifier: bytes, step: Load) -> bool:
@@ -334,7 +331,7 @@ class _Aggregation:
         values = compile_path(path).values(content, check) if field or path.startswith(b"$") else []
         if self._shows_arrays and values and isinstance(values[0], list):
             values = values[0]
-        return (from_json(values[0], printer(DOCUMENT_BYTES_MAX if is_held(content) else 0, check)),) if values else ()
+        return (from_json(values[0], printer_for(content, check)),) if values else ()
 
     def _content(self, number: int) -> Any:
         if self._last_content[0] != number:

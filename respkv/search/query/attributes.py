@@ -34,7 +34,7 @@ def with_attributes(node: tree.Query, attributes: list[Attribute]) -> tree.Query
         match name.upper():
             case "PHONETIC":
                 raise unsupported("the query attribute $phonetic")
-            case "WEIGHT" if (number := parse_number(value)) is not None and 0 <= number <= AMOUNT_MAX:
+            case "WEIGHT" if (number := _amount(value)) is not None:
                 weight = number
             case "SLOP" if (count := _integer(value, -1)) is not None:
                 slop = None if count < 0 else count
@@ -97,8 +97,13 @@ def _check_option(node: tree.Nearest | tree.VectorRange, name: str, value: str) 
     if name == "HYBRID_POLICY":
         if value.upper() not in ("BATCHES", "ADHOC_BF"):
             raise _bad_option("invalid hybrid policy was given")
-    elif not (0 < (parse_number(value) or 0) <= AMOUNT_MAX if name == "EPSILON" else _integer(value, 1)):
+    elif (_amount(value) if name == "EPSILON" else _integer(value, 1)) is None:
         raise _bad_option("Invalid value was given")
+
+
+def _amount(text: str) -> float | None:
+    number = parse_number(text)
+    return number if number is not None and 0 <= number <= AMOUNT_MAX else None
 
 
 def _integer(text: str, minimum: int) -> int | None:

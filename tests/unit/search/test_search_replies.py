@@ -33,7 +33,7 @@ def searcher(content: Any, schema: str, *, on_json: bool = False) -> Shards:
     [
         ("$.none", None, b"[null]", [None]),
         ("$.yes", b"1", b"[true]", [1]),
-        ("$.third", b"0.333333333333", b"[0.3333333333333333]", [1 / 3]),
+        ("$.third", b"0.3333333333333333", b"[0.3333333333333333]", [1 / 3]),
         ("$.n", b"2", b"[2.0]", [2]),
         ("sortable", b"2", b"2", [2]),
         ("$.list", b'[1,"a",{"b":null}]', b'[[1,"a",{"b":null}]]', [[1, b"a", {b"b": None}]]),
@@ -62,6 +62,11 @@ def test_the_format_expand_needs_resp3_json_and_dialect_3() -> None:
     assert "only supported with RESP3" in search("* FORMAT EXPAND").resp2.text
     assert "requires dialect 3" in search("* FORMAT EXPAND DIALECT 2").text
     assert "only supported with JSON" in Shards("n NUMERIC", {})("* FORMAT EXPAND").text
+
+
+@pytest.mark.parametrize("text", [b"9007199254740993", b"1735500000.123456"])
+def test_return_does_not_round_a_number(text: bytes) -> None:
+    assert fields_of(searcher({b"n": text}, "n NUMERIC")("* RETURN 1 n")) == [(b"n", text)]
 
 
 def test_only_return_formats_the_number_in_a_hash() -> None:
