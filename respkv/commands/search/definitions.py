@@ -6,6 +6,7 @@ every shard. It needs permission to read and write all keys with the index's pre
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import partial
 
@@ -63,6 +64,8 @@ _change = partial(
     "[STOPWORDS (stopwords: count:integer [stopword...])] [SKIPINITIALSCAN] SCHEMA field...",
 )
 def ft_create(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    if "respkv.search.aggregate" not in sys.modules and b"FILTER" in map(bytes.upper, args):
+        db.suspender.before_slow_step()  # parsing the expression imports the search libraries
     definition = parse_create(args)
     ctx.indexes.authorize(definition, args, writes=True)
     catalog.add(db, _storable(definition, ctx))
