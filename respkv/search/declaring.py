@@ -294,7 +294,7 @@ def create_command(definition: Definition) -> list[bytes]:
     It omits SKIPINITIALSCAN, which as in Redis does not apply to documents that are loaded.
     """
     args = [b"FT.CREATE", definition.name, b"ON", b"JSON" if definition.on_json else b"HASH"]
-    args += [b"PREFIX", *_counted(definition.prefixes)]
+    args += [b"PREFIX", *counted(definition.prefixes)]
     args += [b"LANGUAGE", definition.language.encode(), b"SCORE", b"%r" % definition.score]
     if definition.filter:
         args += [b"FILTER", definition.filter]
@@ -303,7 +303,7 @@ def create_command(definition: Definition) -> list[bytes]:
     if definition.score_field:
         args += [b"SCORE_FIELD", definition.score_field]
     if definition.stopwords is not None:
-        args += [b"STOPWORDS", *_counted(definition.stopwords)]
+        args += [b"STOPWORDS", *counted(definition.stopwords)]
     return [*args, b"SCHEMA", *(word for field in definition.fields for word in _field_args(field))]
 
 
@@ -316,7 +316,7 @@ def flags_of(field: AnyField) -> list[bytes]:
     return [flag for flag, (attribute, _) in _FLAGS.items() if getattr(field, attribute, False)]
 
 
-def _counted(words: Sequence[bytes]) -> list[bytes]:
+def counted(words: Sequence[bytes]) -> list[bytes]:
     return [b"%d" % len(words), *words]
 
 
@@ -329,5 +329,5 @@ def _field_args(field: AnyField) -> list[bytes]:
     elif isinstance(field, VectorField):
         pairs = [(name, getattr(field, attribute)) for name, (attribute, _) in _PARAMETERS[field.algorithm].items()]
         parameters = [str(word).encode() for pair in pairs if pair[1] is not None for word in pair]
-        args += [field.algorithm.encode(), *_counted(parameters)]
+        args += [field.algorithm.encode(), *counted(parameters)]
     return args + flags_of(field)

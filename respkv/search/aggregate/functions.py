@@ -6,10 +6,12 @@ import math
 import operator
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
 from respkv import errors
+from respkv.keyspace import geohash
 from respkv.keyspace.suspension import Check
 from respkv.printable import printable
 from respkv.search.aggregate.batches import NotVectorized, is_numeric
@@ -20,7 +22,6 @@ from respkv.search.arrays import Array, chunks, np
 
 _FORMAT_ARGUMENTS_MAX: Final = 32
 _CALLS_PER_CHECK: Final = 2000
-_EARTH_RADIUS_M: Final = 6372797.560856  # as in Redis
 _POINT_BYTES_MAX: Final = 128
 
 
@@ -161,13 +162,11 @@ def _geodistance(*values: Value) -> float:
     for value in values:
         is_point = isinstance(value, bytes) and len(value) <= _POINT_BYTES_MAX and not len(degrees) % 2
         degrees += map(to_number, re.split(rb"[ ,]", _string(value), maxsplit=1) if is_point else [value])
-    angles = [math.radians(each) for each in degrees if each is not None and math.isfinite(each)]
-    if not len(angles) == len(degrees) == 4:
-        return math.nan
-    longitude, latitude, other_longitude, other_latitude = angles
-    across = math.cos(latitude) * math.cos(other_latitude) * math.sin((other_longitude - longitude) / 2) ** 2
-    haversine = min(1.0, max(0.0, math.sin((other_latitude - latitude) / 2) ** 2 + across))
-    return round(2 * _EARTH_RADIUS_M * math.asin(math.sqrt(haversine)), 2)
+    numbers = [each for each in degrees if each is not None]
+    with suppress(ValueError):  # for an infinity, or a latitude beyond the poles
+        if len(numbers) == len(degrees) == 4:
+            return round(geohash.distance(geohash.Point(*numbers[:2]), geohash.Point(*numbers[2:])), 2)
+    return math.nan
 
 
 class Function(NamedTuple):

@@ -49,7 +49,7 @@ class Operand:
 
 
 class _Batch:
-    """The sequences of a few documents. A term's *owner* is the index of its document in `numbers`."""
+    """The sequences of a few documents. The high bits of a position are its document's index in `numbers`."""
 
     def __init__(self, texts: list[TextIndex], numbers: Array) -> None:
         self.numbers = numbers

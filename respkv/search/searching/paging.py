@@ -1,6 +1,6 @@
 """Finds a deep page without loading or sending the documents before it.
 
-The only shard returns just the page. Several shards take three passes, each of which returns a *window*: the hits at a
+The only shard returns just the page. Several shards take three passes, each of which returns an *excerpt*: the hits at a
 range of positions in a shard's own order.
 
 1. Each shard returns a sample of its documents up to the end of the page, at known positions.
@@ -8,7 +8,7 @@ range of positions in a shard's own order.
 3. That gives the exact positions, and the shards return these hits with their fields.
 
 Each pass evaluates the query again, so a write may move the page. The reply therefore uses only the last pass, whose
-windows have a margin and must prove that they hold the page. If they do not, the passes start again with a wider one.
+excerpts have a margin and must prove that they hold the page. If they do not, the passes start again with a wider one.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from respkv.keyspace.suspension import Check, in_chunks
 from respkv.reply import Reply
 from respkv.search.index import scoring
 from respkv.search.searching import limits, merge
-from respkv.search.searching.request import Request, Window
+from respkv.search.searching.request import Excerpt, Request
 from respkv.search.searching.shard import Hit, ShardResult
 
 _MARGINS: Final = (4, 64, 512, 4096)  # in positions, by the number of misses
 
 
 class _Cut(NamedTuple):
-    """A point in the order of all shards. `hits` of the windows precede it, and so do `counts` of each shard."""
+    """A point in the order of all shards. `hits` of the excerpts precede it, and so do `counts` of each shard."""
 
     hits: int
     counts: list[int]
@@ -54,24 +54,24 @@ def reply(request: Request, results: list[ShardResult], check: Check = lambda: N
 def _page(
     request: Request, results: list[ShardResult], statistics: scoring.Statistics, end: int, check: Check
 ) -> list[Hit]:
-    """Raises Undecided unless the windows hold the page with its fields."""
-    window = request.window or Window()
-    again = [Window(misses=window.misses, statistics=statistics)] * len(results)
+    """Raises Undecided unless the excerpts hold the page with its fields."""
+    excerpt = request.excerpt or Excerpt()
+    again = [Excerpt(misses=excerpt.misses, statistics=statistics)] * len(results)
     if all(result.step for result in results):
         hits = merge.ordered(request, [hit for result in results for hit in result.hits], statistics, check)
         first, last = _cuts(hits, results, request.offset, end, check)
         is_exact = (sum(first.counts), sum(last.counts)) == (request.offset, end)
         is_exact = is_exact and last.hits - first.hits == end - request.offset
-        if is_exact and (window.with_content or not request.with_content):
+        if is_exact and (excerpt.with_content or not request.with_content):
             return hits[first.hits : last.hits]
-        if window.positions is None or is_exact:
-            margin = _MARGINS[window.misses]
+        if excerpt.positions is None or is_exact:
+            margin = _MARGINS[excerpt.misses]
             again = [
-                Window((max(0, start - margin), min(stop, end) + margin), is_exact, window.misses, statistics)
+                Excerpt((max(0, start - margin), min(stop, end) + margin), is_exact, excerpt.misses, statistics)
                 for start, stop in zip(first.counts, last.counts, strict=True)
             ]
-        elif window.misses + 1 < len(_MARGINS):
-            again = [Window(misses=window.misses + 1, statistics=statistics)] * len(results)
+        elif excerpt.misses + 1 < len(_MARGINS):
+            again = [Excerpt(misses=excerpt.misses + 1, statistics=statistics)] * len(results)
         else:
             raise errors.try_again("writes kept moving the page of the search")
     raise merge.Undecided(results, [each.encoded() for each in again])

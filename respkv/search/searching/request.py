@@ -27,18 +27,18 @@ _FLAGS: Final = {
     b"WITHSCORES": ("with_scores", True),
     b"WITHSORTKEYS": ("with_sort_keys", True),
 }
-_WINDOW_MARK: Final = b"w"  # which no encoded statistics begin with
+_EXCERPT_MARK: Final = b"w"  # which no encoded statistics begin with
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Window(msgspec.Struct, frozen=True, array_like=True):
+class Excerpt(msgspec.Struct, frozen=True, array_like=True):
     """What a shard returns in one pass for a deep page (`paging`).
 
     Attributes:
         positions: the first position and the one after the last, in the shard's order. None asks for a sample.
         with_content: whether the hits have their fields.
-        misses: how often writes have moved the page out of the windows.
+        misses: how often writes have moved the page out of the excerpts.
     """
 
     positions: tuple[_Count, _Count] | None = None
@@ -47,7 +47,7 @@ class Window(msgspec.Struct, frozen=True, array_like=True):
     statistics: Statistics | None = None
 
     def encoded(self) -> bytes:
-        return _WINDOW_MARK + msgspec.msgpack.encode(self)
+        return _EXCERPT_MARK + msgspec.msgpack.encode(self)
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class Request:
         keys: the keys of INKEYS, or None for all documents.
         returned: the source of each field of RETURN, by its name in the reply. It is empty for all fields.
         statistics: in a second pass, those by which all shards and the client's node compute scores.
-        window: None unless the client's node can take the passes for a deep page.
+        excerpt: None unless the client's node can take the passes for a deep page.
         expands: whether the format is EXPAND.
     """
 
@@ -82,7 +82,7 @@ class Request:
     expands: bool = False
     timeout_ms: int | None = None
     statistics: Statistics | None = None
-    window: Window | None = None
+    excerpt: Excerpt | None = None
     tunables: Tunables = DEFAULT_TUNABLES
 
     @property
@@ -94,14 +94,14 @@ class Request:
 def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> Request:
     """Parses the whole command except the index's name, and what the client's node adds for this pass.
 
-    `statistics` are encoded `Statistics` or an encoded `Window`, or empty for the first window. Raises RespError.
+    `statistics` are encoded `Statistics` or an encoded `Excerpt`, or empty for the first excerpt. Raises RespError.
     """
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer keys or parameters")
     words = Words(args, 2)
     request = Request(tunables=tunables)
     if statistics is not None:
-        request.statistics, request.window = _decoded(statistics)
+        request.statistics, request.excerpt = _decoded(statistics)
     text = words.take("the query")
     params: dict[bytes, bytes] = {}
     fields: tuple[bytes, ...] = ()
@@ -132,12 +132,12 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
     return request
 
 
-def _decoded(statistics: bytes) -> tuple[Statistics | None, Window | None]:
+def _decoded(statistics: bytes) -> tuple[Statistics | None, Excerpt | None]:
     try:
-        if statistics and not statistics.startswith(_WINDOW_MARK):
+        if statistics and not statistics.startswith(_EXCERPT_MARK):
             return msgspec.msgpack.decode(statistics, type=Statistics), None
-        window = msgspec.msgpack.decode(statistics[1:], type=Window) if statistics else Window()
-        return window.statistics, window
+        excerpt = msgspec.msgpack.decode(statistics[1:], type=Excerpt) if statistics else Excerpt()
+        return excerpt.statistics, excerpt
     except msgspec.DecodeError:
         raise errors.syntax() from None
 

@@ -11,6 +11,7 @@ from pyroaring import BitMap
 from respkv import errors
 from respkv.documents.paths import compile_path
 from respkv.keyspace.suspension import in_chunks, map_in_chunks, sorted_in_chunks
+from respkv.search.aggregate.steps import KEY
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
@@ -26,7 +27,6 @@ from respkv.search.words import unsupported
 
 SortValue = float | bytes | None
 
-_KEY: Final = b"__key"
 _DEEP_OFFSET_MIN: Final = 200
 _SAMPLE_HITS: Final = 128
 _SAMPLE_STEP_MIN: Final = 64  # a hit of the sample costs about as much as this many others
@@ -65,7 +65,7 @@ class ShardResult(msgspec.Struct, array_like=True):
     """`total` counts the shard's matching documents. `hits` are in no particular order.
 
     `cutoff` is the best score, by the shard's `statistics`, of those left out that could be on the page, if any.
-    In a window (`paging`), the hits are at the position `start` and at each `step` after it. A `step` of 0 means that
+    In an excerpt (`paging`), the hits are at the position `start` and at each `step` after it. A `step` of 0 means that
     the shard needs the statistics of all shards first.
     """
 
@@ -164,7 +164,7 @@ class _Search:
         selection, view = self._selection, self._view
         count = min(self._request.end, len(selection.numbers))
         limits.check_position(count, self._tunables)
-        if (positions := self._window(count)) is not None:
+        if (positions := self._excerpt(count)) is not None:
             if self._lacks_statistics:
                 return ShardResult(len(selection.numbers), [], selection.statistics, None, step=0)
             numbers = view.index.at_positions(selection.numbers, self._orders(), positions, view.check)
@@ -178,21 +178,21 @@ class _Search:
         hits = self._all_hits(self._candidates(count) if count else [])
         return ShardResult(len(selection.numbers), hits, selection.statistics, None)
 
-    def _window(self, count: int) -> range | None:
+    def _excerpt(self, count: int) -> range | None:
         """The positions to return for a deep page, or None if the shard returns its first `count` documents."""
-        request, window = self._request, self._request.window
+        request, excerpt = self._request, self._request.excerpt
         if self._nearest is not None or not request.count:
             return None
         if self._view.is_only_shard and request.offset:
             limits.check_page(request.offset, count, self._tunables)
             return range(min(request.offset, count), count)
-        if window is None or request.offset < _DEEP_OFFSET_MIN:
+        if excerpt is None or request.offset < _DEEP_OFFSET_MIN:
             return None
-        self._with_content = request.with_content and window.with_content
-        if window.positions is None:
+        self._with_content = request.with_content and excerpt.with_content
+        if excerpt.positions is None:
             return range(0, count, max(count // _SAMPLE_HITS, _SAMPLE_STEP_MIN))
-        start, stop = window.positions
-        # Besides the page, a window holds its margins and the uncertainty of the samples.
+        start, stop = excerpt.positions
+        # Besides the page, an excerpt holds its margins and the uncertainty of the samples.
         limits.check_page(0, (min(stop, count) - start) // 2, self._tunables)
         return range(start, stop)
 
@@ -327,7 +327,7 @@ class _Search:
                 yield name, self._distances[source].get(number, Absent.VALUE)
             else:
                 value = self._value(number, content, source)
-                yield name, key if value is Absent.VALUE and source == _KEY else value
+                yield name, key if value is Absent.VALUE and source == KEY else value
         if not request.returned and request.expands:
             yield b"$", self._value(number, content, b"$")
         elif not request.returned:

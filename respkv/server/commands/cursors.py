@@ -25,7 +25,7 @@ _NO_CHECKSUM: Final = -1  # no definition has it
     since="8.0.0",
     summary="Read or delete a cursor of FT.AGGREGATE",
     complexity="O(N) for N rows",
-    syntax="(READ | DEL | GC) index cursor-id [COUNT count]",
+    syntax="(action: READ | DEL | GC) index cursor-id [COUNT count]",
 )
 def ft_cursor(call: MultiStepCall, cursors: Cursors) -> Steps[Reply]:
     """As in Redis, the ID alone identifies the cursor."""

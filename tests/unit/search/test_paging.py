@@ -26,8 +26,8 @@ HASHES = {
 }
 
 
-class Windows(Shards):
-    """Takes the passes of a node that knows windows. `visible(passes, shard, key)` stands in for writes."""
+class Excerpts(Shards):
+    """Takes the passes of a node that knows excerpts. `visible(passes, shard, key)` stands in for writes."""
 
     visible: Callable[[int, int, bytes], bool] = staticmethod(lambda *_: True)
 
@@ -53,7 +53,7 @@ def order_of(query: str, hashes: Any = HASHES) -> list[str]:
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("query", ["*", "red|fox", "* SORTBY n DESC", "* SORTBY g", "* SORTBY t"])
 def test_a_deep_page_is_a_slice_of_the_whole_order(shards: int, query: str) -> None:
-    search, order = Windows(SCHEMA, HASHES, shards), order_of(query)
+    search, order = Excerpts(SCHEMA, HASHES, shards), order_of(query)
     for offset, count in [(200, 1), (555, 30), (len(order) - 5, 10), (len(order), 10)]:
         assert keys_of(search(f"{query} LIMIT {offset} {count}")).split() == order[offset : offset + count]
         assert search.passes <= 4
@@ -61,7 +61,7 @@ def test_a_deep_page_is_a_slice_of_the_whole_order(shards: int, query: str) -> N
 
 
 def test_a_page_is_found_if_the_shards_hold_separate_parts_of_the_order() -> None:
-    search = Windows(SCHEMA, HASHES, 3)
+    search = Excerpts(SCHEMA, HASHES, 3)
     search._indexes = [Shards(SCHEMA, HASHES)._indexes[0]] * 3
     search.visible = lambda _, shard, key: shard == (key > b"2") + (key > b"7")
     for offset in (200, 660, 700):
@@ -71,7 +71,7 @@ def test_a_page_is_found_if_the_shards_hold_separate_parts_of_the_order() -> Non
 
 @pytest.mark.parametrize("moment", [2, 3])
 def test_a_page_that_writes_move_between_the_passes_is_found_again(moment: int) -> None:
-    search = Windows(SCHEMA, HASHES, 3)
+    search = Excerpts(SCHEMA, HASHES, 3)
     search.visible = lambda passes, shard, key: passes < moment or shard > 0 or key > b"5"
     kept = {key: each for key, each in HASHES.items() if key > b"5" or search._indexes[0].number_of(key) is None}
     assert keys_of(search("* LIMIT 400 10")).split() == order_of("*", kept)[400:410]

@@ -147,7 +147,7 @@ def test_json_documents_are_returned_by_name_or_by_path(shard: OneShard) -> None
                 "WITHPAYLOADS",
             )
         ),
-        ("SCORER DISMAX", "SCORER DISMAX is not supported"),
+        ("SCORER HAMMING", "SCORER HAMMING is not supported"),
         ("LANGUAGE chinese", "`chinese` is not supported"),
         ("SORTBY v", "SORTBY on a VECTOR field is not supported"),
         ("OTHER", "Unknown argument `OTHER`"),

@@ -33,7 +33,3 @@ class Conversion:
 
     def refuse(self, name: bytes, reason: str, aliases: Sequence[bytes] = ()) -> None:
         self.warnings.append(not_imported(name, reason, aliases))
-
-
-def counted(words: Sequence[bytes]) -> list[bytes]:
-    return [b"%d" % len(words), *words]

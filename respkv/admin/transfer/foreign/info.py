@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from respkv.admin.transfer.foreign import Conversion, counted
+from respkv.admin.transfer.foreign import Conversion
+from respkv.search.declaring import counted
 
 NOT_REVEALED: Final = (
     "the search indexes are read with FT.INFO, which does not reveal aliases, synonyms, PHONETIC, TEMPORARY, "

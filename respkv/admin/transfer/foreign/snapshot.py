@@ -12,9 +12,10 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, TypeVar
 
-from respkv.admin.transfer.foreign import Conversion, counted
+from respkv.admin.transfer.foreign import Conversion
 from respkv.keyspace.rdb import BadFormat, modules
 from respkv.keyspace.rdb.strings import Reader
+from respkv.search.declaring import counted
 
 T = TypeVar("T")
 
