@@ -1,7 +1,7 @@
 """Finds a deep page without loading or sending the documents before it.
 
-The only shard returns just the page. Several shards take three passes, each of which returns an *excerpt*: the hits at a
-range of positions in a shard's own order.
+The only shard returns just the page. Several shards take three passes, each of which returns an *excerpt*: the hits at
+a range of positions in a shard's own order.
 
 1. Each shard returns a sample of its documents up to the end of the page, at known positions.
 2. The samples bound the positions of the page on each shard. The shards return all hits between those bounds.
