@@ -48,7 +48,7 @@ class Capabilities(Service):
         """Returns whether the cluster is new, and as far as is known will allow documents once all nodes connect."""
         return self._maps.is_new and all(version >= DOCUMENTS_VERSION for version in self._versions.values())
 
-    def require_documents(self, feature: str = "") -> None:
+    def require_documents(self, feature: str) -> None:
         """Raises RespError unless JSON and search are allowed, including a `feature` that needs cluster version 4.
 
         A node sends a new map on a link before anything else, so a leader allows whatever its peers forward.

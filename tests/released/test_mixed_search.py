@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 from random import Random
 
 import pytest
+import redis
 
 from tests.released.version import VERSION_3_PEERS, Program, cluster, single
-from tests.support.cluster import STABLE_LEADERS, NodeProcess, wait_until
+from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, wait_until
 
 pytestmark = pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
 
@@ -26,6 +30,19 @@ QUERIES = [
 ]
 RESCORED = ["@title:red", "red|~@kind:{tea}", "@kind:{tea|red}", "red|tea SCORER BM25"]
 """The release scores these differently, so their order is exact only once all nodes are upgraded."""
+NEW_COMMANDS = [
+    "FT.DROP docs",
+    "FT.EXPLAIN docs red",
+    "FT.EXPLAINCLI docs red",
+    "FT.HYBRID docs SEARCH red VSIM @v $v PARAMS 2 v abcd",
+    "FT.AGGREGATE docs * WITHCURSOR COUNT 1",
+    "FT.CURSOR READ docs 1",
+    "FT.CREATE new SCHEMA place GEO",
+    "FT.ALTER docs SCHEMA ADD place GEO",
+    "FT.ALTER docs SKIPINITIALSCAN SCHEMA ADD other TAG",
+    *(f"FT.CREATE new {each} SCHEMA t TEXT" for each in ("NOHL", "SKIPINITIALSCAN", "SCORE_FIELD s", "FILTER 1")),
+]
+REFUSAL = re.compile(r"needs cluster version 4|not supported|[Uu]nknown .*command|not allowed from|Cursor not found")
 
 
 def fill(node: NodeProcess) -> None:
@@ -42,6 +59,16 @@ def replies(node: NodeProcess) -> list[object]:
     return [node.call(*query.split(), *(["TIMEOUT", "0"] if "TAGVALS" not in query else [])) for query in QUERIES]
 
 
+@contextmanager
+def mixed(directory: Path, released: Program, old: str) -> Iterator[TestCluster]:
+    with cluster(directory, start=False, **STABLE_LEADERS) as nodes:
+        released.run(nodes[old])
+        nodes.start()
+        nodes.wait_preferred_leaders()
+        wait_until(lambda: {node.info()["cluster_version"] for node in nodes.nodes} == {"3"}, "the version is raised")
+        yield nodes
+
+
 def test_every_node_gives_the_results_of_the_release(released: Program, tmp_path: Path) -> None:
     with single(tmp_path / "alone", released) as alone:
         fill(alone)
@@ -49,11 +76,7 @@ def test_every_node_gives_the_results_of_the_release(released: Program, tmp_path
         for query in RESCORED:
             total, *keys = alone.call("FT.SEARCH", "docs", *query.split(), "NOCONTENT", "LIMIT", "0", "400")
             matches[query] = total, set(keys)
-    with cluster(tmp_path / "mixed", start=False, **STABLE_LEADERS) as nodes:
-        released.run(nodes["n3"])
-        nodes.start()
-        nodes.wait_preferred_leaders()
-        wait_until(lambda: {node.info()["cluster_version"] for node in nodes.nodes} == {"3"}, "the version is raised")
+    with mixed(tmp_path / "mixed", released, "n3") as nodes:
         fill(nodes["n1"])
         assert [replies(node) for node in nodes.nodes] == [expected] * 3
         for node, query in product(nodes.nodes, RESCORED):
@@ -64,3 +87,31 @@ def test_every_node_gives_the_results_of_the_release(released: Program, tmp_path
             assert (total, set(found[::2])) == matches[query]
             assert scores == sorted(scores, reverse=True)
             assert node.call("FT.SEARCH", "docs", *query.split(), "NOCONTENT")[0] == total
+
+
+def outcomes(node: NodeProcess, words: list[str]) -> Iterator[object]:
+    """Yields the reply to a command by itself, in a transaction that reads or writes, and from two kinds of script."""
+    script = "EVAL", "return redis.call(unpack(ARGV))"
+    for commands in ([words], [["GET", "k"], words], [["SET", "k", "v"], words], [[*script, "0", *words]],
+                     [[*script, "1", "k", *words]]):  # fmt: skip
+        with node.client() as client, client.pipeline(transaction=len(commands) > 1) as pipeline:
+            for command in commands:
+                pipeline.execute_command(*command)
+            try:
+                yield pipeline.execute()
+            except redis.RedisError as error:
+                yield error
+
+
+@pytest.mark.parametrize("old", ["n1", "n3"])  # n1 leads the shard that coordinates
+def test_new_commands_are_refused_and_change_nothing(released: Program, tmp_path: Path, old: str) -> None:
+    with mixed(tmp_path, released, old) as nodes:
+        nodes["n2"].call(*f"{CREATE} v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2".split())
+        for number in range(20):
+            nodes["n2"].call("HSET", f"doc:{number}", "title", "red", "v", "abcd")
+        for line, node in product(NEW_COMMANDS, nodes.nodes):
+            for outcome in outcomes(node, line.split()):
+                assert REFUSAL.search(str(outcome)), (line, node.name, outcome)
+        for node in nodes.nodes:
+            assert node.call("FT._LIST") == [b"docs"]
+            assert node.call("FT.SEARCH", "docs", "red", "LIMIT", "0", "0") == [20]  # the shards' definitions are equal

@@ -100,7 +100,7 @@ class Context:
 
     `require_documents` raises RespError unless the cluster version allows JSON documents. Only a command outside the
     groups `json` and `search` that can create a document, such as RESTORE, needs to call it. A search command
-    passes it the name of a feature that needs cluster version 4.
+    passes it the name of a feature that needs cluster version 4, and any other an empty string.
     """
 
     __slots__ = ("encode", "indexes", "may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
@@ -114,7 +114,7 @@ class Context:
         seed: int = 0,
         value_bytes_max: int = VALUE_BYTES_MAX,
         may_split_slots: Callable[[], bool] = lambda: True,
-        require_documents: Callable[..., None] = lambda _feature="": None,
+        require_documents: Callable[[str], None] = lambda _feature: None,
     ) -> None:
         self.value_bytes_max = value_bytes_max
         self.may_split_slots = may_split_slots

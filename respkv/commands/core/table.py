@@ -42,6 +42,7 @@ FLAGS: Final = (
     "movablekeys", "allow_busy",
 )  # fmt: skip
 DOCUMENT_GROUPS: Final = ("json", "search")
+_VERSION_4_COMMANDS: Final = ("FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID")
 """The groups, and ACL categories, of the commands that Redis has in its JSON and search modules."""
 _DOCUMENT_PREFIXES: Final = (b"json.", b"ft.", b"_ft.")
 
@@ -144,6 +145,7 @@ class Spec:
         keys_of: locates keys that are not at fixed positions. It returns none if the declared key count is wrong.
         fan_out: how to split the command across shards and merge the replies, if its keys are independent.
         needs_documents: it is refused below cluster version 3, like every command of the groups `json` and `search`.
+        version_4_feature: its upper-case name if it is also refused below cluster version 4, and otherwise empty.
         categories: the ACL categories, without `@`.
         syntax: the arguments, in the notation of `respkv.commands.core.syntax`.
         history: the changes to the command, as (version, text) pairs.
@@ -173,6 +175,7 @@ class Spec:
     is_write: bool
     is_readonly: bool
     needs_documents: bool
+    version_4_feature: str
     growth: Growth
     syntax: str
     history: tuple[tuple[str, str], ...]
@@ -267,6 +270,7 @@ def command(
             is_write="write" in words or (is_about_scripts and not words & {"readonly", "allow_busy"}),
             is_readonly="readonly" in words or (is_about_scripts and "allow_busy" in words),
             needs_documents=group in DOCUMENT_GROUPS,
+            version_4_feature=name.upper() if name.upper() in _VERSION_4_COMMANDS else "",
             growth=Growth.REWRITES if rewrites else _growth(words, key_specs),
             syntax=syntax,
             history=tuple((since, text) for since, _, text in (entry.partition(" ") for entry in history)),

@@ -17,7 +17,6 @@ from respkv.server.dispatch.call import Call
 from respkv.system.clock import Clock
 
 _RECHECK_S: Final = 0.05
-_SINCE_VERSION_4: Final = frozenset({"FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID"})
 
 
 class DocumentsCheck:
@@ -50,8 +49,7 @@ class DocumentsCheck:
         """Returns the call, or the error that refuses it. A client that must log in first gets NOAUTH later."""
         try:
             if call.session.authenticated:
-                name = call.spec.name.upper()
-                self._capabilities.require_documents(name if name in _SINCE_VERSION_4 else "")
+                self._capabilities.require_documents(call.spec.version_4_feature)
         except RespError as error:
             return error.with_traceback(None)
         return call

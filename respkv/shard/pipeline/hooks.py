@@ -63,4 +63,4 @@ class ServerHooks:
     script_server: ScriptServer
     cross_shard: CrossShardHooks
     may_split_slots: Callable[[], bool]
-    require_documents: Callable[[], None]
+    require_documents: Callable[[str], None]

@@ -44,7 +44,7 @@ class MachineSettings:
     That requires every node to be newer than build `bf34db6`, which ends a SCAN at any cursor that is not a slot
     number.
     """
-    require_documents: Callable[..., None]
+    require_documents: Callable[[str], None]
     """Raises RespError unless the cluster version allows JSON documents and search indexes."""
     slow_s: float = math.inf
     """Commands that take at least this long are reported for the slow log."""
@@ -65,7 +65,7 @@ class MachineSettings:
             script_server=NoServer(),
             cross_shard=None,
             may_split_slots=lambda: True,
-            require_documents=lambda _feature="": None,
+            require_documents=lambda _feature: None,
         )
 
 
