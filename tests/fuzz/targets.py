@@ -39,6 +39,7 @@ TARGETS: Final[dict[str, Target]] = {
         replication.replication_streams,
         aggregation.aggregate_arguments,
         aggregation.aggregate_expressions,
+        aggregation.hybrid_arguments,
         queries.search_queries,
         queries.search_arguments,
     )

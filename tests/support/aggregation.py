@@ -1,4 +1,4 @@
-"""Runs FT.AGGREGATE on hashes that are divided among real indexes, as if each were a shard."""
+"""Runs FT.AGGREGATE and FT.HYBRID on hashes that are divided among real indexes, as if each were a shard."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from zlib import crc32
 import msgspec
 
 from respkv.reply import ByProtocol, RespError
-from respkv.search import aggregate
+from respkv.search import aggregate, hybrid
 from respkv.search.declaring import parse_create
 from respkv.search.index import Index
 from respkv.search.view import View
@@ -74,3 +74,14 @@ class Shards:
 
     def _check(self) -> None:
         self.checks += 1
+
+
+class HybridShards(Shards):
+    module = hybrid
+    may_repeat = True
+
+    def _answer(self, args: list[bytes], *options: Any) -> Any:
+        try:
+            return super()._answer(args)
+        except hybrid.Undecided as undecided:
+            return super()._answer(args, undecided.statistics)

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from respkv.reply import RespError, Simple
-from respkv.search import hybrid
 from tests.support import aggregation
 from tests.support.searching import vector
 
@@ -19,16 +18,9 @@ HASHES = {
 }
 
 
-class Shards(aggregation.Shards):
-    module = hybrid
-    may_repeat = True
-
+class Shards(aggregation.HybridShards):
     def ask(self, line: str) -> Any:
-        args = [b"FT.HYBRID", b"idx", *aggregation.arguments(line), b"PARAMS", b"2", b"q", vector(1, 0)]
-        try:
-            return self._answer(args)
-        except hybrid.Undecided as undecided:
-            return self._answer(args, undecided.statistics)
+        return self([*aggregation.arguments(line), b"PARAMS", b"2", b"q", vector(1, 0)])
 
 
 def rows(line: str, metric: str = "L2") -> list[dict[bytes, bytes]]:
