@@ -25,6 +25,7 @@ class Routing:
     uses_indexes: bool = False  # only its shard knows which keys it accesses
     flushes: bool = False  # it deletes all keys of a database, and is logged
     changes_nothing: bool = False  # it goes through the log like a write, but only reads
+    advances_cursor: bool = False  # it only reads, but cannot be repeated, so its reply is never refused
 
     # -- with several shards
     is_cross_shard: bool = False  # a server command that takes the cross-shard route

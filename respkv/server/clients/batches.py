@@ -71,7 +71,7 @@ class PipelineBatch(QueuedReplies):
         Only the reply to a read can be refused.
         """
         spec = COMMANDS.get(self.commands[token][0].upper())
-        is_read = is_read or (spec is not None and spec.is_readonly)
+        is_read = is_read or (spec is not None and spec.is_readonly and not spec.routing.advances_cursor)
         if is_read and overflows(self.connection.undelivered_bytes, size):
             return False
         return self.connection.admit_reply(size, is_read=is_read)

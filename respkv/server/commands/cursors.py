@@ -23,6 +23,7 @@ _NO_CHECKSUM: Final = -1  # no definition has it
     flags="readonly noscript",
     group="search",
     since="8.0.0",
+    routing="advances_cursor",
     summary="Read or delete a cursor of FT.AGGREGATE",
     complexity="O(N) for N rows",
     syntax="(action: READ | DEL | GC) index cursor-id [COUNT count]",

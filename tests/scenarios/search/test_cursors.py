@@ -6,6 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from respkv.reply_limit import ALLOWANCE_BYTES
+from respkv.server.clients.reply_memory import ReplyMemory
 from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
@@ -117,3 +119,13 @@ def test_a_cursor_holds_more_rows_than_a_reply(sim: Sim, steps: str) -> None:
     wire(["EVAL", script, 0])
     assert "10000 rows" in str(wire(f"FT.AGGREGATE idx * {steps}"))
     assert len(wire(f"FT.AGGREGATE idx * {steps} WITHCURSOR COUNT 20000")[0]) == 1 + 10100
+
+
+def test_no_page_is_lost_while_the_node_has_too_many_undelivered_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Sim(nodes=1) as sim:
+        wire = fill(sim).connect("a")
+        wire.pipeline(*(f"HSET doc:{number} text {'x' * ALLOWANCE_BYTES}" for number in range(3)))
+        _, cursor = wire("FT.AGGREGATE idx * LOAD 2 @n @text WITHCURSOR COUNT 1")
+        monkeypatch.setattr(ReplyMemory, "make_room", lambda *_: False)
+        page, _ = wire(f"FT.CURSOR READ idx {cursor}")
+        assert page[1][:2] == ROWS[1]
