@@ -19,8 +19,6 @@ from respkv.reply import RespError
 
 _QUOTED_BYTES_MAX = 128
 _INDEX_NOT_READY = "TRYAGAIN index "
-# Clients compare these as a whole, so as in Redis they have no error code.
-_INDEX_EXISTS = "Index already exists"
 _UNKNOWN_INDEX = "Unknown Index name"
 
 
@@ -36,7 +34,8 @@ def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
 class KnownError(StrEnum):
     """An `ERR` reply that code recognizes by its text, usually in a tool. `{}` stands for any text.
 
-    Released nodes send these texts and released tools match them, so they never change.
+    Released nodes send these texts and released tools match them, so they never change. As in Redis, `index_exists` and
+    the `no_such_index` of a drop have no error code, because clients compare them as a whole.
     """
 
     UNKNOWN_COMMAND = "unknown command {}"  # Redis 6 quotes the name differently
@@ -69,7 +68,7 @@ class KnownError(StrEnum):
     def of(cls, reply: object) -> KnownError | None:
         """Returns the known error with which `reply` begins. It may be any reply, an exception or an error's text."""
         text = str(reply)
-        if text.startswith(_INDEX_EXISTS):
+        if text.startswith(cls.INDEX_EXISTS):
             return cls.INDEX_EXISTS
         if text.startswith(_UNKNOWN_INDEX):
             return cls.NO_SUCH_INDEX
@@ -109,7 +108,7 @@ def needs_version_4(feature: str) -> RespError:
 
 
 def index_exists() -> RespError:
-    return RespError(_INDEX_EXISTS)
+    return RespError(KnownError.INDEX_EXISTS.value)
 
 
 def no_such_index(name: bytes, command: bytes) -> RespError:

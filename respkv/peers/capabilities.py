@@ -55,15 +55,15 @@ class Capabilities(Service):
         """
         if not self.has_documents():
             raise errors.needs_documents(is_new=self.expects_documents())
-        if feature and not self.has_query_options():
+        if feature and not self.has_version_4():
             raise errors.needs_version_4(feature)
 
     def has_markers(self) -> bool:
         """Returns whether replicas may store markers for unreadable keys."""
         return self._maps.current.version >= REPAIR_VERSION
 
-    def has_query_options(self) -> bool:
-        """Returns whether all shards understand the fields that cluster version 4 adds to `IndexHeader`."""
+    def has_version_4(self) -> bool:
+        """Returns whether all nodes understand the search commands, definitions and headers of cluster version 4."""
         return self._maps.current.version >= REPAIR_VERSION
 
     def _others(self) -> list[str]:

@@ -12,6 +12,7 @@ from pyroaring import BitMap
 from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import Reply, Simple
 from respkv.search import aggregate, searching
+from respkv.search.aggregate.merge import final_rows
 from respkv.search.aggregate.steps import Arrange, Row, Step
 from respkv.search.hybrid.request import DIALECT, Request
 from respkv.search.query.tree import Everything, Nearest
@@ -56,10 +57,10 @@ def reply(request: Request, results: list[ShardResult], check: Check = lambda: N
     """Takes one result from each shard. Raises RespError if a step fails or exceeds a limit, and Undecided."""
     rows = _fused(request, results, check)
     aggregation = _aggregation((Arrange(count=len(rows)), *request.steps), 0)
-    table: Any = aggregate.reply(aggregation, [aggregate.ShardResult(len(rows), rows)], check)
+    total, table = final_rows(aggregation, [aggregate.ShardResult(len(rows), rows)], check)
     return {
-        Simple(b"total_results"): table.resp3[Simple(b"total_results")],
-        Simple(b"results"): [row[Simple(b"extra_attributes")] for row in table.resp3[Simple(b"results")]],
+        Simple(b"total_results"): total,
+        Simple(b"results"): table,
         Simple(b"warnings"): [],
         Simple(b"execution_time"): 0.0,  # clients require it, but a reply cannot depend on a clock
     }

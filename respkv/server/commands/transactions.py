@@ -116,7 +116,7 @@ def exec_(
                 monitors.show(call.connection.session.address, spec, args, database)
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
-    has_queries = plan.reads_indexes and len(plan.work) == 1 and capabilities.has_query_options()
+    has_queries = plan.reads_indexes and len(plan.work) == 1 and capabilities.has_version_4()
     return (yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run(has_queries=has_queries))
 
 

@@ -22,12 +22,14 @@ if TYPE_CHECKING:
     from respkv.search.aggregate.paging import Pages
 
 
-def run_index_read(call: MultiStepCall, timekeeper: Timekeeper, cursors: Cursors, *, has_options: bool) -> Steps[Reply]:
+def run_index_read(
+    call: MultiStepCall, timekeeper: Timekeeper, cursors: Cursors, *, has_version_4: bool
+) -> Steps[Reply]:
     """Executes any polled command, and adds what only this node knows: a cursor, or FT.INFO's figures about them."""
     is_info, is_aggregation = call.spec is COMMANDS[b"FT.INFO"], call.spec is COMMANDS[b"FT.AGGREGATE"]
     if is_aggregation and any(len(word) == 10 and word.upper() == b"WITHCURSOR" for word in call.args):
-        return (yield from _CursorQuery(call, timekeeper, has_options=has_options).open(cursors))
-    reply = yield from IndexQuery(call, timekeeper, has_options=has_options, may_encode=not is_info).run()
+        return (yield from _CursorQuery(call, timekeeper, has_version_4=has_version_4).open(cursors))
+    reply = yield from IndexQuery(call, timekeeper, has_version_4=has_version_4, may_encode=not is_info).run()
     if is_info and isinstance(reply, dict):
         reply[b"cursor_stats"] = cursors.statistics(call.args[1])
     return reply

@@ -27,7 +27,7 @@ class DocumentsCheck:
     """
 
     def __init__(self, capabilities: Capabilities, timeout_s: float, clock: Clock) -> None:
-        self.has_query_options = capabilities.has_query_options
+        self.has_version_4 = capabilities.has_version_4
         self._capabilities = capabilities
         self._timeout_s = timeout_s
         self._now = clock.now

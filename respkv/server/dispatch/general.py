@@ -249,7 +249,7 @@ class GeneralRoute:
                 break
             if not spec.arity_ok(len(args)) or connection.closing:
                 break
-            if spec.needs_documents and not self._documents.has_query_options():
+            if spec.needs_documents and not self._documents.has_version_4():
                 break
             try:
                 if not connection.session.user.everything:
@@ -359,8 +359,8 @@ class GeneralRoute:
             handle = router.handles[self._view.default_shard(session)]
         elif spec.routing.is_polled:
             call = MultiStepCall.of(call, router, self._gate)
-            has_options = self._documents.has_query_options()
-            return call.start(run_index_read(call, self._timekeeper, self._cursors, has_options=has_options))
+            has_version_4 = self._documents.has_version_4()
+            return call.start(run_index_read(call, self._timekeeper, self._cursors, has_version_4=has_version_4))
         else:
             self._view.check(session, call)
             return self._fan_out(call, *self._view.split(session, call))

@@ -32,17 +32,17 @@ Versions = dict[int, int | None]
 class IndexQuery:
     """One read of an index. It splits the command itself, because each attempt may find other shards.
 
-    `has_options` says whether the shards understand all fields of `IndexHeader`. With `may_encode`, the reply is
+    Only with `has_version_4` do the shards understand all fields of `IndexHeader`. With `may_encode`, the reply is
     encoded in the client's current RESP version.
     """
 
     def __init__(
-        self, call: MultiStepCall, timekeeper: Timekeeper, *, has_options: bool, may_encode: bool = True
+        self, call: MultiStepCall, timekeeper: Timekeeper, *, has_version_4: bool, may_encode: bool = True
     ) -> None:
         assert call.spec.fan_out is not None
         self._call = call
         self._strategy = call.spec.fan_out
-        self._has_options = has_options and is_query(call.spec)
+        self._uses_full_header = has_version_4 and is_query(call.spec)
         self._protocol = call.session.protocol if may_encode else None
         self._versions: Versions | None = None
         self._timekeeper = timekeeper
@@ -86,11 +86,11 @@ class IndexQuery:
     def _split(self) -> list[Part]:
         call = self._call
         parts = call.router.split(self._strategy, call.args, call.router.owning_handles)
-        if len(parts) == 1 and self._has_options:
-            return IndexHeader(call.args[1], protocol=self._protocol).parts(call.args, [parts[0][0]])
-        if self._has_options:  # empty statistics tell the shards that this node takes the passes for a deep page
-            return IndexHeader(call.args[1], statistics=b"").parts(call.args, [shard for shard, _ in parts])
-        return parts
+        if not self._uses_full_header:
+            return parts
+        # Empty statistics tell the shards that this node takes the passes for a deep page.
+        header = IndexHeader(self.index, protocol=self._protocol) if len(parts) == 1 else IndexHeader(self.index, b"")
+        return header.parts(call.args, [shard for shard, _ in parts])
 
     def _attempt(self) -> Steps[Reply]:
         call, parts = self._call, self._split()
