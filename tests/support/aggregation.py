@@ -41,7 +41,7 @@ class Shards:
     may_repeat = False
 
     def __init__(self, schema: str, hashes: Hashes, count: int = 1, options: str = "") -> None:
-        definition = parse_create(arguments(f"FT.CREATE idx {options} SCHEMA {schema}"))
+        self.definition = definition = parse_create(arguments(f"FT.CREATE idx {options} SCHEMA {schema}"))
         self._hashes = hashes
         self._indexes = [Index(definition) for _ in range(count)]
         self.results: list[Any] = []
