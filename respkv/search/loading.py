@@ -6,6 +6,7 @@ of all its values. A number outside such an array is formatted as in Redis, unle
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
@@ -74,17 +75,20 @@ def _number(text: bytes) -> bytes | float:
     return text
 
 
-def expanded(definition: Definition, content: Json, name: bytes, check: Check) -> Any:
-    """All values of a JSON field or path as FORMAT EXPAND gives them, or `Absent.VALUE`."""
+def expanded(definition: Definition, content: Json, name: bytes, check: Check, charge: Callable[[int], None]) -> Any:
+    """All values of a JSON field or path as FORMAT EXPAND gives them, or `Absent.VALUE`.
+
+    `charge` gets the length of each element, and raises to stop: a path can select one large value many times.
+    """
 
     def expand(value: Any) -> Any:
+        value = value.encode() if isinstance(value, str) else value
+        charge(len(value) if isinstance(value, bytes) else 0)
         if isinstance(value, list):
             return [expand(each) for chunk in in_chunks(value, check) for each in chunk]
         if isinstance(value, dict):
-            return {key.encode(): expand(each) for chunk in in_chunks(value.items(), check) for key, each in chunk}
-        if isinstance(value, int | float):
-            return expanded_number(float(value))
-        return None if value is None else value.encode()
+            return {expand(key): expand(each) for chunk in in_chunks(value.items(), check) for key, each in chunk}
+        return expanded_number(float(value)) if isinstance(value, int | float) else value
 
     values = _values(definition, content, name, check)
     return expand(values) if values and values[0] != [] else Absent.VALUE

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 from respkv import errors
-from respkv.keyspace.suspension import Check
 from respkv.reply import RespError
 from respkv.tunables import Tunables
 
@@ -15,18 +13,9 @@ FIELDS_MAX: Final = 1000  # in RETURN, in INFIELDS, and in HIGHLIGHT and SUMMARI
 PAGE_DOCUMENTS_MAX: Final = 100_000
 FILTERS_MAX: Final = 100
 FIELD_OVERHEAD_BYTES: Final = 256
-"""What each field counts toward the size of a result besides its name and value, which bounds the number of fields."""
+"""What each field, or element of an expanded one, counts toward the size of a result besides its name and value."""
 SORTED_TEXT_BYTES_MAX: Final = 1024
 """How much of a TEXT field that is not SORTABLE decides its order."""
-
-
-def size_of(value: Any, check: Check) -> int:
-    """What a field's value counts toward the size of a result. Each element of an expanded one counts as a field."""
-    if type(value) is bytes:
-        return len(value) + FIELD_OVERHEAD_BYTES
-    check()
-    items = chain(value, value.values()) if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return FIELD_OVERHEAD_BYTES + sum(size_of(each, check) for each in items)
 
 
 def exceeded(limit: str, remedy: str) -> RespError:

@@ -137,6 +137,7 @@ class _Search:
         self._sources = self._find_sources()
         self._format = expanded_number if request.expands else to_text
         self._with_content = request.with_content
+        self._hit_bytes = 0
         self._highlighter = request.markup and Highlighter(
             request.markup, view.index.language, request.tunables, view.check
         )
@@ -285,21 +286,25 @@ class _Search:
         fields: dict[bytes, Any] = {}
         nulls: list[tuple[int, bytes]] = []
         hidden = self._definition.score_field  # as in Redis
-        size_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
-        size_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
+        self._hit_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
+        self._hit_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
         for name, value in self._marked(number, self._fields(number, key)) if self._with_content else ():
             if name == hidden:
                 continue
             if value is None:
                 nulls.append((len(fields) + len(nulls), name))
-                size_bytes += len(name) + limits.FIELD_OVERHEAD_BYTES
+                self._charge(len(name))
             elif value is not Absent.VALUE and name not in fields:
                 fields[name] = value = self._format(value) if type(value) is float else value
-                size_bytes += len(name) + limits.size_of(value, self._view.check)
-                if size_bytes > self._tunables.search_result_bytes_max:
-                    raise limits.too_large(self._tunables)
+                self._charge(len(name) + (len(value) if type(value) is bytes else 0))
         distance = 0.0 if self._nearest is None else self._nearest[number]
-        return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), size_bytes, tuple(nulls))
+        return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), self._hit_bytes, tuple(nulls))
+
+    def _charge(self, size_bytes: int) -> None:
+        """Adds a field to the size of the hit that is being loaded."""
+        self._hit_bytes += size_bytes + limits.FIELD_OVERHEAD_BYTES
+        if self._hit_bytes > self._tunables.search_result_bytes_max:
+            raise limits.too_large(self._tunables)
 
     def _marked(self, number: int, fields: Iterator[tuple[bytes, Any]]) -> Iterator[tuple[bytes, Any]]:
         """Applies HIGHLIGHT and SUMMARIZE. As in Redis, a summary also shortens the strings that are not TEXT."""
@@ -339,7 +344,7 @@ class _Search:
         request, check = self._request, self._view.check
         check()
         if request.expands:
-            return expanded(self._definition, content, source, check)
+            return expanded(self._definition, content, source, check, self._charge)
         if not request.returned and not self._definition.on_json:
             if (text := content.get(source)) is not None:
                 return text  # the hash's own field of that name, unformatted

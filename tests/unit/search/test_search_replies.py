@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
 
 import msgspec
@@ -129,3 +130,17 @@ def test_slop_inorder_and_geofilter_narrow_the_query() -> None:
     found = ["'fox red' SLOP 1", "'red fox' INORDER", "fox GEOFILTER at 13 52 100 km"]
     missed = ["'fox red' SLOP 0", "'fox red' INORDER", "fox GEOFILTER at 13 52 10 km"]
     assert [keys_of(search(line)) for line in found + missed] == ["key"] * 3 + [""] * 3
+
+
+def test_expanding_stops_at_the_limit_on_the_size_of_a_result() -> None:
+    search = searcher(["x" * 100_000], "$.n AS n NUMERIC", on_json=True)
+    search.tunables = Tunables(search_result_bytes_max=1 << 20)
+    assert fields_of(search("* FORMAT EXPAND RETURN 1 $[0,0]")) == [(b"$[0,0]", [b"x" * 100_000] * 2)]
+    tracemalloc.start()
+    try:
+        reply = search(f"* FORMAT EXPAND RETURN 1 $[{'0,' * 200}0]")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert "exceeds the limit" in reply.text
+    assert peak_bytes < 4 << 20
