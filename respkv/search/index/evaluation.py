@@ -33,6 +33,8 @@ from respkv.search.query import tree
 
 EXPANSIONS_MAX: Final = 10_000
 """The most terms that the prefixes, wildcards and fuzzy words of a query may match in the TEXT fields of one shard."""
+SCORED_TAGS_MAX: Final = 64
+"""A longer list only filters in the default scorer. It usually holds IDs, whose tied scores need a second pass."""
 
 F = TypeVar("F", bound=FieldIndex)
 
@@ -193,7 +195,7 @@ class QueryEvaluation:
             raise _empty_not_indexed()
         if tags is None or tags.field.no_index:
             return Operand(BitMap(), [])
-        if self._scorer is None:
+        if self._scorer is None or (self._scorer == DEFAULT_SCORER and len(query.values) > SCORED_TAGS_MAX):
             return Operand(tags.matching(query.values, self._check) & among, [])
         names, at = {}, list(self._fields).index(query.field)
         for value in query.values:  # a pattern counts as one tag

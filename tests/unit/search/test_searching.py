@@ -323,3 +323,11 @@ def test_a_ranked_page_that_does_not_fit_is_refused_and_not_truncated() -> None:
 def test_a_name_that_resembles_a_fan_out_part_gets_an_error(shard: OneShard, part: bytes, error: str) -> None:
     assert shard("FT.CREATE idx SCHEMA t TEXT") == OK
     assert error in error_of(shard([b"FT.SEARCH", b"\0part" + part, b"red"]))
+
+
+def test_a_long_list_of_ids_needs_no_second_pass() -> None:
+    """A query in place cannot take one, and would fail."""
+    ids = [b"%03d" % number for number in range(100)]
+    search = Shards("id TAG", {each: {b"id": each} for each in ids}, 2)
+    search.tunables = Tunables(search_surplus_max=10)
+    assert (keys_of(search([b"@id:{%b}" % b"|".join(ids), b"LIMIT", b"0", b"2"])), search.passes) == ("000 001", 1)
