@@ -44,6 +44,7 @@ def reply(request: Request, results: list[ShardResult], check: Check = lambda: N
         total = min(total, request.query.count)
     limits.check_position(min(total, request.end), request.tunables)
     page = ordered(request, hits, statistics, check)[request.offset : request.end]
+    limits.check_page(0, len(page), request.tunables)
     if sum(hit.size_bytes for hit in page) > request.tunables.search_result_bytes_max:
         raise limits.too_large(request.tunables)
     return _page_reply(request, total, page, statistics, check)

@@ -331,3 +331,9 @@ def test_a_long_list_of_ids_needs_no_second_pass() -> None:
     search = Shards("id TAG", {each: {b"id": each} for each in ids}, 2)
     search.tunables = Tunables(search_surplus_max=10)
     assert (keys_of(search([b"@id:{%b}" % b"|".join(ids), b"LIMIT", b"0", b"2"])), search.passes) == ("000 001", 1)
+
+
+def test_the_limit_on_a_page_covers_all_shards(search: Shards, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PAGE_DOCUMENTS_MAX", 4)
+    assert "4 documents in one page" in error_of(search("* LIMIT 0 5"))
+    assert keys_of(search("* LIMIT 1 5")) == "b c d e"
