@@ -14,6 +14,7 @@ from respkv.search.index.patterns import may_be_within, signatures_of, within_di
 from respkv.search.index.postings import Postings
 
 _NUMBER_BYTES: Final = 32 + 9  # the int object, and the slot in the column
+_SIGNATURE_BYTES: Final = 5
 _SORTED_DIRECTLY_MAX: Final = 2000
 _COMPARED_TOGETHER: Final = 4096
 
@@ -37,7 +38,8 @@ class Dictionary:
 
     @property
     def memory_bytes(self) -> int:
-        return self.postings.memory_bytes + self.postings.values * _NUMBER_BYTES
+        own_bytes = self.postings.values * _NUMBER_BYTES + len(self._signed) * _SIGNATURE_BYTES
+        return self.postings.memory_bytes + own_bytes
 
     def number_of(self, string: bytes) -> int | None:
         return self.postings.any_with(string)

@@ -82,3 +82,14 @@ def test_both_forms_of_sigma_are_one_letter() -> None:
     for text in (word, word.upper()):
         for query in (text, f'"{text}"', f"*{text[1:]}", f"w'?{text[1:]}'", f"@g:{{{text}}}", f"@g:{{{text}*}}"):
             assert found(index, query) == "a b", query
+
+
+def test_signatures_count_as_memory_until_their_terms_are_removed() -> None:
+    index = new_index("SCHEMA t TEXT", a={"t": "red fox"})
+    index.counts()  # posts the waiting texts
+    before = index.memory_bytes
+    assert found(index, "%fix%") == "a"
+    assert index.memory_bytes > before
+    index.remove(b"a")
+    index.counts()
+    assert index.memory_bytes == new_index("SCHEMA t TEXT").memory_bytes
