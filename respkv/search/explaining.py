@@ -6,8 +6,6 @@ from collections.abc import Iterable
 from functools import cache
 from typing import Final
 
-from msgspec.structs import replace
-
 from respkv import errors
 from respkv.search.index.extraction import encode, fold
 from respkv.search.index.language import Language
@@ -49,7 +47,7 @@ class _Explainer:
     def __init__(self, definition: Definition, request: Request) -> None:
         self._definition = definition
         self._request = request
-        self._language = Language(replace(definition, language=request.language or definition.language))
+        self._language = Language.of_query(definition, request.language, request.keeps_stopwords)
         self._texts = [field for field in definition.fields if isinstance(field, TextField)]
         self._scope = cache(self._find_scope)
         self._bytes_left = EXPLANATION_BYTES_MAX

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from types import NoneType
 from typing import Any, Final
 
-from msgspec.structs import replace
 from pyroaring import BitMap
 
 from respkv.documents.paths import compile_path
@@ -226,7 +225,8 @@ class Index:
         name = (scorer or "DOCSCORE").upper()
         is_scored = scoring.uses_terms(name)
         scores_tags = is_scored and (shows_scores or name != scoring.DEFAULT_SCORER or ranks(query))
-        rules = self._query_language(language, keeps_stopwords)
+        is_own = language is None and not keeps_stopwords
+        rules = self.language if is_own else Language.of_query(self.definition, language, keeps_stopwords)
         evaluation = QueryEvaluation(
             self._fields,
             self._keys,
@@ -256,12 +256,6 @@ class Index:
             return np.full(len(numbers), self.definition.score)
         scores = self._indexes[-1].sort_values.items[numbers]
         return np.where(np.isnan(scores), self.definition.score, scores)
-
-    def _query_language(self, language: str | None, keeps_stopwords: bool) -> Language:
-        if language is None and not keeps_stopwords:
-            return self.language
-        stopwords = () if keeps_stopwords else self.definition.stopwords
-        return Language(replace(self.definition, language=language or self.definition.language, stopwords=stopwords))
 
     def column(self, field: AnyField) -> Array | None:
         """By document number, the first value in a NUMERIC, GEO, TAG or SORTABLE TEXT field, or else NaN or None.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from msgspec.structs import replace
 from Stemmer import Stemmer
 
 from respkv.keyspace.suspension import Check, in_chunks
@@ -36,6 +37,12 @@ class Language:
         given = definition.stopwords
         self.stopwords = DEFAULT_STOPWORDS if given is None else frozenset(map(fold, given))
         self._stemmer = Stemmer(definition.language, 0)  # without a cache, as each term is stemmed once
+
+    @classmethod
+    def of_query(cls, definition: Definition, language: str | None, keeps_stopwords: bool) -> Language:
+        """The rules for a query with the options LANGUAGE and NOSTOPWORDS."""
+        stopwords = () if keeps_stopwords else definition.stopwords
+        return cls(replace(definition, language=language or definition.language, stopwords=stopwords))
 
     def terms(self, text: bytes, check: Check) -> list[bytes]:
         """The terms of `text`, in order."""

@@ -57,3 +57,7 @@ def test_explaining_works_on_several_shards_and_needs_read_access() -> None:
         assert wire("FT.EXPLAIN docs @color:{red}") == b"TAG:@color {\n  red\n}\n"
         assert wire.pipeline("MULTI", "FT.EXPLAINCLI docs *", "EXEC")[-1] == [[b"<WILDCARD>", b""]]
         assert "NOPERM" in str(wire.pipeline("AUTH alice x", "FT.EXPLAIN docs *")[1])
+
+
+def test_nostopwords_keeps_the_stop_words() -> None:
+    assert explain(DEFINITION, b"FT.EXPLAIN i the NOSTOPWORDS VERBATIM".split()) == b"the\n"
