@@ -36,7 +36,7 @@ def keys_of(index: Index, numbers: Any) -> list[str]:
 def scores_of(index: Index, selection: Selection, count: int) -> dict[str, float]:
     """The scores of the best documents by key, best first."""
     best = index.first(selection.numbers, selection.by_score(no_check), count, no_check)
-    scores = [selection.score(each) for each in selection.evidence(best, no_check)]
+    scores = [selection.score(each, no_check) for each in selection.evidence(best, no_check)]
     return dict(sorted(zip(keys_of(index, best), scores, strict=True), key=lambda each: (-each[1], each[0])))
 
 

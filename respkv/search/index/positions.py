@@ -51,7 +51,7 @@ class Operand:
 class _Batch:
     """The sequences of a few documents. The high bits of a position are its document's index in `numbers`."""
 
-    def __init__(self, texts: list[TextIndex], numbers: Array) -> None:
+    def __init__(self, texts: list[TextIndex], numbers: Array, check: Check) -> None:
         self.numbers = numbers
         self.fields: dict[TextIndex, tuple[Array, Array]] = {}  # the codes, and their positions
         starts = np.arange(len(numbers)) << _POSITION_BITS
@@ -61,6 +61,7 @@ class _Batch:
             bounds = offsets[np.append(0, sizes.cumsum())]
             self.fields[text] = codes, offsets[:-1] + (starts - bounds[:-1]).repeat(sizes)
             starts = starts + np.diff(bounds)
+            check()
 
     def positions(self, clauses: list[Clause], check: Check) -> Array:
         """The ascending positions of the terms of `clauses`."""
@@ -86,7 +87,7 @@ def _batches(texts: list[TextIndex], numbers: Array, check: Check) -> Iterator[_
     for chunk in chunks(numbers, check):
         ends = sum([text.layers.sizes(chunk) for text in texts], np.zeros_like(chunk)).cumsum()
         for part in np.split(chunk, np.flatnonzero(np.diff(ends // READ_TERMS_MAX)) + 1):
-            yield _Batch(texts, part)
+            yield _Batch(texts, part, check)
             check()
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from functools import cached_property
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -48,7 +49,7 @@ class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
     factor: float = 1.0
 
 
-class Statistics(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class Statistics(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, dict=True):
     """The counts that scores depend on. They are integers, so that their sums do not depend on the order of shards.
 
     Attributes:
@@ -64,6 +65,10 @@ class Statistics(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     documents: _Count = 0
     lengths: tuple[tuple[_Weight, _Count], ...] = ()
     frequencies: dict[bytes, _Count] = {}
+
+    @cached_property
+    def total_length(self) -> float:
+        return sum([weight * length for weight, length in self.lengths])
 
 
 def uses_terms(scorer: str) -> bool:
@@ -100,7 +105,7 @@ def score(evidence: Evidence, statistics: Statistics, scorer: str = DEFAULT_SCOR
 
 def share(weight: Any, rarity: Any, frequency: Any, length: Any, statistics: Statistics, scorer: str) -> Any:
     """What one term adds to a score. It takes numbers or arrays."""
-    total_length = _total_length(statistics)
+    total_length = statistics.total_length
     if scorer == "BM25STD":
         saturation = _K1 * (1 - _B + (_B * length * statistics.documents / total_length if total_length else 0))
         return weight * rarity * frequency * (_K1 + 1) / (frequency + saturation)
@@ -117,13 +122,9 @@ def growth_max(part: Statistics, whole: Statistics, scorer: str = DEFAULT_SCORER
     """
     terms, scorer = [name for name, having in part.frequencies.items() if having], scorer.upper()
     rarer = max([rarity(name, whole, scorer) / rarity(name, part, scorer) for name in terms], default=1.0)
-    own = _total_length(part) * whole.documents
-    length = (_total_length(whole) * part.documents / own if own else 0.0) or 1.0
+    own = part.total_length * whole.documents
+    length = (whole.total_length * part.documents / own if own else 0.0) or 1.0
     return rarer * max(length if scorer == "BM25STD" else 1 / length, 1.0) * _ROUNDING
-
-
-def _total_length(statistics: Statistics) -> float:
-    return sum([weight * length for weight, length in statistics.lengths])
 
 
 def rarity(name: bytes, statistics: Statistics, scorer: str) -> float:

@@ -161,12 +161,14 @@ class Selection:
     root: Operand
     document_scores: Callable[[Array], Array] | None
 
-    def matched_terms(self, number: int) -> set[bytes]:
+    def matched_terms(self, number: int, check: Check) -> set[bytes]:
         """The terms of a selected document by which it matches the query."""
-        terms, found = {text: text.terms_of(number) for text in self.terms.texts}, set[bytes]()
-        for clause in self.root.clauses:
-            if clause.numbers is None or number in clause.numbers:
-                found.update(*[clause.names.keys() & terms[text] for text in clause.fields])
+        clauses = [each for each in self.root.clauses if each.numbers is None or number in each.numbers]
+        found: set[bytes] = set()
+        for text in self.terms.texts:
+            if terms := text.terms_of(number):
+                found.update(*[clause.names.keys() & terms for clause in clauses if text in clause.fields])
+                check()
         return found
 
     def by_score(self, check: Check, statistics: Statistics | None = None) -> list[Order]:
@@ -183,8 +185,9 @@ class Selection:
         distances = self.distances[alias]
         return Order(lambda numbers: np.array([distances.get(each, np.nan) for each in numbers.tolist()]), descending)
 
-    def score(self, evidence: Evidence) -> float:
+    def score(self, evidence: Evidence, check: Check) -> float:
         """The score by the index's own statistics."""
+        check()  # a document can have thousands of a query's terms
         return scoring.score(evidence, self.statistics, self.scorer)
 
     def evidence(self, numbers: Sequence[int], check: Check) -> list[Evidence]:

@@ -18,7 +18,7 @@ from itertools import islice
 from msgspec.structs import replace
 from pyroaring import BitMap
 
-from respkv.keyspace.suspension import in_chunks, map_in_chunks, sorted_in_chunks
+from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
 from respkv.search.arrays import chunks, to_array
 from respkv.search.index import Selection
 from respkv.search.index.scoring import Evidence
@@ -43,7 +43,7 @@ def contenders(selection: Selection, count: int, numbers_max: int, view: View) -
         numbers = (number for chunk in in_chunks(equals[evidence], view.check) for number in chunk)
         return nsmallest(room, numbers, key=view.index.key_of)
 
-    scores = dict(zip(equals, map_in_chunks(selection.score, equals, view.check), strict=True))
+    scores = {evidence: selection.score(evidence, view.check) for evidence in equals}
     by_score = sorted_in_chunks(list(equals), view.check, scores.__getitem__, descends=True)
     band, kept, total = _Band(), {}, 0
     # In this order, a document comes after all those that dominate it.

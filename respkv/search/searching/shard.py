@@ -10,7 +10,7 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import in_chunks, map_in_chunks, sorted_in_chunks
+from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
 from respkv.search.aggregate.steps import KEY
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order
@@ -207,8 +207,7 @@ class _Search:
             hits_max = count + self._tunables.search_surplus_max
             numbers = contenders(selection, count, hits_max, view)
         evidence = dict(zip(numbers, selection.evidence(numbers, view.check), strict=True))
-        scores = map_in_chunks(selection.score, evidence.values(), view.check)
-        ranked = list(zip(scores, numbers, strict=True))
+        ranked = [(selection.score(each, view.check), number) for number, each in evidence.items()]
         ranked = sorted_in_chunks(ranked, view.check, lambda each: (-each[0], view.index.key_of(each[1])))
         numbers = [number for _, number in ranked[:hits_max]]
         hits = self._hits(numbers, [evidence[number] for number in numbers])
@@ -311,7 +310,7 @@ class _Search:
         if not self._highlighter:
             yield from fields
             return
-        request, terms = self._request, self._selection.matched_terms(number)
+        request, terms = self._request, self._selection.matched_terms(number, self._view.check)
         for name, value in fields:
             if type(value) is bytes and (request.returned or not request.markup.named or name in request.markup.named):
                 field = self._definition.field_named(request.returned.get(name, name))

@@ -11,8 +11,12 @@ import pytest
 from msgspec.msgpack import encode
 
 from respkv.reply import OK, RespError, Simple
+from respkv.search import searching
+from respkv.search.index import scoring
+from respkv.search.index.layers import Layers
 from respkv.search.index.scoring import Evidence, Statistics, combined, growth_max, score
 from respkv.search.searching import limits
+from respkv.search.view import View
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.support.aggregation import arguments
 from tests.support.one_shard import OneShard
@@ -337,3 +341,21 @@ def test_the_limit_on_a_page_covers_all_shards(search: Shards, monkeypatch: pyte
     monkeypatch.setattr(limits, "PAGE_DOCUMENTS_MAX", 4)
     assert "4 documents in one page" in error_of(search("* LIMIT 0 5"))
     assert keys_of(search("* LIMIT 1 5")) == "b c d e"
+
+
+@pytest.mark.parametrize(
+    ("owner", "step", "options"),
+    [(Layers, "concatenated", "SLOP 0"), (Layers, "concatenated", "HIGHLIGHT"), (scoring, "score", "LIMIT 0 9")],
+)
+def test_a_search_can_be_suspended_between_the_fields_and_documents_that_it_reads(
+    owner: Any, step: str, options: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hashes = {b"%d" % key: dict.fromkeys((b"a", b"b", b"c"), b"x y " * (key + 1)) for key in range(24)}
+    search = Shards("a TEXT b TEXT c TEXT", hashes, 2)
+    search("x")  # posts the waiting texts
+    original, checks = getattr(owner, step), []
+    monkeypatch.setattr(owner, step, lambda *args: (checks.append(search.checks), original(*args))[1])
+    request = searching.parse([b"FT.SEARCH", b"idx", b"x y", *arguments(options)])
+    index = search._indexes[0]
+    searching.run(request, View(index, index.numbers, search._content, search._check))
+    assert len(checks) == len(set(checks)) > 2

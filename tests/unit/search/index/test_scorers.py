@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from respkv.search.index import positions
+from respkv.search.index.postings import no_check
 from respkv.tunables import Tunables
 from tests.support.indexes import found, new_index, scores_of, select
 from tests.support.searching import Shards, keys_of
@@ -115,7 +116,7 @@ def test_a_repeated_word_needs_two_positions_and_a_named_field_has_its_own() -> 
 
 def test_the_matched_terms_are_those_of_the_operands_that_match() -> None:
     selection = select(new_index(SCHEMA, **DOCUMENTS), "(walk re*) | (tea -red) | (@title:tea)")
-    assert [selection.matched_terms(number) for number in (0, 1)] == [
+    assert [selection.matched_terms(number, no_check) for number in (0, 1)] == [
         {b"tea"},
         {b"red", b"walks", b"walking", b"walked"},
     ]
