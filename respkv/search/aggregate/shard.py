@@ -137,7 +137,10 @@ class _Aggregation:
                     first = self._lowest(first, count)
                 total += 1
         first = self._lowest(first, count)
-        result = ShardResult(total, [self._whole_row(number, rank) for rank, number in first])
+        whole: Iterator[Any] = (self._whole_row(number, rank) for rank, number in first)
+        if self._request.cursor is not None:  # its rows are too many to encode and free in one step
+            whole = (msgspec.Raw(msgspec.msgpack.encode(row)) for row in whole)
+        result = ShardResult(total, list(whole))
         if self._request.scorer is not None:
             result.statistics = self._selection.statistics
             result.evidence = self._selection.evidence([number for _, number in first], self._view.check)
