@@ -22,7 +22,7 @@ class Filter:
 
     def accepts(self, definition: Definition, key: bytes, content: Any, check: Check) -> bool:
         """As in Redis, an expression that fails, for example on a missing property, rejects the key."""
-        properties: Properties = {KEY: key}
+        properties: Properties = {}
         for name in self._expression.reads:
             if not definition.on_json:
                 if (text := loading.load(definition, content, name, 2, check)) is not None:
@@ -31,6 +31,7 @@ class Filter:
             source = name if definition.field_named(name) or name.startswith(b"$") else b"$." + name
             if not isinstance(value := loading.returned(definition, content, source, 2, check), loading.Absent):
                 properties[name] = value
+        properties[KEY] = key  # it hides a field of that name
         try:
             return bool(self._expression.evaluate(properties, Budget(check)))
         except RespError as error:

@@ -165,3 +165,10 @@ def test_bad_requests_are_refused(aggregate: Aggregate) -> None:
         "VERBATIM " * 2000: "2000 arguments",
     }.items():
         assert message in aggregate(f"* {steps}").text
+
+
+def test_a_field_cannot_replace_the_key_in_the_filter_of_an_index(shard: OneShard) -> None:
+    shard("FT.CREATE idx FILTER @__key=='a' SCHEMA n NUMERIC")
+    shard("HSET a n 1 __key b")
+    shard("HSET b n 2 __key a")
+    assert column(shard("FT.AGGREGATE idx * LOAD 1 @n"), "n") == ["1"]
