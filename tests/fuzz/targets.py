@@ -50,6 +50,7 @@ CASES: Final = {
     "extreme_values": 300,
     "messages_of_a_peer": 150,
     "index_definitions": 300,
+    "hybrid_arguments": 250,
     "data_files": 250,
     "journals": 250,
     "identities": 250,
