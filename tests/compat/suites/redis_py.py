@@ -55,6 +55,7 @@ def run(asked: argparse.Namespace, port: int, nodes: int, log: Path) -> list[Out
     marks = MARKS.format("onlynoncluster" if asked.cluster else "onlycluster")
     command += ["-m", marks if asked.modules else f"not redismod and {marks}"]
     command += ["-k", "not Sentinel and not SSL"]  # these tests have no marker
+    command += ["--select-as", asked.select_as] if asked.select_as else []
     command += ["--continue-on-collection-errors", *asked.pytest]
     core_files = [*FILES, *(f"test_asyncio/{file}" for file in ASYNCIO_FILES)]
     files = asked.files or (MODULE_FILES if asked.modules else core_files)
@@ -84,11 +85,15 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=6, help="number of nodes, with --cluster")
     parser.add_argument("--redis", action="store_true", help="run against a real redis-server, for comparison")
     parser.add_argument("--shards", type=int, default=3)
+    parser.add_argument("--port", type=int, default=PORT, help="port of the standalone node, with --modules")
+    parser.add_argument("--select-as", metavar="VERSION", help="select the tests as for this version of Redis")
     parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help="respkv option to set")
     parser.add_argument("--pytest", action="append", default=[], help="extra argument for pytest")
     parser.add_argument("--output", type=Path, default=Path("redis-py.json"), help="write all outcomes to this file")
     parser.add_argument("files", nargs="*", metavar="FILE", help="test files, such as test_commands.py")
     asked = parser.parse_args()
+    if asked.port != PORT and not asked.modules:
+        parser.error(f"--port needs --modules, because other tests always connect to port {PORT}")
     log = asked.output.with_suffix(".log")
     with tempfile.TemporaryDirectory(prefix="respkv-suite-") as name:
         if asked.redis:
@@ -97,8 +102,9 @@ def main() -> None:
         else:
             options = FAST | dict(option.split("=", 1) for option in asked.set)
             with ExitStack() as stack:
-                plain = stack.enter_context(running_cluster(Path(name, "plain"), 1, asked.shards, port=PORT, **options))
-                nodes, port = plain.nodes, PORT
+                port = asked.port
+                plain = stack.enter_context(running_cluster(Path(name, "plain"), 1, asked.shards, port=port, **options))
+                nodes = plain.nodes
                 if asked.cluster:
                     shape = {"nodes": asked.nodes, "replicas": asked.nodes, "port": CLUSTER_PORT - CLUSTER_PORT_OFFSET}
                     cluster = stack.enter_context(

@@ -33,6 +33,16 @@ tracemalloc.start = lambda nframe=1: None  # the suite enables it, which only sl
 redis.connection.PythonRespSerializer.pack = _recording(redis.connection.PythonRespSerializer.pack)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--select-as", help="select the tests as for this version of Redis")
+
+
+@pytest.hookimpl(trylast=True)  # after the suite has read the server's version
+def pytest_sessionstart(session: Any) -> None:
+    if version := session.config.getoption("--select-as"):
+        session.config.REDIS_INFO["version"] = version
+
+
 @pytest.fixture
 def cache() -> None:
     """Supplies a fixture that some tests request but do not use, and that the suite does not define."""
