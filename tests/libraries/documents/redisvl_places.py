@@ -1,4 +1,4 @@
-"""redisvl's geographic, fuzzy and hybrid queries: `python -m documents.redisvl_places URL`."""
+"""redisvl's geographic, fuzzy and hybrid queries, and bulk updates: `python -m documents.redisvl_places URL`."""
 
 import sys
 from typing import Any
@@ -56,6 +56,15 @@ def hybrid(index: SearchIndex) -> None:
     expect(scores(HybridQuery, "text_score", yield_text_score_as="text_score", vector=embed("cat"))[0], by_text[0])
 
 
+def update(index: SearchIndex) -> None:
+    """redisvl reads the matching keys from a cursor, here one per page, and then writes them."""
+    result = index.update_by_filter(NEAR_OSLO, {"text": "closed today"}, batch_size=1)
+    expect((result.matched, result.processed), (2, 2))
+    closed = index.query(FilterQuery(Text("text") % "closed", sort_by="topic", **SHOWN))
+    expect([found["topic"] for found in closed], ["cat", "train"])
+    expect(index.update_by_filter(Text("text") % "sleeps", {"text": "awake"}).processed, 0)
+
+
 for storage in ("hash", "json"):
     attributes = {"dims": DIMENSIONS, "algorithm": "hnsw", "distance_metric": "cosine", "datatype": "float32"}
     fields = [
@@ -74,3 +83,4 @@ for storage in ("hash", "json"):
         hybrid(places)
         with SearchIndex.from_existing(storage, redis_url=sys.argv[1]) as reopened:
             filters(reopened)
+        update(places)
