@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 from respkv import errors
 from respkv.search.index.extraction import encode, fold
@@ -32,15 +32,22 @@ _AFFIXES: Final = {
 }
 _EMPTY: Final = b'""'
 
-_Lines = list[bytes]
-"""The explanation of a node. It is empty if the node has only stopwords."""
+_Lines = list[Any]
+"""The lines of a node, among which a nested list is indented. It is empty if the node has only stopwords."""
 
 
 def explain(definition: Definition, args: list[bytes]) -> bytes:
     """Explains the query of a command that has the arguments of FT.SEARCH. Raises RespError."""
     request = parse(args)
     query = tree.And((request.query, *request.filters))
-    return b"\n".join([*(_Explainer(definition, request).lines(query) or [b"<empty>"]), b""])
+    return b"\n".join([*_indented(_Explainer(definition, request).lines(query) or [b"<empty>"], b""), b""])
+
+
+def _indented(lines: _Lines, indent: bytes) -> list[bytes]:
+    found: list[bytes] = []
+    for each in lines:
+        found += _indented(each, indent + b"  ") if isinstance(each, list) else [indent + each]
+    return found
 
 
 class _Explainer:
@@ -141,7 +148,7 @@ class _Explainer:
 
 
 def _block(opening: bytes, parts: Iterable[_Lines], closing: bytes = b"}") -> _Lines:
-    return [opening, *(b"  " + line for lines in parts for line in lines), closing]
+    return [opening, *parts, closing]
 
 
 def _one_line(node: tree.Query) -> bytes:
