@@ -9,7 +9,7 @@ import msgspec
 
 from respkv import errors
 from respkv.search.declaring import read_language
-from respkv.search.index.scoring import Statistics, uses_terms
+from respkv.search.index.scoring import DEFAULT_SCORER, Statistics, uses_terms
 from respkv.search.query.parser import parse_number, parse_query, read_dialect, read_geo_filter, read_params
 from respkv.search.query.tree import Circle, Everything, Query, Range
 from respkv.search.searching.highlighting import Markup
@@ -67,7 +67,7 @@ class Request:
     verbatim: bool = False
     keeps_stopwords: bool = False
     language: str | None = None
-    scorer: str = "BM25STD"
+    scorer: str = DEFAULT_SCORER
     filters: list[Range | Circle] = field(default_factory=list)
     keys: list[bytes] | None = None
     sort_by: bytes | None = None
@@ -126,9 +126,7 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
             _read_option(request, words)
     if len(request.filters) > FILTERS_MAX:
         raise exceeded(f"{FILTERS_MAX} FILTER options", "put the ranges in the query")
-    request.query = parse_query(
-        text, params, request.dialect, fields, slop=None if slop < 0 else slop, in_order=in_order
-    )
+    request.query = parse_query(text, params, request.dialect, fields, slop=slop, in_order=in_order)
     return request
 
 

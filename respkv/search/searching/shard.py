@@ -163,21 +163,20 @@ class _Search:
 
     def result(self) -> ShardResult:
         selection, view = self._selection, self._view
-        count = min(self._request.end, len(selection.numbers))
+        total = len(selection.numbers)
+        count = min(self._request.end, total)
         limits.check_position(count, self._tunables)
         if (positions := self._excerpt(count)) is not None:
             if self._lacks_statistics:
-                return ShardResult(len(selection.numbers), [], selection.statistics, None, step=0)
+                return ShardResult(total, [], selection.statistics, None, step=0)
             numbers = view.index.at_positions(selection.numbers, self._orders(), positions, view.check)
             hits = self._all_hits(numbers)
-            return ShardResult(
-                len(selection.numbers), hits, selection.statistics, None, positions.start, positions.step
-            )
+            return ShardResult(total, hits, selection.statistics, None, positions.start, positions.step)
         limits.check_page(0, count, self._tunables)
-        if self._lacks_statistics and 0 < count < len(selection.numbers):
+        if self._lacks_statistics and 0 < count < total:
             return self._provisional_result(count)
         hits = self._all_hits(self._candidates(count) if count else [])
-        return ShardResult(len(selection.numbers), hits, selection.statistics, None)
+        return ShardResult(total, hits, selection.statistics, None)
 
     def _excerpt(self, count: int) -> range | None:
         """The positions to return for a deep page, or None if the shard returns its first `count` documents."""
