@@ -27,7 +27,7 @@ from respkv.search.index.numeric import NumericIndex
 from respkv.search.index.positions import Clause, Operand, near
 from respkv.search.index.postings import unite
 from respkv.search.index.scoring import CONSTANT, DEFAULT_SCORER
-from respkv.search.index.selection import STEM
+from respkv.search.index.selection import SCOPED, STEM
 from respkv.search.index.text import EMPTY, TextIndex
 from respkv.search.query import tree
 
@@ -265,9 +265,11 @@ class QueryEvaluation:
 
     def _affix(self, fields: list[TextIndex], text: bytes, affix: tree.Affix, among: BitMap) -> Operand:
         names: dict[bytes, bytes] = {}
+        # A shard that has a term only in other fields does not find it, so no shard may count it there.
+        mark = SCOPED if len(fields) < len(self._texts) else b"="
         for index in fields:
             for term in islice(index.expand(text, affix.kind, self._check, affix.distance), EXPANSIONS_MAX + 1):
-                names[term] = b"=" + term
+                names[term] = mark + term
             if self._expansions + len(names) > EXPANSIONS_MAX:
                 raise errors.generic(
                     f"the prefixes, wildcards and fuzzy words match more than {EXPANSIONS_MAX} terms; use longer ones"

@@ -23,6 +23,8 @@ RECORDS_TOGETHER: Final = 200_000
 
 STEM: Final = b"+"
 """Marks the name of a stem's inflections, which count as one term."""
+SCOPED: Final = b"*"
+"""Marks the name of a term that is counted only in the searched fields."""
 
 
 class _Lookup(NamedTuple):
@@ -68,15 +70,10 @@ class QueryTerms:
         for scope, (fields, pairs) in scopes.items():
             ordered = sorted(pairs)  # so that the sum of floats is the same on every node
             for text in texts:
-                counted = (
-                    [each for each in ordered if not each[0].startswith(scope + STEM)]
-                    if text.field.no_stem
-                    else ordered
-                )
-                rows, is_searched = (
-                    zip(text.code_of_each([term for _, term in counted]), counted, strict=True),
-                    text in fields,
-                )
+                is_searched = text in fields
+                skipped = (scope + STEM,) * text.field.no_stem + (scope + SCOPED,) * (not is_searched)
+                counted = [each for each in ordered if not each[0].startswith(skipped)]
+                rows = zip(text.code_of_each([term for _, term in counted]), counted, strict=True)
                 found[text] += [(code, position[name], is_searched) for code, (name, _) in rows if code is not None]
                 check()
         self._lookups = [_Lookup(text, *np.array(rows).T) for text, rows in found.items() if rows]

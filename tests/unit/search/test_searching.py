@@ -359,3 +359,9 @@ def test_a_search_can_be_suspended_between_the_fields_and_documents_that_it_read
     index = search._indexes[0]
     searching.run(request, View(index, index.numbers, search._content, search._check))
     assert len(checks) == len(set(checks)) > 2
+
+
+def test_the_score_of_a_pattern_does_not_depend_on_the_shards_that_have_its_terms_in_another_field() -> None:
+    hashes = {b"%d" % key: {b"u" if key else b"t": b"red"} for key in range(9)}
+    one, three = (Shards("t TEXT u TEXT", hashes, count)("@t:re* WITHSCORES").resp2 for count in (1, 3))
+    assert one == three
