@@ -17,7 +17,7 @@ from respkv.search.index.ordering import Order
 from respkv.search.index.scoring import Evidence, Statistics
 from respkv.search.loading import Absent, expanded, expanded_number, load, load_all, returned
 from respkv.search.query.tree import Nearest
-from respkv.search.schema import AnyField, TextField, VectorField
+from respkv.search.schema import AnyField, Definition, TextField, VectorField
 from respkv.search.searching import limits
 from respkv.search.searching.contenders import contenders
 from respkv.search.searching.highlighting import Highlighter
@@ -94,12 +94,20 @@ def _validate(request: Request, view: View) -> None:
         raise unsupported("HIGHLIGHT or SUMMARIZE of JSON without RETURN, or from DIALECT 3 on,")
     for name in request.markup.named:
         is_returned = not request.returned or name in request.returned
-        if is_returned and definition.field_named(request.returned.get(name, name)) is None:
+        if is_returned and _field_returned_as(name, request, definition) is None:
             raise errors.generic(f"No such property `{errors.quoted(name)}`")
     for source in request.returned.values():
         if definition.on_json and source.startswith(b"$") and definition.field_named(source) is None:
             compile_path(source)
             view.check()
+
+
+def _field_returned_as(name: bytes, request: Request, definition: Definition) -> AnyField | None:
+    """RETURN may select a field by its name or by its identifier."""
+    source = request.returned.get(name, name)
+    return definition.field_named(source) or next(
+        (each for each in definition.fields if each.identifier == source), None
+    )
 
 
 def _eligible(request: Request, view: View) -> BitMap:
@@ -312,7 +320,7 @@ class _Search:
         request, terms = self._request, self._selection.matched_terms(number, self._view.check)
         for name, value in fields:
             if type(value) is bytes and (request.returned or not request.markup.named or name in request.markup.named):
-                field = self._definition.field_named(request.returned.get(name, name))
+                field = _field_returned_as(name, request, self._definition)
                 is_text = isinstance(field, TextField) and not field.no_index
                 yield name, self._highlighter.apply(name, value, terms if is_text else set())
             else:

@@ -100,6 +100,12 @@ def test_matches_are_tagged_and_summarized(text: str, line: str, expected: str) 
     ]
 
 
+@pytest.mark.parametrize("options", ["", "FIELDS 1 title"])
+def test_a_field_that_is_returned_by_its_path_is_highlighted(options: str) -> None:
+    search = searcher({"t": "red fox"}, "$.t AS t TEXT", on_json=True)
+    assert fields_of(search(f"fox RETURN 3 $.t AS title HIGHLIGHT {options}")) == [(b"title", b"red <b>fox</b>")]
+
+
 def test_named_fields_come_first_and_only_they_are_changed() -> None:
     search = searcher({b"a": b"fox", b"b": b"fox", b"g": b"fox"}, "a TEXT b TEXT g TAG")
     assert fields_of(search("fox HIGHLIGHT FIELDS 2 g b")) == [(b"g", b"fox"), (b"b", b"<b>fox</b>"), (b"a", b"fox")]
