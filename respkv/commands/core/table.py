@@ -42,8 +42,8 @@ FLAGS: Final = (
     "movablekeys", "allow_busy",
 )  # fmt: skip
 DOCUMENT_GROUPS: Final = ("json", "search")
-_VERSION_4_COMMANDS: Final = ("FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID")
 """The groups, and ACL categories, of the commands that Redis has in its JSON and search modules."""
+_VERSION_4_COMMANDS: Final = ("FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID")
 _DOCUMENT_PREFIXES: Final = (b"json.", b"ft.", b"_ft.")
 
 # The ACL category that Redis's command files give the commands of a group.

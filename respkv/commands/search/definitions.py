@@ -122,7 +122,7 @@ def _has_option(args: list[bytes], option: bytes) -> bool:
     if len(args) > 3:
         raise errors.arity(args[0].decode().lower())
     if len(args) == 3 and args[2].upper() != option:
-        raise errors.generic("Unknown argument")
+        raise errors.generic(f"Unknown argument `{errors.quoted(args[2])}`")
     return len(args) == 3
 
 

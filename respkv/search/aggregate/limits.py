@@ -62,7 +62,7 @@ class Budget:
 
     def check_rows(self, count: int) -> None:
         if count > self.limits.rows:
-            remedy = "narrow the query, or add a LIMIT if the rows are not groups"
+            remedy = "narrow the query, or use WITHCURSOR" if self.limits == LIMITS else "narrow the query"
             raise exceeded(f"{self.limits.rows} rows or groups", remedy)
 
     def spend(self, operations: int, size_bytes: int = 0) -> None:

@@ -53,7 +53,7 @@ STAR: "*"
 WILDCARD.3: /<wildcard>/
 WORD.2: /\*?(?:<number>(?!<letter>)|\$?<name>|<quoted>)\*?/
 SCOPE: /@<name>(?:\s*+\|\s*+<name>)*\s*+:/
-COMPARED: /@<name>\s*+(?:[<>]=?|[=!]=)/
+COMPARED: /@<name>\s*+(?:[<>]=|[<>](?!\s*+=)|[=!]=)/
 TAGS: /\{(?>(?:[^"'\\}]++|\\[\s\S]|<quoted>|')*)\}<more_braces>/
 ARGUMENT: /(?:\(\s*+)?(?:-\s++)?(?:<quoted>|(?:<letter>|[$@+-]|(?<!\.)\.(?!\.))+)/
 ATTRIBUTE: /\$<name>/

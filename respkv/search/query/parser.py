@@ -289,7 +289,7 @@ class _Builder:
             low, high = (self._number(each, each.removeprefix("(").lstrip()) for each in arguments)
             return tree.Range(field, low, high, first[0] == "(", arguments[1][0] == "(")
         if len(arguments) > 2:
-            raise _error(first, "expected a range")
+            raise _error(first, "expected min max, or longitude latitude radius unit")
         self._require_dialect_2(first, "a range with one value")
         value = self._number(first, first)
         return tree.Range(field, value, value)

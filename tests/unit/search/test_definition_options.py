@@ -110,7 +110,7 @@ def test_other_definitions_keep_their_released_encoding() -> None:
 @pytest.mark.parametrize(("options", "count"), [([], 0), ([b""], 0), ([b"keepdocs"], 1)])
 def test_drop_deletes_the_documents_by_default(shard: OneShard, options: list[bytes], count: int) -> None:
     shard("FT.CREATE index SCHEMA a TAG"), shard("HSET key a x")
-    assert shard("FT.DROP index KEEPDOC").text == "ERR Unknown argument"
+    assert shard("FT.DROP index KEEPDOC").text == "ERR Unknown argument `KEEPDOC`"
     assert (shard([b"FT.DROP", b"index", *options]), shard("DBSIZE"), shard("FT._LIST").items) == (OK, count, [])
 
 
