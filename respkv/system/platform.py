@@ -32,6 +32,7 @@ _TCP_INFO_BYTES_ACKED: Final = 120  # offset in struct tcp_info; bytes_received 
 _TCP_LISTEN: Final = "0A"  # the state column of /proc/net/tcp
 _STAT_ARG_START: Final = 45  # index in /proc/PID/stat, counted from the field after the command name
 _DARWIN_OPEN_MAX: Final = 10_240
+_TM_BYTES: Final = 128  # more than `struct tm` has on any system
 _CAPABILITY_VERSION: Final = 0x20080522
 _CAP_DAC_OVERRIDE: Final = 1 << 1
 _CAP_DAC_READ_SEARCH: Final = 1 << 2
@@ -49,6 +50,20 @@ monotonic_s: Final[Callable[[], float]] = partial(
 )
 """Reads a monotonic clock that keeps running while the machine is suspended: CLOCK_BOOTTIME, else CLOCK_MONOTONIC,
 which has that property on macOS."""
+
+
+def strftime(unix_s: int, template: bytes, bytes_max: int) -> bytes | None:
+    """Formats a time in UTC with the C library's directives. Returns None if the text is empty or too long."""
+    fields, text = ctypes.create_string_buffer(_TM_BYTES), ctypes.create_string_buffer(bytes_max)
+    _libc().gmtime_r(ctypes.byref(ctypes.c_int64(unix_s)), fields)
+    return text.value if _libc().strftime(text, ctypes.c_size_t(bytes_max), template, fields) else None
+
+
+def strptime(text: bytes, template: bytes) -> float | None:
+    """Parses a time in UTC with the C library's directives. Returns None unless `text` starts with one."""
+    libc, fields = _libc(), ctypes.create_string_buffer(_TM_BYTES)
+    libc.strptime.restype, libc.timegm.restype = ctypes.c_void_p, ctypes.c_int64
+    return float(libc.timegm(fields)) if libc.strptime(text, template, fields) else None
 
 
 # -- files

@@ -5,37 +5,25 @@ Formats go to the C library, as in Redis. Python's own functions accept other di
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from respkv.search.arrays import Array, np
+from respkv.system import platform
 
 TIMESTAMP_MAX: Final = 2.0**53
 _TEXT_BYTES_MAX: Final = 1024
-_TM_BYTES: Final = 128  # more than `struct tm` has on any platform
-
-_libc: Final = ctypes.CDLL(None)
-_libc.strptime.restype = ctypes.c_void_p
-_libc.timegm.restype = ctypes.c_int64
 
 
 def format_time(timestamp: float, template: bytes) -> bytes | None:
     """Returns None if the timestamp is out of range, or the text would be empty or too long."""
-    if not abs(timestamp) < TIMESTAMP_MAX:
-        return None
-    fields, text = ctypes.create_string_buffer(_TM_BYTES), ctypes.create_string_buffer(_TEXT_BYTES_MAX)
-    _libc.gmtime_r(ctypes.byref(ctypes.c_int64(int(timestamp))), fields)
-    return text.value if _libc.strftime(text, ctypes.c_size_t(len(text)), template, fields) else None
+    return platform.strftime(int(timestamp), template, _TEXT_BYTES_MAX) if abs(timestamp) < TIMESTAMP_MAX else None
 
 
 def parse_time(text: bytes, template: bytes) -> float | None:
     """Returns None unless `text` starts with a time in this format."""
-    fields = ctypes.create_string_buffer(_TM_BYTES)
-    if len(template) > _TEXT_BYTES_MAX or not _libc.strptime(text, template, fields):
-        return None
-    return float(_libc.timegm(fields))
+    return platform.strptime(text, template) if len(template) <= _TEXT_BYTES_MAX else None
 
 
 def _count(unit: str, seconds: Array) -> Any:
