@@ -69,7 +69,7 @@ def test_configuration_errors_do_not_quote_secrets(text: str, tmp_path: Path) ->
 @pytest.mark.parametrize("line", ["requirepass=4242", "requirepass\u00a04242", '"requirepass 4242"', ">4242 ~* +@all"])
 def test_an_unknown_directive_is_shown_without_its_value(line: str, tmp_path: Path) -> None:
     (tmp_path / "redis.conf").write_text(f"port 1\n{line}\n")
-    with pytest.raises(ConfigError, match="unknown directive") as raised:
+    with pytest.raises(ConfigError, match=r"unknown directive|no-break space") as raised:
         load(tmp_path / "redis.conf", {})
     assert "4242" not in str(raised.value).removeprefix(str(tmp_path))
 

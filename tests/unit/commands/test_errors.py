@@ -32,7 +32,7 @@ def test_an_error_is_one_line_with_a_code(name: str) -> None:
     fn: Callable[..., RespError] = FACTORIES[name]
     error = fn(**{name: SAMPLES[each.annotation] for name, each in inspect.signature(fn).parameters.items()})
     code = error.text.split(" ", 1)[0]
-    assert code.isupper()
+    assert code.isupper() or error.text == "Index already exists"  # clients compare this one with Redis's text
     assert code.isalpha()
     assert not set(error.text) & set("\r\n\0")
 

@@ -159,6 +159,6 @@ def test_without_shards_the_keyspace_is_empty(line: bytes, reply: Any) -> None:
 
 def test_commands_without_a_strategy_stay_in_one_slot() -> None:
     spreading = {spec.name for name, spec in COMMANDS.items() if spec.fan_out}
-    search = {spec.name for spec in COMMANDS.values() if spec.group == "search"}
+    search = {spec.name for spec in COMMANDS.values() if spec.group == "search" and spec.kind == "data"}
     assert spreading == {"mget", "mset", "del", "unlink", "exists", "touch", "keys", "scan", "randomkey", "dbsize",
                          "flushall", "flushdb", "swapdb", "json.mget", "json.mset", *search}  # fmt: skip

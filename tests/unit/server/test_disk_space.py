@@ -93,7 +93,7 @@ COMMANDS_ON_A_LARGE_COLLECTION = (
     "ZPOPMIN z", "ZPOPMAX z", "BZPOPMIN z 0", "BZPOPMAX z 0", "ZMPOP 1 z MIN", "BZMPOP 0 1 z MIN",
     "ZREMRANGEBYRANK z 5 5", "ZREMRANGEBYSCORE z 7 7", "ZREMRANGEBYLEX z - (1",
     "JSON.DEL j $.a[7]", "JSON.FORGET j $.a[7]", "JSON.ARRPOP j $.a", "JSON.ARRTRIM j $.a 1 -2", "JSON.CLEAR j $.a[7]",
-    "FT.ALIASDEL alias", "FT.DROPINDEX index DD",
+    "FT.ALIASDEL alias", "FT.DROPINDEX index DD", "FT.DROP other",
 )  # fmt: skip
 
 
@@ -107,6 +107,8 @@ def collections(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OneShard]:
     shard(b'JSON.SET j $ {"a":[%b]}' % b",".join(numbers))
     for line in ("FT.CREATE index PREFIX 1 d SCHEMA 1 TAG", "FT.ALIASADD alias index", "COPY h d"):
         shard(line)
+    shard("FT.CREATE other PREFIX 1 e SCHEMA 1 TAG")
+    shard("COPY h e")
     with shard.batch():
         stream = shard.db.changing(StreamValue, b"x")
         for number in range(1, 10_000):
