@@ -44,8 +44,10 @@ def some_hashes(rng: Random) -> Hashes:
 
 
 def ordered(rows: Rows, name: str, *, descending: bool = False) -> Rows:
-    present = [row for row in rows if row.get(name) is not None]
-    return sorted(present, key=lambda row: row[name], reverse=descending) + [r for r in rows if r.get(name) is None]
+    """A missing property is last. The group of such rows has null, which is the lowest value."""
+    present = sorted((row for row in rows if row.get(name) is not None), key=lambda row: row[name], reverse=descending)
+    nulls = [row for row in rows if row.get(name, 0) is None]
+    return (present + nulls if descending else nulls + present) + [row for row in rows if name not in row]
 
 
 def arrange(rng: Random) -> Step:
@@ -64,7 +66,7 @@ def apply(rng: Random) -> Step:
 
 def filter_(rng: Random) -> Step:
     low = rng.randrange(-3, 3)
-    return f"FILTER '@a >= {low} || !exists(@tag)'", lambda rows: [r for r in rows if r["a"] >= low or not r.get("tag")]
+    return f"FILTER '@a >= {low} || !exists(@tag)'", lambda rows: [r for r in rows if r["a"] >= low or "tag" not in r]
 
 
 def group(rng: Random) -> Step:
@@ -73,7 +75,7 @@ def group(rng: Random) -> Step:
 
     def run(rows: Rows) -> Rows:
         groups: dict[Any, Rows] = {}
-        for row in ordered(rows, "tag"):
+        for row in sorted(rows, key=lambda row: (row.get("tag") is None, row.get("tag"))):
             groups.setdefault(row.get("tag"), []).append(row)
         return [
             {
