@@ -104,10 +104,9 @@ def _validate(request: Request, view: View) -> None:
 
 def _field_returned_as(name: bytes, request: Request, definition: Definition) -> AnyField | None:
     """RETURN may select a field by its name or by its identifier."""
-    source = request.returned.get(name, name)
-    return definition.field_named(source) or next(
-        (each for each in definition.fields if each.identifier == source), None
-    )
+    source = request.returned.get(name)
+    by_identifier = (field for field in definition.fields if field.identifier == source)
+    return definition.field_named(name if source is None else source) or next(by_identifier, None)
 
 
 def _eligible(request: Request, view: View) -> BitMap:
