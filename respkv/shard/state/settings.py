@@ -45,7 +45,7 @@ class MachineSettings:
     number.
     """
     require_documents: Callable[[str], None]
-    """Raises RespError unless the cluster version allows JSON documents and search indexes."""
+    """Raises RespError unless the cluster version allows JSON and search, and the named feature, if any."""
     slow_s: float = math.inf
     """Commands that take at least this long are reported for the slow log."""
     busy_s: float = 0.0
