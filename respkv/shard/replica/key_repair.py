@@ -3,6 +3,8 @@
 1. A replica asks the other members about its unreadable keys. Each reads them, and responds which it has intact.
 2. The leader proposes the records of those that it has again. That entry changes no value, and repairs every replica.
 3. A leader with unreadable keys of its own then transfers leadership to a replica that has one of them intact.
+   If that replica is in a worse condition (`replacement`), the leader first sends it a snapshot with markers. The
+   replica rebuilds its data from that and its own files, and so keeps the key.
 4. If no available replica has the key, the leader searches its log for the records, and proposes them again.
 
 Commands that need the key wait meanwhile. They fail if the log has been trimmed too. A lost key stays so until it is
@@ -29,6 +31,7 @@ from respkv.raft.timing import NEVER
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.entry import records_in_log
 from respkv.shard.replica.leader_transfer import LeaderTransfers
+from respkv.shard.replica.replacement import Replacement
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, Record
@@ -71,6 +74,7 @@ class KeyRepair:
         group: Group,
         handle: ShardHandle,
         transfers: LeaderTransfers,
+        replacement: Replacement,
         *,
         engine: Callable[[], Reader],
         announce_stall: Callable[[], None],
@@ -79,6 +83,7 @@ class KeyRepair:
         self._group = group
         self._handle = handle
         self._transfers = transfers
+        self._replacement = replacement
         self._engine = engine
         self._announce_stall = announce_stall
         self._now = group.clock.now
@@ -98,9 +103,16 @@ class KeyRepair:
         return True
 
     def has_intact_copy(self, key: bytes) -> bool:
-        """On the leader, returns whether a replica that could take over may have the unreadable `key` intact."""
+        """On the leader, returns whether a replica that could take over may have the unreadable `key` intact.
+
+        That replica may need a rebuild first.
+        """
         known = self.unreadable.get(key)
         return any(known is None or name not in known.lacking for name in self._transfers.able_successors())
+
+    def _may_transfer_for(self, known: _Unreadable) -> bool:
+        """Whether a replica that would keep the leadership may have the key intact."""
+        return not known.lacking.issuperset(self._replacement.successors_no_worse())
 
     def is_worth_waiting_for(self, key: bytes) -> bool:
         """On the leader, returns whether a command should wait, because a replica or the log may supply `key` now."""
@@ -115,13 +127,13 @@ class KeyRepair:
         return not known.is_searched or known.is_rewriting or key in self._from_log
 
     def may_be_repaired(self, key: bytes) -> bool:
-        """On the leader, returns whether another replica or the log may yet supply the unreadable `key`.
+        """On the leader, returns whether another replica or the log may supply `key` without a snapshot from here.
 
         A voter that needs a snapshot keeps its copy only if the key's marker proves it to be current. It is therefore
         worth waiting for an absent voter: the key may be intact on a majority.
         """
         known, group = self.unreadable[key], self._group
-        if self.has_intact_copy(key) or not known.is_searched or (key in self._from_log and group.readable):
+        if self._may_transfer_for(known) or not known.is_searched or (key in self._from_log and group.readable):
             return True
         lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - known.lacking
         absent = self._transfers.absent_voters()
@@ -258,7 +270,7 @@ class KeyRepair:
         holders = {name for key in keys for name in self.unreadable[key].holders}
         # A node of an older release does not respond. It can at least serve the key.
         holders |= {name for name in group.other_voters if self._handle.peer_version(name) < REPAIR_VERSION}
-        able = [name for name in self._transfers.able_successors() if name in holders]
+        able = [name for name in self._replacement.successors_no_worse() if name in holders]
         if able and keys:
             # The next leader may lack the keys that the others want, and would hand leadership back.
             if now - self._leader_since >= (WANTED_S if self._wanted else TENURE_MIN_S):
@@ -268,13 +280,13 @@ class KeyRepair:
             self._search_log_if_due(key, self.unreadable[key])
 
     def _search_log_if_due(self, key: bytes, known: _Unreadable) -> None:
-        if known.is_searched or self._now() < self._search_at or self.has_intact_copy(key):
+        if known.is_searched or self._now() < self._search_at or self._may_transfer_for(known):
             return
         began_at, known.is_searched = self._now(), True
         if records_in_log(self._group.log, self._group.applied, key):
             self._from_log.add(key)
             self._wanted[key] = began_at
-        else:
+        elif not self.has_intact_copy(key):
             log.error("key_unavailable", shard=self._group.shard, key=describe_key(self._engine(), key))
         self._search_at = max(self._search_at, began_at - SEARCH_BURST_S) + (self._now() - began_at) / SEARCH_SHARE
 

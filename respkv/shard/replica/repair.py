@@ -67,8 +67,10 @@ class Repair:
         worker: Worker,
         on_error: Callable[[BaseException], None],
     ) -> None:
-        self.keys = KeyRepair(group, handle, transfers, engine=engine, announce_stall=hooks.announce_stall)
         self.replacement = Replacement(group, transfers)
+        self.keys = KeyRepair(
+            group, handle, transfers, self.replacement, engine=engine, announce_stall=hooks.announce_stall
+        )
         self.discard = Discard(group)
         self.may_mark = hooks.may_mark
         self._group = group

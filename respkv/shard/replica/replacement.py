@@ -87,6 +87,14 @@ class Replacement:
             self._tried_logs.discard(name)
         self.peers = peers
 
+    def successors_no_worse(self) -> list[str]:
+        """On the leader, returns the replicas that could take over, and whose condition is no worse than its own.
+
+        Any other would hand leadership back at once.
+        """
+        able = self._transfers.able_successors()
+        return [name for name in able if self.peers.get(name, Condition.INTACT) <= self.condition]
+
     def successor(self) -> str | None:
         """On the leader, returns the replica in the best condition that could take over, if that is a better one."""
         group, able = self._group, self._transfers.able_successors()

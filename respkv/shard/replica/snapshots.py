@@ -90,8 +90,18 @@ class Snapshots:
         return (0, 0) if sender is None else (sender.sent_bytes, sender.total_bytes)
 
     def _may_send(self, peer: str) -> bool:
+        if self._awaits_entries(peer):
+            return False
         limit = self._rate_limit
         return limit is None or limit.take(CHUNK_BYTES) or self._is_outpaced(peer) or self._blocks_commits(peer)
+
+    def _awaits_entries(self, peer: str) -> bool:
+        """Whether `peer` has yet to receive entries up to the snapshot's index from the log.
+
+        A corrupt follower needs them to rebuild its data. Without them, markers would replace its intact keys.
+        """
+        group = self._group
+        return peer not in group.needs_snapshot and group.matched(peer) < self.senders[peer].source.index
 
     def _is_outpaced(self, peer: str) -> bool:
         """Whether the transfer to `peer` is too slow to end before the log nears its retention limit."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import errno
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from respkv.raft.log import PLACEHOLDER
-from respkv.raft.messages import SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
+from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
 from respkv.shard.replica.replacement import RETRY_S
 from respkv.shard.replica.store import remains_of
 from respkv.storage import Damaged
@@ -239,6 +240,54 @@ def test_a_key_name_that_is_corrupt_everywhere_ends_the_repair_and_deletes_nothi
         assert 0 < count == len(offers)
         assert all(has_intact_copy(sim, node, "key:6") for node in "abc")
         assert "corrupt on disk" in error(sim.call("b", ["GET", name]))
+
+
+@contextmanager
+def leader_of_corrupt_followers():
+    """A cluster in which a leads and runs Bitcask, and b and c have yet to find a corrupt block of RocksDB."""
+    with cluster(start=False, journal_keep_bytes=1 << 15) as sim:
+        sim["a"].options["engine"] = "bitcask"
+        sim.start("abc")
+        sim.run_until(lambda: sim.leader() == "a" and sim.replica("a").repair.may_mark())
+        sim.client("a").mset(SMALL)
+        store(sim, KEYS)
+        sim.kill("bc")
+        corrupt(sim, "bc", SMALL["small:100"][50:150])
+        sim.rejoin("bc")
+        sim.transfer(0, "a")
+        yield sim
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stuck", [False, True], ids=["corrupt", "stuck"])
+def test_leadership_settles_if_only_corrupt_followers_have_a_key_of_the_leader(is_stuck):
+    with leader_of_corrupt_followers() as sim:
+        chunks, term = sim.hold(SNAPSHOT_CHUNK), sim.replica("a").group.term
+        corrupt_value(sim, "a", "key:5")
+        if is_stuck:
+            sim.call("a", "SET small:100 1")
+        scan(sim, "abc")
+        sim.run(3)
+        assert sim.replica("a").group.term <= term + 2
+        sim.world.at(sim.world.now + 0.3, None, chunks.release)
+        assert sim.call("a", "GET key:5") == value_of("key:5")
+        wait_intact(sim, 20)
+        assert_all_values(sim)
+
+
+@pytest.mark.slow
+def test_a_snapshot_with_markers_does_not_overtake_the_entries_that_a_rebuild_needs():
+    with leader_of_corrupt_followers() as sim:
+        sim.call("a", "SET small:100 1")
+        entries = sim.hold(APPEND, targets="c", where=lambda message: message[-1])
+        corrupt_value(sim, "b", "key:5")
+        sim.call("a", "APPEND key:5 tail")
+        corrupt_value(sim, "a", "key:5")
+        scan(sim, "a")
+        sim.run(3)
+        entries.release()
+        wait_intact(sim, 20)
+        assert sim.call("a", "GET key:5") == value_of("key:5") + b"tail"
 
 
 def change_a_byte_during_a_transfer(sender, receiver):
