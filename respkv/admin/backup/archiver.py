@@ -21,7 +21,7 @@ import structlog
 
 from respkv.admin.backup.bases import Head, Postponed, take_base
 from respkv.admin.backup.destination import Destination, DestinationError
-from respkv.admin.backup.following import Follower
+from respkv.admin.backup.following import TimelineWriter
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.reporting import Reporter
 from respkv.admin.backup.run import POLL_S, RETRY_S, Run, Schedule, Stopped
@@ -43,7 +43,7 @@ class Archiver:
     def __init__(self, destination: Destination, first: Address, schedule: Schedule, stop: Event) -> None:
         self._run = Run(destination, first, schedule, stop)
         self._reporter = Reporter(self._run)
-        self._follower = Follower(self._run, self._reporter.send)
+        self._writer = TimelineWriter(self._run, self._reporter.send)
         self._failure: BaseException | None = None
 
     def run(self) -> None:
@@ -56,7 +56,7 @@ class Archiver:
         """
         run = self._run
         # Daemon threads, because a request to the destination cannot be interrupted. Any moment is safe for an exit.
-        works = self._follower.work, self._keep_up, self._reporter.work
+        works = self._writer.work, self._keep_up, self._reporter.work
         threads = [Thread(target=self._guarded, args=(work,), daemon=True) for work in works]
         for thread in threads:
             thread.start()
@@ -70,7 +70,7 @@ class Archiver:
             thread.join(max(0.0, deadline - time.monotonic()))
         if self._failure is not None:
             raise self._failure
-        if not self._follower.is_complete:
+        if not self._writer.is_complete:
             raise ArchiveError(self._describe_incomplete_stop())
 
     def _describe_incomplete_stop(self) -> str:

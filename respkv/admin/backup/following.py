@@ -29,7 +29,7 @@ OBJECT_BYTES: Final = 16 << 20
 _ADDRESSES_MAX: Final = 5
 
 
-class Follower:
+class TimelineWriter:
     """Writes the timelines of `run`. `report` sends the archiver's report at once.
 
     Attributes:
