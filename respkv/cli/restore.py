@@ -9,9 +9,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from respkv.admin.backup import flushes, points, restoring
+from respkv.admin.backup import flushes, points
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
+from respkv.admin.backup.fetching import in_temporary_directory
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.points import NotRestorable, Point
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
@@ -39,7 +40,7 @@ from respkv.printable import counted, printable
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import Tunables
 
-_FAILURES: Final = (ArchiveError, ClientError, DestinationError, FileError)
+FAILURES: Final = (ArchiveError, ClientError, DestinationError, FileError)
 
 
 @dataclass(frozen=True)
@@ -68,7 +69,7 @@ def selection_of(
     if database is not None and database not in range(DATABASES_MAX):
         raise ConfigError("--database", f"must be between 0 and {DATABASES_MAX - 1}")
     if match == "":
-        raise ConfigError("--match", "is empty; omit it to restore all keys")
+        raise ConfigError("--match", "is empty; omit it to select all keys")
     if with_functions is None:
         with_functions = database is None and match is None
     return RestoreScope(database, None if match is None else os.fsencode(match), with_functions, with_users)
@@ -81,11 +82,11 @@ def run_to_file(request: Request, path: Path, *, replaces: bool) -> int:
         raise ConfigError("--to", f"{path} already exists; --replace replaces it once the restore is complete")
     exit_on_signals()
     try:
-        archive, catalog, point = _choose(request)
+        catalog, point = _choose(request)
         with creating(path, warn, replaces=replaces, is_private=True) as output:
-            contents = _write(Restore(archive, catalog, point, request.scope, warn), SyncedWriter(output))
-    except _FAILURES as error:
-        return _failed(error)
+            contents = _write(Restore(catalog, point, request.scope, warn), SyncedWriter(output))
+    except FAILURES as error:
+        return failed_with_periods(error)
     say(f"{counted(contents.key_count, 'key')} written to {path}")
     return 0
 
@@ -98,15 +99,15 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
     try:
         check_target(address, scope, Contents(), allows_existing=True)
         records = RestoreRecords(nodes_of(address), tunables)
-        archive, catalog, point = _choose_or_resume(request, records) if allows_existing else _choose(request)
+        catalog, point = _choose_or_resume(request, records) if allows_existing else _choose(request)
         own = _record_of(request, point, replaces=replaces)
         records.check(own, url, allows_existing=allows_existing)
         check_target(address, scope, Contents(), allows_existing=allows_existing)
-        with restoring.in_temporary_directory():
+        with in_temporary_directory():
             file = tempfile.TemporaryFile()  # noqa: SIM115 - closed below
         with file.raw:  # closing `file` would try again to write what a full disk has refused
-            with restoring.in_temporary_directory():
-                contents = _write(Restore(archive, catalog, point, scope, warn, SYSTEM_CLOCK.unix_ms()), file)
+            with in_temporary_directory():
+                contents = _write(Restore(catalog, point, scope, warn, SYSTEM_CLOCK.unix_ms()), file)
                 file.flush()
             completed = records.check(own, url, allows_existing=allows_existing)
             check_target(address, scope, contents, allows_existing=allows_existing)
@@ -127,8 +128,8 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
             with records.keeping_on_failure(own):
                 count = restore_users(contents.users, address, warn, keeps_existing=keeps_existing)
             say(f"{counted(count, 'user')} restored")
-    except _FAILURES as error:
-        return _failed(error)
+    except FAILURES as error:
+        return failed_with_periods(error)
     return 0
 
 
@@ -148,7 +149,7 @@ def _record_of(request: Request, point: Point, *, replaces: bool) -> RestoreReco
     )  # fmt: skip
 
 
-def _choose_or_resume(request: Request, records: RestoreRecords) -> tuple[Archive, Catalog, Point]:
+def _choose_or_resume(request: Request, records: RestoreRecords) -> tuple[Catalog, Point]:
     """Works like `_choose`, but keeps the point of an unfinished restore that `request` repeats."""
     origin, selection = _origin_of(request), (request.scope.database, request.scope.pattern)
     for record in records.overlapping(*selection) if request.at_us is None else ():
@@ -162,7 +163,7 @@ def _choose_or_resume(request: Request, records: RestoreRecords) -> tuple[Archiv
     return _choose(request)
 
 
-def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
+def _choose(request: Request) -> tuple[Catalog, Point]:
     """Reads the catalog, and chooses and prints the point."""
     archive, started_us = Archive(destination_of(request.destination)), SYSTEM_CLOCK.unix_us()
     with progress(f"reading {archive.destination}"):
@@ -182,7 +183,7 @@ def _choose(request: Request) -> tuple[Archive, Catalog, Point]:
         raise
     when = format_with_age(point.time_us, SYSTEM_CLOCK.unix_us())
     say(f"restoring the state as of {when}, timeline {point.period.timeline}")
-    return archive, catalog, point
+    return catalog, point
 
 
 def _before_flush(catalog: Catalog, request: Request, started_us: int) -> Point:
@@ -204,7 +205,7 @@ def _write(restore: Restore, output: Output) -> Contents:
     return contents
 
 
-def _failed(error: Exception) -> int:
+def failed_with_periods(error: Exception) -> int:
     failed(error)
     if isinstance(error, NotRestorable) and error.periods:
         print(*map(printable, describe_periods(error.periods)), sep="\n", file=sys.stderr)
@@ -226,6 +227,6 @@ def run_verify(destination: str) -> int:
             which = format_with_age(point.time_us, SYSTEM_CLOCK.unix_us())
             which += "" if timeline is None else f", timeline {timeline}"
             say(f"trial restore of {which}: {counted(contents.key_count, 'key')}")
-    except _FAILURES as error:
-        return _failed(error)
+    except FAILURES as error:
+        return failed_with_periods(error)
     return int(bool(catalog.bad))

@@ -5,16 +5,19 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 from respkv.admin.backup.catalog import Base, Period
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing, LogObject
+from respkv.admin.backup.moments import ShardState
 from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry, LogHeader
+from respkv.admin.backup.points import Point
 from respkv.admin.transfer.export.verification import open_copy, unpack, verify_files, verify_stream
+from respkv.keyspace.slots import load_slot_record
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, decision_key
-from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, decode_intent
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, Intent, decode_intent
 from respkv.shard.protocol.entry import columns_of
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
@@ -56,7 +59,8 @@ def _pieces_of(archive: Archive, base: Base, shard: int, advance: Callable[[int]
 class Replay:
     """Restores the time `time_us` of `period` in the empty `directory`.
 
-    `advance` is called with amounts of work, which add up to about `total`.
+    `advance` is called with amounts of work, which add up to about `total`. `states` has that of each shard that has
+    been yielded, for a reader of the later log.
     """
 
     def __init__(
@@ -69,7 +73,8 @@ class Replay:
     ) -> None:
         assert time_us in period
         self._archive = archive
-        self._time_us = time_us
+        self.point = Point(period, time_us)
+        self.states: dict[int, ShardState] = {}
         self._directory = directory
         self._advance = advance
         self._base = base = period.base_for(time_us)
@@ -123,30 +128,41 @@ class Replay:
         return self._directory / f"{shard}.log"
 
     def shards(self) -> Iterator[tuple[int, Engine]]:
+        """Works like `open_shards`, but an engine is valid only until the next is requested."""
+        for shard, engine in self.open_shards():
+            with closing(engine):
+                yield shard, engine
+                engine.fail()  # skips the final sync
+            shutil.rmtree(engine.path)
+
+    def open_shards(self) -> Iterator[tuple[int, Engine]]:
         """After `fetch`, yields each shard's number and data, starting with shard 0. Raises StorageError and OSError.
 
-        An engine is valid until the next is requested. Keys in its hidden slots belong to another shard.
+        The caller closes the engines. Keys in their hidden slots belong to another shard.
         """
         decisions: dict[int, bytes] = {}
         for shard in sorted(self._shards):
             path, copy = self._directory / str(shard), self._base.contents.shards.get(shard)
-            with closing(open_copy(path, None if copy is None else copy.position)) as engine:
+            with ExitStack() as on_failure:
+                engine = on_failure.enter_context(closing(open_copy(path, None if copy is None else copy.position)))
                 if copy is not None and engine.applied < (needed := self._needed.get(shard, 0)):
                     raise Damaged(path, 0, f"it ends at index {engine.applied}, but the log begins after {needed}")
                 self._apply(engine, shard)
+                self._log_path(shard).unlink()
+                index, intent = engine.applied, None
                 if shard == COORDINATOR_SHARD:
                     records = {each: engine.get(decision_key(each), RECORDS_BUCKET) for each in self._shards}
                     decisions = {each: record.value for each, record in records.items() if record is not None}
                 else:
-                    self._settle(engine, decisions.get(shard))
-                yield shard, engine
-                engine.fail()  # skips the final sync
-            shutil.rmtree(path)
+                    intent = self._settle(engine, decisions.get(shard))
+                self.states[shard] = ShardState(index, intent, load_slot_record(engine))
+                on_failure.pop_all()
+            yield shard, engine
 
     def _apply(self, engine: Engine, shard: int) -> None:
         term = engine.applied_term
         for entry in self._entries_of(shard):
-            if entry.time_us >= self._time_us:
+            if entry.time_us >= self.point.time_us:
                 break
             if entry.index > engine.applied:  # otherwise it is in the base copy, or was fetched twice
                 engine.append(entry.index, term, max(engine.clock_ms, entry.clock_ms), columns_of([entry.writes]))
@@ -169,8 +185,14 @@ class Replay:
                 size, entries = following.result()
 
     @staticmethod
-    def _settle(engine: Engine, decision: bytes | None) -> None:
-        """Applies the writes of a remaining intent if its round is `decision`, the last that shard 0 has committed."""
+    def _settle(engine: Engine, decision: bytes | None) -> Intent | None:
+        """Applies the writes of a remaining intent if its round is `decision`, the last that shard 0 has committed.
+
+        Otherwise returns the intent, if there is one.
+        """
         record = engine.get(INTENT_KEY, RECORDS_BUCKET)
-        if record is not None and decision == b"%d" % (intent := decode_intent(record.value)).round:
-            engine.append(engine.applied + 1, engine.applied_term, engine.clock_ms, columns_of([intent.writes]))
+        intent = None if record is None else decode_intent(record.value)
+        if intent is None or decision != b"%d" % intent.round:
+            return intent
+        engine.append(engine.applied + 1, engine.applied_term, engine.clock_ms, columns_of([intent.writes]))
+        return None

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass, field
-from pathlib import Path
+from typing import Final
 
 from respkv.acl.user import DEFAULT, User
 from respkv.acl.users import Users, UsersError
 from respkv.admin.backup.catalog import Catalog
-from respkv.admin.backup.objects import Archive, ArchiveError, BadObject
-from respkv.admin.backup.points import NotRestorable, Point, Warn
-from respkv.admin.backup.replay import CorruptBase, Replay
-from respkv.admin.backup.times import format_time
+from respkv.admin.backup.fetching import blaming_base_copy, fetched
+from respkv.admin.backup.objects import ArchiveError
+from respkv.admin.backup.points import Point, Warn
+from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import Command, declarations_of
@@ -31,20 +29,25 @@ from respkv.keyspace.rdb.values import EXPIRING_HASH
 from respkv.keyspace.system import USERS
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import Engine
-from respkv.storage.errors import EngineUnavailable, StorageError
+
+POSITION_KEY: Final = b"respkv:standby"
+OWN_KEYS: Final = frozenset((RECORDS_KEY, POSITION_KEY))
+"""The keys that describe a restore in its target. They are never restored."""
 
 
 @dataclass(frozen=True)
 class RestoreScope:
-    """What a restore includes. A `database` or `pattern` of None selects all.
-
-    Search indexes and their aliases are included if all keys of database 0 are.
-    """
+    """What a restore includes. A `database` or `pattern` of None selects all."""
 
     database: int | None = None
     pattern: bytes | None = None
     with_functions: bool = True
     with_users: bool = False
+
+    @property
+    def with_indexes(self) -> bool:
+        """Search indexes and their aliases are included if all keys of database 0 are."""
+        return not self.database and self.pattern is None
 
 
 @dataclass
@@ -72,10 +75,7 @@ class Restore:
     Keys that had expired at the point are left out, and so are those that have expired by `now_ms`.
     """
 
-    def __init__(
-        self, archive: Archive, catalog: Catalog, point: Point, scope: RestoreScope, warn: Warn, now_ms: int = 0
-    ) -> None:
-        self._archive = archive
+    def __init__(self, catalog: Catalog, point: Point, scope: RestoreScope, warn: Warn, now_ms: int = 0) -> None:
         self._catalog = catalog
         self._point = point
         self._scope = scope
@@ -83,8 +83,6 @@ class Restore:
         self._now_ms = now_ms
         self._contents = Contents()
         self._done, self._total = 0.0, 0
-        self._last_resorts: list[Point] = []  # the point in each period whose base copy has corrupt data
-        self._is_thorough = True
 
     def write(self, output: Output, on_progress: OnProgress) -> Contents:
         """Writes the RDB file. Raises `ArchiveError`, `DestinationError`, and the OSError of `output`."""
@@ -94,56 +92,25 @@ class Restore:
             on_progress(int(self._done), 2 * self._total)  # writing the keys counts as much as the replay
 
         writer = None
-        try:
-            with closing(self._shards(advance)) as shards:
-                for _, engine in shards:
-                    machine = Machine(engine)
-                    writer = writer or self._begin(output, machine)
-                    share = self._total / len(self._point.period.base_for(self._point.time_us).contents.shards)
-                    keys = self._keys(machine.db, max(self._point.time_us // 1000, engine.clock_ms))
-                    self._contents.key_count += write_keys(
-                        writer, machine.db, keys, self._warn, advance, share / max(1, len(engine))
-                    )
-        except EngineUnavailable as error:
-            raise ArchiveError(str(error)) from None
-        except StorageError as error:
-            raise ArchiveError(f"the base copy cannot be restored: {error}") from None
+        with blaming_base_copy(), closing(self._shards(advance)) as shards:
+            for _, engine in shards:
+                machine = Machine(engine)
+                writer = writer or self._begin(output, machine)
+                share = self._total / len(self._point.period.base_for(self._point.time_us).contents.shards)
+                keys = self._keys(machine.db, max(self._point.time_us // 1000, engine.clock_ms))
+                self._contents.key_count += write_keys(
+                    writer, machine.db, keys, self._warn, advance, share / max(1, len(engine))
+                )
         assert writer is not None
         writer.close()
         return self._contents
 
     def _shards(self, advance: Callable[[float], None]) -> Generator[tuple[int, Engine]]:
-        with in_temporary_directory(), ExitStack() as cleanup:
-            while True:
-                directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="respkv-restore-")))
-                replay = Replay(self._archive, *self._point, directory, advance)
-                self._done, self._total = 0, replay.total
-                try:
-                    replay.fetch(is_thorough=self._is_thorough)
-                    break
-                except BadObject as bad:
-                    self._avoid(bad)
-                cleanup.close()
+        def on_attempt(replay: Replay) -> None:
+            self._point, self._done, self._total = replay.point, 0, replay.total
+
+        with fetched(self._catalog, self._point, self._warn, advance, on_attempt) as replay:
             yield from replay.shards()
-
-    def _avoid(self, bad: BadObject) -> None:
-        """Finds a way to the same point that does not need the object. Raises `NotRestorable`.
-
-        The last resort is a base copy with corrupt data, which suffices unless the restore reads a corrupt record.
-        """
-        if isinstance(bad, CorruptBase) and self._is_thorough:
-            self._last_resorts.append(self._point)
-        (period, time_us), is_new = self._point, bad.name not in self._catalog.bad
-        self._catalog.bad[bad.name] = bad
-        remaining = self._catalog.period_with(period.timeline, time_us)
-        if remaining is not None and is_new:
-            self._warn(f"{bad}; the same point is restored without it")
-            self._point = Point(remaining, time_us)
-        elif self._last_resorts:
-            self._warn(f"{bad}; no base copy passes verification, so the restore fails if it needs a corrupt record")
-            self._point, self._is_thorough = self._last_resorts.pop(0), False
-        else:
-            raise NotRestorable(f"{format_time(time_us)} cannot be restored, because {bad}", self._catalog.periods())
 
     def _begin(self, output: Output, first_shard: Machine) -> Writer:
         if self._scope.with_users:
@@ -152,7 +119,7 @@ class Restore:
         if self._scope.with_functions:
             writer.add_libraries(payload := first_shard.scripts.libraries.dump())
             self._contents.libraries = libraries_in(payload)
-        if not self._scope.database and self._scope.pattern is None:
+        if self._scope.with_indexes:
             self._contents.declarations = declarations_of(first_shard.db)
             writer.add_declarations(self._contents.declarations)
         return writer
@@ -161,7 +128,7 @@ class Restore:
         only, matches = self._scope.database, key_matcher(self._scope.pattern or b"*")
         for key in live_keys(db, point_ms, lambda database, name: only in (None, database) and bool(matches(name))):
             database, name, expire_ms, payload = key
-            if name == RECORDS_KEY:  # the cluster was itself the target of a restore
+            if name in OWN_KEYS:  # the cluster was itself the target of a restore
                 continue
             if payload[0] == EXPIRING_HASH and (last_ms := _last_field_expiry_ms(db.database(database), name)):
                 expire_ms = min(expire_ms or last_ms, last_ms)
@@ -178,18 +145,6 @@ def _last_field_expiry_ms(db: Db, name: bytes) -> int:
     assert value is not None
     times = [at_ms for _, at_ms in value.expiries()]
     return max(times) if len(times) == len(value) else 0
-
-
-@contextmanager
-def in_temporary_directory() -> Iterator[None]:
-    """Raises an OSError of the block as an `ArchiveError` that blames the temporary directory."""
-    try:
-        yield
-    except OSError as error:
-        raise ArchiveError(
-            f"cannot write to the temporary directory {tempfile.tempdir or os.getenv('TMPDIR', '')}: "
-            f"{error.strerror or error}; set TMPDIR to a directory with room for the data of all shards and its log"
-        ) from None
 
 
 def _users_of(db: Db) -> bytes:

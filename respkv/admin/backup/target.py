@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 from typing import Final
 
-from respkv.admin.backup.restoring import Contents, RestoreScope
-from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
+from respkv.admin.backup.restoring import OWN_KEYS, Contents, RestoreScope
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import gather
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.target.copying import libraries_at
+from respkv.admin.transfer.target.evictions import may_evict
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import printable
@@ -21,7 +22,9 @@ _LIBRARY_NAME: Final = re.compile(rb"""[^\n]*?\s["']?name=["']?(\w+)""", re.IGNO
 _EXISTING_REMEDY: Final = "--keep-existing adds only what the target lacks, and --replace overwrites what it has"
 
 
-def check_target(target: Address, scope: RestoreScope, contents: Contents, *, allows_existing: bool) -> None:
+def check_target(
+    target: Address, scope: RestoreScope, contents: Contents, *, allows_existing: bool, remedy: str = _EXISTING_REMEDY
+) -> None:
     """Raises ClientError if `target` cannot take `contents`, or has selected keys and `allows_existing` is not set."""
     with ReadingPipeline(target) as server:
         server.checked([("DBSIZE",)])  # needs a login, and a leader for each shard
@@ -36,28 +39,38 @@ def check_target(target: Address, scope: RestoreScope, contents: Contents, *, al
                     )
             elif not allows_existing and (name := _first_key(server, scope.pattern or b"*")) is not None:
                 raise ClientError(
-                    f"the target is not empty: database {database} has the key '{printable(name[:60])}'; "
-                    f"{_EXISTING_REMEDY}"
+                    f"the target is not empty: database {database} has the key '{printable(name[:60])}'; {remedy}"
                 )
     if contents.libraries and not allows_existing:
         existing = {_name_of(code): code for code in libraries_at(target)}
         for code in contents.libraries:
             if existing.get(name := _name_of(code), code) != code:
                 raise ClientError(
-                    f"the target has another version of the function library '{printable(name)}'; {_EXISTING_REMEDY}"
+                    f"the target has another version of the function library '{printable(name)}'; {remedy}"
                 )
     if contents.declarations and not allows_existing:
         declared = {command[1]: command for command in declarations_at(target)}
         for command in contents.declarations:
             if declared.get(command[1], command) != command:
                 raise ClientError(
-                    f"the target has another search index or alias named '{printable(command[1])}'; {_EXISTING_REMEDY}"
+                    f"the target has another search index or alias named '{printable(command[1])}'; {remedy}"
                 )
+
+
+def check_new_standby(target: Address, scope: RestoreScope, histories: Container[str]) -> None:
+    """Raises ClientError unless `target` can become the standby of the cluster with one of the history ids."""
+    for node in gather(target):
+        if node.info.get("history_id") in histories:
+            raise ClientError(f"{target} belongs to the cluster that is archived; give --url another server")
+        if may_evict(node):
+            raise ClientError("the target may evict keys; set its maxmemory-policy to noeviction")
+    remedy = "check --url; a new standby must have none of the selected keys"
+    check_target(target, scope, Contents(), allows_existing=False, remedy=remedy)
 
 
 def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
     batches = server.scan(["SCAN"], "MATCH", pattern, "COUNT", _SCAN_COUNT)
-    return next((name for names in batches for name in names if name != RECORDS_KEY), None)
+    return next((name for names in batches for name in names if name not in OWN_KEYS), None)
 
 
 def _name_of(library: bytes) -> bytes:

@@ -12,11 +12,12 @@ from typing import Final
 
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import Missing
+from respkv.admin.backup.fetching import in_temporary_directory
 from respkv.admin.backup.listing import Listing
 from respkv.admin.backup.objects import Archive, ArchiveError, BadObject, BaseIndex
 from respkv.admin.backup.points import NotRestorable, Point, Warn, newest_periods, newest_point
 from respkv.admin.backup.replay import CorruptBase, verify_base
-from respkv.admin.backup.restoring import Contents, Restore, RestoreScope, in_temporary_directory
+from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
 from respkv.admin.transfer import OnProgress
 from respkv.storage.errors import StorageError
 
@@ -89,7 +90,7 @@ def trial_restore(
         point, known = newest_point(catalog, timeline, warn), dict(catalog.bad)
         try:
             with Path(os.devnull).open("wb") as nowhere:
-                return point, Restore(archive, catalog, point, RestoreScope(), warn).write(nowhere, on_progress)
+                return point, Restore(catalog, point, RestoreScope(), warn).write(nowhere, on_progress)
         except NotRestorable:
             current, tries_left = Catalog.read(archive), tries_left - 1
             base = point.period.base_for(point.time_us).folder

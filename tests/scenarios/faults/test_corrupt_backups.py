@@ -50,7 +50,7 @@ def restore(archiver, pattern=b"[kno]*"):
     scope = RestoreScope(pattern=pattern)
     catalog, output, warnings = Catalog.read(archiver.archive), io.BytesIO(), []
     (period,) = catalog.periods()
-    Restore(archiver.archive, catalog, Point(period, period.until_us), scope, warnings.append).write(output, Mock())
+    Restore(catalog, Point(period, period.until_us), scope, warnings.append).write(output, Mock())
     found = files.read(output.getvalue(), files.Position())
     return sorted(item.name.decode() for item in found if isinstance(item, files.Key)), warnings
 

@@ -33,7 +33,7 @@ def failing_on_eviction(
     before = gather(target)
     yield
     nodes = gather(target)
-    if not any(map(_may_evict, [*before, *nodes])):
+    if not any(map(may_evict, [*before, *nodes])):
         return
     nodes = _wait_until_applied(target, nodes, clock, sleep)
     after = gather(target)  # an eviction that has brought a node in `nodes` below its limit is counted by now
@@ -79,13 +79,13 @@ def _lagging(nodes: Sequence[NodeStatus], committed: dict[int, int]) -> list[Nod
     ]
 
 
-def _may_evict(node: NodeStatus) -> bool:
+def may_evict(node: NodeStatus) -> bool:
     has_limit = _number(node, "maxmemory") or _number(node, "max_data_bytes")
     return bool(has_limit) and node.info["maxmemory_policy"] != "noeviction"
 
 
 def _is_above_limit(node: NodeStatus) -> bool:
-    return _may_evict(node) and (
+    return may_evict(node) and (
         0 < _number(node, "maxmemory") < _number(node, "used_memory_keys") + EMPTY_BYTES
         or 0 < _number(node, "max_data_bytes") < _number(node, "used_data_bytes")
     )

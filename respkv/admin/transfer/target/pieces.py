@@ -6,9 +6,11 @@ One command for a whole large collection would block writes to its shard, and fa
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Any, Final
 
 from respkv.admin.transfer.files import FileError
+from respkv.commands.streams.stream_ids import format_id
 from respkv.keyspace import rdb
 from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING
 from respkv.system.clock import SYSTEM_CLOCK
@@ -18,7 +20,7 @@ _LARGE_BYTES: Final = 256 << 10
 _COPY_MS_MAX: Final = 3_600_000
 _ARGUMENTS_MAX: Final = 1000
 _VALUE_BYTES_MAX: Final = 1 << 62
-_ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
+ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
 
 Command = Sequence[Any]
 
@@ -76,30 +78,30 @@ def _split_value(name: bytes, value: rdb.Value) -> tuple[bytes, Iterator[Command
     rows = [(score, member) for member, score in items] if kind == SORTED_SET else items
     if kind in (LIST, SET):
         rows = [(item,) for item in items]
-    return rdb.dump(kind, items[:1]), _rest(name, _ADDING[kind], rows[1:], value.expiries)
+    rest = chain(in_batches((ADDING[kind], name), rows[1:]), expiring_fields(name, value.expiries))
+    return rdb.dump(kind, items[:1]), rest
 
 
-def _rest(name: bytes, adding: str, rows: Iterable[Sequence[Any]], expiries: dict[bytes, int]) -> Iterator[Command]:
+def in_batches(head: Command, rows: Iterable[Sequence[Any]]) -> Iterator[Command]:
+    """Yields commands of a bounded size that consist of `head` and some of the `rows`. A row ends with bytes."""
     words: list[Any] = []
     size = 0
     for row in rows:
         words += row
         size += len(row[-1])
         if len(words) >= _ARGUMENTS_MAX or size >= _LARGE_BYTES:
-            yield adding, name, *words
+            yield *head, *words
             words, size = [], 0
     if words:
-        yield adding, name, *words
-    for field, at_ms in expiries.items():
-        yield "HPEXPIREAT", name, at_ms, "FIELDS", 1, field
+        yield *head, *words
+
+
+def expiring_fields(name: bytes, expiries: dict[bytes, int]) -> Iterator[Command]:
+    return (("HPEXPIREAT", name, at_ms, "FIELDS", 1, field) for field, at_ms in expiries.items())
 
 
 def _rest_of_stream(name: bytes, content: Any) -> Iterator[Command]:
     (last_id, _, added, _), entries, _ = content
     for entry_id, fields in entries[1:]:
-        yield "XADD", name, _text(entry_id), *fields
-    yield "XSETID", name, _text(last_id), "ENTRIESADDED", added
-
-
-def _text(entry_id: bytes) -> str:
-    return f"{int.from_bytes(entry_id[:8], 'big')}-{int.from_bytes(entry_id[8:], 'big')}"
+        yield "XADD", name, format_id(entry_id), *fields
+    yield "XSETID", name, format_id(last_id), "ENTRIESADDED", added
