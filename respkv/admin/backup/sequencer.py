@@ -280,7 +280,7 @@ class Sequencer:
         if held.topology is not None:
             self._follow(held.topology, time_us)
         if columns.fields[0] == CLEAR_FIELD and not held.applies_intent:
-            self._flushes.append(Flush(time_us, _flushed_databases(columns)))
+            self._flushes.append(Flush(time_us, flushed_databases(columns)))
 
     def _add_shards(self, topology: Topology) -> None:
         """Starts to read the new shards of a cluster map, from the beginning of their logs.
@@ -319,7 +319,8 @@ def begins_at(page: LogPage, cursor: Cursor) -> bool:
     return term == cursor.term and (index == page.base_index or cursor.checksum in (None, crc32(command)))
 
 
-def _flushed_databases(columns: Columns) -> tuple[int, ...] | None:
+def flushed_databases(columns: Columns) -> tuple[int, ...] | None:
+    """Returns the databases of the flush in `columns`, or None for a FLUSHALL."""
     cleared = columns.keys[: columns.fields.count(CLEAR_FIELD)]
     databases = sorted({client_key(key)[0] for key in cleared if key})
     is_flushall = b"" in cleared and not any(key.endswith(system.FLUSHDB_MARK) for key in cleared)

@@ -1,0 +1,110 @@
+"""Reads the log objects of a timeline in order, while the archiver adds and merges them.
+
+The name of the next object is known, so the archive is listed only if that object is overdue.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.destination import Missing
+from respkv.admin.backup.listing import LogObject, consecutive
+from respkv.admin.backup.objects import LABEL, Archive, ArchiveError, BadObject, Block, Label, LogHeader, log_name
+from respkv.admin.backup.points import Point, point_at
+from respkv.admin.backup.times import format_time
+from respkv.system.clock import SYSTEM_CLOCK, Clock
+
+POLL_S: Final = 0.2
+"""The pause before a reader asks again for an object that does not exist yet."""
+_OVERDUE_S: Final = 7.0  # above the heartbeat of an idle archiver
+
+
+class Discontinued(ArchiveError):
+    """The archive will never have the next log object. The message says why."""
+
+
+def archive_id(archive: Archive) -> str:
+    """Raises `ArchiveError` and `DestinationError`."""
+    try:
+        return archive.read(LABEL, Label)[0].id
+    except Missing:
+        raise BadObject(LABEL, "is missing; a running archiver writes it again within a minute") from None
+
+
+class Tail:
+    """Reads a timeline from the first log object that may have entries from the restorable time `from_us` on.
+
+    A newer timeline ends this one if it continues it, and also otherwise unless `is_timeline_chosen`. Every method may
+    raise `ArchiveError` and `DestinationError`.
+    """
+
+    def __init__(
+        self, catalog: Catalog, timeline: int, from_us: int, *, is_timeline_chosen: bool, clock: Clock = SYSTEM_CLOCK
+    ) -> None:
+        self.archive_id = archive_id(catalog.archive)
+        self._archive = catalog.archive
+        self._timeline = timeline
+        self._is_timeline_chosen = is_timeline_chosen
+        self._now = clock.now
+        self._listed = deque(catalog.query(lambda: _logs_from(point_at(catalog, from_us, timeline))))
+        self._next = self._listed[0].first  # the number of the first object that has not been read
+        self._until_us = from_us
+        self._list_at = 0.0
+
+    def read(self) -> tuple[LogHeader, list[Block]] | None:
+        """Returns the next log object, or None if there is none yet. A merged object repeats those that it replaces."""
+        for may_list in (True, False):
+            first, last = (self._listed[0].first, self._listed[0].last) if self._listed else (self._next, self._next)
+            try:
+                header, blocks = self._archive.read_log(log_name(self._timeline, first, last))
+            except Missing:
+                if not (may_list and (self._listed or self._now() >= self._list_at) and self.has_more()):
+                    break
+            except BadObject as bad:
+                raise Discontinued(f"the log has a gap after {format_time(self._until_us)}, because {bad}") from None
+            else:
+                if self._listed:
+                    self._listed.popleft()
+                    self._list_at = 0.0  # the listing may be old
+                else:
+                    self._list_at = self._now() + _OVERDUE_S
+                self._next, self._until_us = last + 1, max(self._until_us, header.until_us)
+                return header, blocks
+        return None
+
+    def has_more(self) -> bool:
+        """Lists the archive, and returns whether it has the next log object."""
+        self._list_at, catalog = self._now() + _OVERDUE_S, Catalog(self._archive)
+        with suppress(BadObject):
+            if archive_id(self._archive) != self.archive_id:
+                raise Discontinued(f"{self._archive.destination} now holds another archive")
+        logs = [log for log in catalog.listing.logs if log.timeline == self._timeline and log.last >= self._next - 1]
+        unread = [log for log in logs if log.last >= self._next]
+        if not logs or (unread and unread[0].first > self._next):
+            raise Discontinued(f"the log has a gap after {format_time(self._until_us)}, because objects are missing")
+        self._listed = deque(consecutive(unread)[0] if unread else ())
+        if not unread:
+            self.check_successors(catalog)
+        return bool(unread)
+
+    def check_successors(self, catalog: Catalog) -> None:
+        """Raises `Discontinued` if a newer timeline has ended this one."""
+        timelines = catalog.timelines() if catalog.listing.last_timeline > self._timeline else {}
+        for each in timelines.values():
+            if self._timeline in each.continues or (each.number > self._timeline and not self._is_timeline_chosen):
+                raise Discontinued(
+                    f"timeline {self._timeline} ends at {format_time(self._until_us)}, and timeline {each.number} has "
+                    "begun after a gap"
+                )
+
+
+def _logs_from(point: Point) -> list[LogObject]:
+    logs, time_us = point.period.logs, point.time_us
+    first = bisect_left(logs, time_us, key=lambda each: each[1].until_us)
+    while first and any(cursor.time_us >= time_us for cursor in logs[first - 1][1].cursors.values()):
+        first -= 1  # a shard can be ahead of `until_us`
+    return point.period.log_objects[first:]

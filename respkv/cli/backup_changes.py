@@ -1,0 +1,140 @@
+"""`respkv backup changes`: prints the change feed of an archive."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from base64 import b64encode
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
+
+from respkv.admin.backup import points
+from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.destination import DestinationError
+from respkv.admin.backup.feed import Event, Feed, FeedCursor
+from respkv.admin.backup.objects import Archive, ArchiveError
+from respkv.admin.backup.points import NotRestorable, Point
+from respkv.admin.backup.restoring import RestoreScope
+from respkv.admin.backup.tail import POLL_S, Discontinued, archive_id
+from respkv.admin.backup.times import format_time, parse_time_us
+from respkv.cli.backup import destination_of
+from respkv.cli.output import exit_on_signals, warn
+from respkv.cli.restore import FAILURES, failed_with_periods
+from respkv.config import ConfigError, parsing
+from respkv.system.clock import SYSTEM_CLOCK
+
+_NEVER_US: Final = 1 << 62
+_RETRY_S: Final = 5.0
+_GAP_REMEDY: Final = "the changes in the gap are unknown; continue with --since, at a time in a later restorable period"
+_format_time: Final = lru_cache(maxsize=1)(format_time)
+
+
+@dataclass(frozen=True)
+class Request:
+    """Which changes to print: those from `since_us` on or `after` a cursor, and before `until_us`."""
+
+    since_us: int | None
+    until_us: int
+    after: FeedCursor | None
+    timeline: int | None
+    follows: bool
+
+    @classmethod
+    def parse(
+        cls, since: str | None, until: str | None, after: str | None, timeline: int | None, *, follows: bool
+    ) -> Request:
+        """Raises ConfigError."""
+        now_us = SYSTEM_CLOCK.unix_us()
+        with parsing("--since"):
+            since_us = None if since is None else parse_time_us(since, now_us)
+        with parsing("--until"):
+            until_us = _NEVER_US if until is None else parse_time_us(until, now_us)
+        with parsing("--after"):
+            cursor = None if after is None else FeedCursor.parse(after)
+        if cursor is not None and since is not None:
+            raise ConfigError("--after", "cannot be combined with --since")
+        if cursor is not None and timeline not in (None, cursor.timeline):
+            raise ConfigError("--after", f"is a cursor of timeline {cursor.timeline}")
+        if since_us is not None and since_us >= until_us:
+            raise ConfigError("--since", "must be before --until")
+        return cls(since_us, until_us, cursor, timeline, follows)
+
+
+def run(destination: str, request: Request, scope: RestoreScope) -> int:
+    exit_on_signals()
+    try:
+        catalog, end_us = Catalog(Archive(destination_of(destination))), request.until_us
+        if not request.follows:
+            end_us = min(end_us, SYSTEM_CLOCK.unix_us())
+            points.wait_for_time(catalog, end_us, request.timeline)
+        start = _start_of(catalog, request)
+        feed = Feed(catalog, start, request.after, scope, warn, is_timeline_chosen=request.timeline is not None)
+        _print_feed(feed, request, end_us)
+    except Discontinued as error:
+        return failed_with_periods(ArchiveError(f"{error}; {_GAP_REMEDY}"))
+    except FAILURES as error:
+        return failed_with_periods(error)
+    return 0
+
+
+def _start_of(catalog: Catalog, request: Request) -> Point:
+    if (after := request.after) is not None:
+        if after.archive_id != archive_id(catalog.archive):
+            raise ArchiveError(f"the cursor is not from the archive at {catalog.archive.destination}")
+        try:
+            return points.point_at(catalog, after.time_us, after.timeline)
+        except NotRestorable as error:
+            raise NotRestorable(f"the cursor cannot be continued: {error}; {_GAP_REMEDY}", error.periods) from None
+    since_us, timeline = request.since_us, request.timeline
+    periods = [each for each in catalog.periods() if timeline in (None, each.timeline)]
+    later = [each.from_us for each in periods if since_us is not None and each.until_us >= since_us]
+    if since_us is None or not later:
+        newest = points.newest_period(catalog, timeline)
+        return points.point_at(catalog, newest.from_us if since_us is None else newest.until_us, newest.timeline)
+    if min(later) > since_us:
+        warn(f"the changes between --since and {format_time(min(later))} are not in the archive")
+    return points.point_at(catalog, max(since_us, min(later)), timeline)
+
+
+def _print_feed(feed: Feed, request: Request, end_us: int) -> None:
+    """Returns when the log has reached `end_us` or, unless the request follows it, its end."""
+    since_us, until_us = request.since_us or 0, 0
+    while until_us < end_us:
+        try:
+            found = feed.tail.read()
+            if found is None and not (request.follows or feed.tail.has_more()):
+                if until_us < request.until_us < _NEVER_US:
+                    warn(f"the archive ends at {format_time(until_us)}")
+                return
+        except DestinationError as error:
+            if not request.follows:
+                raise
+            warn(f"{error}; trying again")
+            time.sleep(_RETRY_S)
+            continue
+        if found is None:
+            time.sleep(POLL_S)
+            continue
+        events = (each for each in feed.events(*found) if since_us <= each[0].time_us < request.until_us)
+        sys.stdout.writelines(_line_of(cursor, event) for cursor, event in events)
+        sys.stdout.flush()
+        until_us = found[0].until_us
+
+
+def _line_of(cursor: FeedCursor, event: Event) -> str:
+    fields = {
+        "cursor": str(cursor),
+        "time": _format_time(cursor.time_us),
+        "event": event.kind,
+        "database": event.database,
+    }
+    if event.key is not None:
+        try:
+            fields["key"] = event.key.decode()
+        except UnicodeDecodeError:
+            fields["key_base64"] = b64encode(event.key).decode()
+    if event.shard is not None:
+        fields["shard"] = event.shard
+    return json.dumps(fields) + "\n"
