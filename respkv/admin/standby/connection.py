@@ -1,0 +1,185 @@
+"""Sends transactions to the standby, each exactly once.
+
+A transaction watches the position, and runs only if that is the one which this follower has last read or written. This
+stops a follower that another has replaced, and of two attempts at one transaction it lets at most one through.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
+
+import hiredis
+
+from respkv.admin.backup.restoring import POSITION_KEY
+from respkv.admin.client import ClientError, error_code
+from respkv.admin.standby.position import StandbyError, StandbyPosition
+from respkv.admin.standby.writes import Write
+from respkv.admin.transfer.pipeline import TRANSIENT_CODES, Pipeline
+from respkv.errors import KnownError, is_unknown_command
+from respkv.printable import printable
+
+_RETRIED_CODES: Final = TRANSIENT_CODES | {
+    "",
+    "BUSY",
+    "MASTERDOWN",
+    "MISCONF",
+    "NOREPLICAS",
+    "OOM",
+    "READONLY",
+    "TRYAGAIN",
+}
+_KEY: Final = POSITION_KEY.decode()
+
+T = TypeVar("T")
+
+
+class Packed(NamedTuple):
+    """A write with its command in RESP."""
+
+    write: Write
+    data: bytes
+
+    @classmethod
+    def of(cls, write: Write) -> Packed:
+        return cls(write, hiredis.pack_command(tuple(write.command)))
+
+
+class SendAgain(Exception):
+    """The update must be sent again, without edits of the keys that have `expired` at the standby."""
+
+    def __init__(self, expired: set[tuple[int, bytes]]) -> None:
+        self.expired = expired
+
+
+class Displaced(StandbyError):
+    """The position is not the one that this follower knows. Nothing was written."""
+
+
+class PartlyApplied(StandbyError):
+    """A command has failed, but the rest of its transaction was applied."""
+
+
+class StandbyConnection:
+    """Connects with `connect`, and again after each failure that may pass. Every method may raise `StandbyError`.
+
+    `on_failure` is called with such a failure. It waits before the next attempt, or raises to give up.
+    """
+
+    def __init__(self, connect: Callable[[], Pipeline], on_failure: Callable[[Exception], None]) -> None:
+        self._connect = connect
+        self._on_failure = on_failure
+        self._link: Pipeline | None = None
+        self._stored: bytes | None = None
+
+    def read_position(self) -> StandbyPosition | None:
+        """Reads the position, which the next transaction then expects."""
+        self._stored = self._retrying(lambda link: _ask(link, [("GET", POSITION_KEY)])[0])
+        return None if self._stored is None else StandbyPosition.decode(self._stored)
+
+    def commit(self, writes: Sequence[Packed], position: StandbyPosition) -> bool:
+        """Applies `writes` and stores `position`. Returns False if the replies were lost. Also raises `SendAgain`."""
+        value = position.encode()
+        while (has_replies := self._retrying(lambda link: self._attempt(link, writes, value))) is None:
+            pass  # a watched key was written or has expired, or the standby has aborted without a conflict
+        return has_replies
+
+    def close(self) -> None:
+        if self._link is not None:
+            self._link.close()
+        self._link = None
+
+    def _retrying(self, action: Callable[[Pipeline], T]) -> T:
+        while True:
+            link, self._link = self._link, None  # after an exception, it may be inside a transaction
+            try:
+                link = link or self._connect()
+                result = action(link)
+                self._link, link = link, None
+                return result
+            except ClientError as error:
+                if error.code not in _RETRIED_CODES:
+                    raise StandbyError(_with_remedy(error)) from None
+                self._on_failure(error)
+            finally:
+                if link is not None:
+                    link.close()
+
+    def _attempt(self, link: Pipeline, writes: Sequence[Packed], value: bytes) -> bool | None:
+        # A SELECT that fails inside a transaction, or a MULTI that fails, would not stop the commands after it.
+        needed = sorted({(write.database, write.needs) for write, _ in writes if write.needs is not None})
+        checks: list[Sequence[Any]] = [("SELECT", each) for each in {write.database for write, _ in writes} - {0}]
+        first = len(checks)
+        for database, name in needed:
+            checks += ("SELECT", database), ("WATCH", name), ("EXISTS", name)
+        checks += [("SELECT", 0)] if checks else []
+        *replies, stored, _ = _ask(link, [*checks, ("WATCH", POSITION_KEY), ("GET", POSITION_KEY), ("MULTI",)])
+        if stored == value:
+            self._stored = value
+            _ask(link, [("DISCARD",)])
+            return False
+        if stored != self._stored:
+            raise Displaced(_describe_displacement(stored))
+        if missing := {key for key, exists in zip(needed, replies[first + 2 :: 3], strict=False) if not exists}:
+            raise SendAgain(missing)
+        queued = list(_with_selects([*writes, Packed.of(Write(0, ("SET", POSITION_KEY, value)))]))
+        link.send(b"".join((*(each.data for each in queued), hiredis.pack_command(("EXEC",)))))
+        *replies, results = link.replies(len(queued) + 1)
+        _check([*(each.write.command for each in queued), ("EXEC",)], [*replies, results])
+        if results is None:
+            return None
+        self._stored = value
+        for (write, _), result in zip(queued, results, strict=True):
+            if isinstance(result, hiredis.ReplyError) and not write.may_fail:
+                raise PartlyApplied(
+                    f"the target has failed to execute {_describe(write.command)}: {printable(result)}; remove the "
+                    "cause, and start the follower again"
+                )
+        return True
+
+
+def _with_selects(writes: Sequence[Packed]) -> Iterator[Packed]:
+    database = 0
+    for each in writes:
+        if each.write.database != database:
+            database = each.write.database
+            yield Packed.of(Write(database, ("SELECT", database)))
+        yield each
+
+
+def _ask(link: Pipeline, commands: Sequence[Sequence[Any]]) -> list[Any]:
+    return _check(commands, link.ask(commands))
+
+
+def _check(commands: Sequence[Sequence[Any]], replies: list[Any]) -> list[Any]:
+    for command, reply in zip(commands, replies, strict=True):
+        if isinstance(reply, hiredis.ReplyError):
+            reason = "ERR unknown command" if is_unknown_command(reply) else printable(reply)
+            raise ClientError(f"{reason} (the target's reply to {_describe(command)})", error_code(reply))
+    return replies
+
+
+def _describe(command: Sequence[Any]) -> str:
+    words = (word[:60] if isinstance(word, bytes) else str(word).encode() for word in command[:2])
+    return f"`{printable(b' '.join(words))}`"
+
+
+def _with_remedy(error: ClientError) -> str:
+    if is_unknown_command(error) or KnownError.of(error) is KnownError.NEEDS_DOCUMENTS:
+        return (
+            f"the target lacks a data type or search: {error}; upgrade it or load the module, and start the follower "
+            "again; or empty it, and select other keys with --match or --database"
+        )
+    if KnownError.of(error) is KnownError.DB_OUT_OF_RANGE:
+        return f"{error}; raise the target's `databases` option, and start the follower again"
+    return f"{error}; the user needs the ACL rules ~* +@all" if error.code == "NOPERM" else str(error)
+
+
+def _describe_displacement(stored: bytes | None) -> str:
+    if stored is None:
+        return f"the key {_KEY} has been deleted, so the target is no longer a standby; to start over, empty the target"
+    follower = StandbyPosition.decode(stored).follower
+    return (
+        f"the target's position was changed, by another follower ({follower}) or because the target has lost its last "
+        "writes; run only one follower, which resumes from that position"
+    )

@@ -1,0 +1,60 @@
+"""The standby's position, which is JSON under the key `POSITION_KEY` of database 0."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.admin.backup.times import format_time
+
+
+class StandbyError(Exception):
+    """The follower cannot write to its standby. The message says why, and names the remedy."""
+
+
+class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
+    """Which point a standby has. `encode` derives the fields that have no effect, and are only for operators.
+
+    Attributes:
+        state: whether its follower was last running, has stopped at the end of the archive, or has met `problem`.
+        time_us: the standby has all writes before this time; 0 until the first copy is complete.
+        partial_us: if it is later than `time_us`, the standby also has some of the writes before it.
+        nonce: makes each stored position unique, so that a follower can tell whether its transaction was applied.
+    """
+
+    state: Literal["following", "stopped", "failed"] = "following"
+    is_consistent: bool = False
+    time: str = ""
+    problem: str = ""
+    follower: str = ""
+    time_us: int
+    partial_us: int
+    archive_id: str
+    timeline: int
+    scope: RestoreScope
+    nonce: str = ""
+
+    @property
+    def is_partial(self) -> bool:
+        return self.partial_us > self.time_us
+
+    def encode(self) -> bytes:
+        time = format_time(self.time_us) if self.time_us else ""
+        follower, nonce = f"{socket.gethostname()}, process {os.getpid()}", secrets.token_hex(8)
+        return msgspec.json.encode(
+            replace(self, is_consistent=not self.is_partial, time=time, follower=follower, nonce=nonce)
+        )
+
+    @classmethod
+    def decode(cls, value: bytes) -> StandbyPosition:
+        """Raises `StandbyError`."""
+        try:
+            return msgspec.json.decode(value, type=cls)
+        except msgspec.DecodeError:
+            raise StandbyError(f"the key {POSITION_KEY.decode()} of the target is not a position; delete it") from None

@@ -1,0 +1,208 @@
+"""Turns an update, or the whole mirror, into commands for the standby.
+
+A transaction is not rolled back if a command fails during its execution. So a value that some servers lack is written
+with its own commands, which they refuse when they queue them, and not with RESTORE.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator
+from itertools import chain
+from typing import Any, Final, NamedTuple, cast
+
+import structlog
+
+from respkv.admin.standby.edits import STRING_BYTES_MAX, Side, document_edit, list_edit, mapping_edit, string_edit
+from respkv.admin.standby.mirror import EarlierValue, Mirror, ShardUpdate
+from respkv.admin.standby.stream_edits import StreamEdit
+from respkv.admin.transfer.declarations import CREATE, declarations_of
+from respkv.admin.transfer.target.pieces import Command, in_batches, restoring
+from respkv.keyspace import rdb
+from respkv.keyspace.collections.applied import Applied
+from respkv.keyspace.collections.documents import DocumentValue
+from respkv.keyspace.collections.tree import Root
+from respkv.keyspace.db import Db
+from respkv.keyspace.system import alias_key, client_key, index_key, library_key
+from respkv.keyspace.values import JSON, LIST, STREAM, STRING
+from respkv.printable import printable
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.storage.engine import Engine, Reader
+from respkv.storage.errors import Damaged
+from respkv.storage.record import Record
+from respkv.storage.unreadable import is_marker_error
+
+log = structlog.get_logger()
+
+_BATCH_KEYS: Final = 500
+_BATCHED_BYTES_MAX: Final = 4096
+_REMOVALS: Final = {
+    alias_key(b""): ("FT.ALIASDEL",),  # first, because FT.DROPINDEX accepts an alias
+    index_key(b""): ("FT.DROPINDEX",),
+    library_key(b""): ("FUNCTION", "DELETE"),
+}
+
+Unedited = Container[tuple[int, bytes]] | None
+"""The keys that must be written whole, by database and name. None stands for all, so that commands can be repeated."""
+
+
+class Write(NamedTuple):
+    """A command for the standby.
+
+    Attributes:
+        needs: the key that it edits, if that can expire at the standby before the update arrives.
+        may_fail: it removes something that may be absent.
+        is_definition: the standby can reject it only during the execution of the transaction.
+    """
+
+    database: int
+    command: Command
+    needs: bytes | None = None
+    may_fail: bool = False
+    is_definition: bool = False
+
+
+def all_writes(mirror: Mirror) -> Iterator[Write]:
+    """Yields the commands that write all selected data. Raises StorageError and OSError."""
+    yield from _definition_writes(mirror, set(mirror.definitions()))
+    for shard, engine in mirror.engines.items():
+        for database in mirror.databases:
+            yield from _ShardWriter(engine, ShardUpdate()).writes(database, mirror.keys(shard, database), ())
+
+
+def update_writes(mirror: Mirror, unedited: Unedited) -> Iterator[Write]:
+    """Yields the commands of the mirror's update. Raises StorageError and OSError."""
+    update = mirror.update
+    yield from (Write(database, ("FLUSHDB", "ASYNC")) for database in sorted(update.flushed))
+    if update.definitions:
+        yield from _definition_writes(mirror, update.definitions)
+    for shard, changed in update.shards.items():
+        writer, by_database = _ShardWriter(mirror.engines[shard], changed), dict[int, list[bytes]]()
+        edited = set() if unedited is None else {key for key in changed.earlier if client_key(key) not in unedited}
+        for key in changed.keys:
+            by_database.setdefault(client_key(key)[0], []).append(key)
+        for database, keys in by_database.items():
+            yield from writer.writes(database, keys, edited)
+
+
+def _definition_writes(mirror: Mirror, keys: set[bytes]) -> Iterator[Write]:
+    """Removes the libraries, indexes and aliases with the stored `keys`, and creates those that exist now."""
+    db = Db(mirror.engines[COORDINATOR_SHARD])
+    for prefix, removal in _REMOVALS.items():
+        names = sorted(key.removeprefix(prefix) for key in keys if key.startswith(prefix))
+        yield from (Write(0, (*removal, name), may_fail=True) for name in names)
+    for key in sorted(keys):
+        if key.startswith(library_key(b"")) and (code := db.system_value(key)) is not None:
+            yield Write(0, ("FUNCTION", "LOAD", code), is_definition=True)
+    for command in declarations_of(db):
+        index = command[1] if command[0] == CREATE else command[2]  # dropping an index deletes its aliases
+        if index_key(index) in keys or alias_key(command[1]) in keys:
+            yield Write(0, command, is_definition=True)
+
+
+class _EarlierReader:
+    """Reads the collections of `engine` as they were before `update`. It stands in for the `Reader` of `Applied`."""
+
+    def __init__(self, engine: Engine, update: ShardUpdate) -> None:
+        self._engine = engine
+        self._update = update
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._engine, name)
+
+    def record_version(self, _key: bytes) -> int:
+        return 0
+
+    def versions(self, key: bytes, bucket: int) -> list[Record]:
+        if key in self._update.earlier:
+            return self._update.earlier[key].records
+        return self._update.pages[key] if key in self._update.pages else self._engine.versions(key, bucket)
+
+
+class _ShardWriter:
+    """Writes keys of one shard, including expired keys and fields: the standby's clock decides what has expired."""
+
+    def __init__(self, engine: Engine, update: ShardUpdate) -> None:
+        self._engine = engine
+        self._update = update
+        self._reader = Applied(engine)
+        self._earlier_reader = Applied(cast("Reader", _EarlierReader(engine, update)))
+
+    def writes(self, database: int, keys: Iterable[bytes], edited: Container[bytes]) -> Iterator[Write]:
+        """Yields the commands for the stored `keys` of one database. Small strings and deletions share commands."""
+        strings: list[bytes] = []
+        deleted: list[bytes] = []
+        for key in keys:
+            name = client_key(key)[1] if database else key
+            try:
+                found = self._engine.find(key)
+            except Damaged as error:
+                if not is_marker_error(self._engine, error):
+                    raise
+                log.warning("standby_key_kept", database=database, key=printable(name), reason="the source has lost it")
+                continue
+            if found is None:
+                deleted.append(name)
+            elif isinstance(found, bytes) and len(found) <= _BATCHED_BYTES_MAX and key not in edited:
+                strings += name, found
+            else:
+                yield from self._value_writes(database, name, key, may_edit=key in edited)
+            if len(strings) >= 2 * _BATCH_KEYS:
+                yield Write(database, ("MSET", *strings))
+                strings = []
+        if strings:
+            yield Write(database, ("MSET", *strings))
+        yield from (Write(database, command) for command in in_batches(("UNLINK",), zip(deleted)))
+
+    def _value_writes(self, database: int, name: bytes, key: bytes, *, may_edit: bool) -> Iterator[Write]:
+        expire_ms, earlier = self._engine.expiry(key) or 0, self._update.earlier.get(key)
+        if earlier is None or not may_edit or (edit := self._edit(name, key, earlier)) is None:
+            yield from (Write(database, command) for command in self._whole(name, key, expire_ms))
+            return
+        old = self._earlier_reader.find(key) if earlier.records else None
+        needs = name if earlier.expire_ms or (old is not None and old.root.due_ms) else None
+        if expire_ms or earlier.expire_ms:  # even if it is unchanged, because an edit can empty a list for a moment
+            edit = chain(edit, [("PEXPIREAT", name, expire_ms) if expire_ms else ("PERSIST", name)])
+        yield from (Write(database, command, needs) for command in edit)
+
+    def _edit(self, name: bytes, key: bytes, earlier: EarlierValue) -> Iterable[Command] | None:
+        engine = self._engine
+        if engine.type_of(key) != earlier.type:
+            return None
+        if not earlier.records:
+            if engine.base_version(key) != earlier.base_version:
+                return None
+            edit = document_edit if earlier.type == JSON else string_edit
+            return edit(name, earlier.deltas, list(filter(None, engine.deltas_of(key))))
+        old, new = self._earlier_reader.find(key), self._reader.find(key)
+        assert old is not None
+        assert new is not None
+        if isinstance(old.root, Root) and old.root.collection_id != cast("Root", new.root).collection_id:
+            return None
+        before, after = Side(self._earlier_reader, old, self._update.pages), Side(self._reader, new, self._update.pages)
+        if new.type == STREAM:
+            stream_edit = StreamEdit(name, before, after)
+            return stream_edit if stream_edit.is_possible else None
+        return list_edit(name, before, after) if new.type == LIST else mapping_edit(name, before, after)
+
+    def _whole(self, name: bytes, key: bytes, expire_ms: int) -> Iterator[Command]:
+        if self._engine.type_of(key) == STRING and (record := self._engine.get(key)) is not None:
+            string = record.value
+            if len(string) <= STRING_BYTES_MAX:
+                yield "SET", name, string, *(("PXAT", expire_ms) if expire_ms else ())
+                return
+            for start in range(0, len(string), STRING_BYTES_MAX):
+                yield "APPEND" if start else "SET", name, string[start : start + STRING_BYTES_MAX]
+        else:
+            value = self._reader.find(key)
+            assert value is not None
+            if value.type not in (JSON, STREAM) and not value.root.due_ms:
+                yield from restoring(name, expire_ms, rdb.dump(value.type, value.exported()), replaces=True)
+                return
+            yield "UNLINK", name
+            side = Side(self._reader, value, None)
+            if isinstance(value, DocumentValue):
+                yield "JSON.SET", name, "$", value.text()
+            else:
+                yield from StreamEdit(name, None, side) if value.type == STREAM else mapping_edit(name, None, side)
+        if expire_ms:
+            yield "PEXPIREAT", name, expire_ms
