@@ -46,6 +46,27 @@ The archiver may keep running. The trial needs room in TMPDIR for the data of
 all shards. The exit status is 1 if an object is bad or the trial fails.
 """
 
+CHANGES = """Prints a line of JSON for each key that was written or deleted, and each flush.
+
+For example:
+
+    respkv backup changes /mnt/backup --since '1h ago' --match 'cart:17'
+    respkv backup changes /mnt/backup --after "$CURSOR" --follow
+
+A line has these fields:
+
+    cursor      pass it to --after, to continue with the next line
+    time        pass it to `respkv restore --at`, for the state just before
+    event       written, deleted or flushed
+    database    null for a FLUSHALL
+    key         absent for a flush; key_base64 replaces it unless it is UTF-8
+    shard       present if a flush has deleted only the keys of that shard
+
+--since and --until take the times of `respkv restore --at`. The exit status is
+1 at a gap in the archive. Unless it continues after a cursor, the command first
+reads a base copy, which needs room in TMPDIR for the data of all shards.
+"""
+
 FORGET = """Makes all nodes forget the archivers that were stopped for good.
 
 For example:
@@ -67,6 +88,7 @@ For example:
     respkv restore /mnt/backup --before-flush --url localhost:7001 \\
         --keep-existing
     respkv restore /mnt/backup --at 14:05 --match 'cart:*' --to carts.rdb.gz
+    respkv restore /mnt/backup --url standby:6379 --follow
 
 The default is the newest restorable point. --at restores the state just before
 a time, which can have these forms:
@@ -80,9 +102,17 @@ a time, which can have these forms:
 A target that has keys within --database and --match is refused, unless
 --keep-existing or --replace is given. Neither removes the target's other keys.
 The restore needs room in TMPDIR for the data of all shards.
+
+With --follow, the target is a standby: a respkv cluster, or a standalone Redis
+or Valkey, that has none of the selected keys at first. The command keeps it
+current until SIGTERM or Ctrl-C, and can be killed at any moment. It resumes
+from the position in the target's key respkv:standby. The exit status is 0 if
+the target has all that the archive had at the signal.
 """
 
 Dest = Annotated[str, Parameter(name="DEST", help="The archive: a directory, or s3://BUCKET/PREFIX.")]
+Timeline = Annotated[int | None, Parameter(help="The timeline, if several could be meant.")]
+LogFormat = Annotated[Literal["console", "json"], Parameter(help="Human-readable, or JSON lines.")]
 
 backup = App(name="backup", help="Runs a continuous backup, and inspects its archive.", version_flags=[])
 
@@ -99,7 +129,7 @@ def _run(
     ] = False,
     base_every: Annotated[str, Parameter(help="Longest time between base copies.")] = "1d",
     interval: Annotated[str, Parameter(help="Time between reads of the logs, from 10ms to 1m.")] = "1s",
-    log_format: Annotated[Literal["console", "json"], Parameter(help="Human-readable, or JSON lines.")] = "console",
+    log_format: LogFormat = "console",
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import backup
@@ -122,6 +152,26 @@ def _verify(destination: Dest, /) -> int:
     return restore.run_verify(destination)
 
 
+@backup.command(name="changes", help=CHANGES)
+def _changes(
+    destination: Dest,
+    /,
+    *,
+    since: Annotated[str | None, Parameter(help="The first time. [default: the start of the newest period]")] = None,
+    until: Annotated[str | None, Parameter(help="Stop before this time.")] = None,
+    after: Annotated[str | None, Parameter(help="Continue after the line with this cursor.")] = None,
+    follow: Annotated[bool, Parameter(help="Wait for further changes.")] = False,
+    timeline: Timeline = None,
+    database: Annotated[int | None, Parameter(help="Print only the changes of this database.")] = None,
+    match: Annotated[str | None, Parameter(help="Print only flushes, and the keys that match this pattern.")] = None,
+) -> int:
+    from respkv.cli import backup_changes, restore
+
+    scope = restore.selection_of(database, match, with_functions=False, with_users=False)
+    request = backup_changes.Request.parse(since, until, after, timeline, follows=follow)
+    return backup_changes.run(destination, request, scope)
+
+
 @backup.command(name="forget", help=FORGET)
 def _forget(*, url: Url = DEFAULT_URL, tls: TlsFlags = NO_TLS) -> int:
     from respkv.cli import backup
@@ -139,7 +189,7 @@ def restore(
     *,
     at: Annotated[str | None, Parameter(help="The time to restore. [default: the newest]")] = None,
     before_flush: Annotated[bool, Parameter(help="Restore the state before the newest FLUSHALL or FLUSHDB.")] = False,
-    timeline: Annotated[int | None, Parameter(help="The timeline, if several could be meant.")] = None,
+    timeline: Timeline = None,
     to: Annotated[str | None, Parameter(help="The RDB file to write. A name that ends in .gz selects gzip.")] = None,
     url: Annotated[str | None, Parameter(help=_URL)] = None,
     database: Annotated[int | None, Parameter(help="Restore only this database.")] = None,
@@ -148,6 +198,10 @@ def restore(
     replace: Annotated[bool, Parameter(help="Overwrite existing keys, or an existing file.")] = False,
     functions: Annotated[bool | None, Parameter(negative="--no-functions", help=_FUNCTIONS)] = None,
     users: Annotated[bool, Parameter(help="Include the ACL users and their password hashes.")] = False,
+    follow: Annotated[bool, Parameter(help="Keep the target of --url current.")] = False,
+    metrics_port: Annotated[int | None, Parameter(help="With --follow, serve Prometheus metrics on this port.")] = None,
+    metrics_bind: Annotated[str, Parameter(help="The address of --metrics-port.")] = "127.0.0.1",
+    log_format: LogFormat = "console",
     tls: TlsFlags = NO_TLS,
 ) -> int:
     from respkv.cli import restore
@@ -158,6 +212,12 @@ def restore(
         return refuse("--keep-existing cannot be combined with --replace")
     if url is None and (keep_existing or tls != NO_TLS):
         return refuse(f"{'--keep-existing needs' if keep_existing else 'the TLS options need'} --url")
+    if not follow and (metrics_port is not None or log_format != "console"):
+        return refuse("--metrics-port and --log-format need --follow")
+    if follow and (url is None or at is not None or before_flush or keep_existing or replace or users):
+        return refuse(
+            "--follow needs --url, and takes none of --at, --before-flush, --keep-existing, --replace and --users"
+        )
     request = restore.Request(
         destination,
         restore.time_of(at, before_flush=before_flush),
@@ -165,6 +225,10 @@ def restore(
         timeline,
         restore.selection_of(database, match, with_functions=functions, with_users=users),
     )
+    if url is not None and follow:
+        from respkv.cli import standby
+
+        return standby.run(request, tls.url(url), metrics_bind, metrics_port, log_format)
     if url is not None:
         return restore.run_to_cluster(request, tls.url(url), replaces=replace, keeps_existing=keep_existing)
     return restore.run_to_file(request, resolve_path_argument("--to", to or ""), replaces=replace)

@@ -1,0 +1,54 @@
+"""`respkv restore --follow`: runs the archive follower."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from itertools import cycle
+
+from respkv import log
+from respkv.admin.backup.catalog import Catalog
+from respkv.admin.backup.objects import Archive
+from respkv.admin.backup.restoring import Contents
+from respkv.admin.backup.target import check_new_standby, check_target
+from respkv.admin.standby.follower import ArchiveFollower
+from respkv.admin.standby.position import StandbyError
+from respkv.admin.transfer.pipeline import Pipeline
+from respkv.admin.transfer.target.connection import nodes_of
+from respkv.cli.backup import destination_of
+from respkv.cli.output import exit_on_signals
+from respkv.cli.restore import FAILURES, Request, failed_with_periods
+from respkv.cli.transfer import target_address
+from respkv.config import ConfigError
+from respkv.server.metrics.prometheus import Metrics
+
+
+def run(request: Request, url: str, metrics_bind: str, metrics_port: int | None, log_format: str) -> int:
+    if metrics_port is not None and metrics_port not in range(1, 65536):
+        raise ConfigError("--metrics-port", "must be between 1 and 65535")
+    scope, signals = request.scope, list[int]()
+    address = target_address(url, scope.database)
+    log.setup("info", log_format)
+    exit_on_signals()
+    try:
+        catalog = Catalog(Archive(destination_of(request.destination)))
+        check_target(address, scope, Contents(), allows_existing=True)
+        nodes = cycle(nodes_of(address))
+        follower = ArchiveFollower(
+            catalog,
+            request.timeline,
+            scope,
+            connect=lambda: Pipeline(next(nodes)),
+            check_empty=lambda: check_new_standby(address, scope, {each.history for each in catalog.periods()}),
+            is_stopping=lambda: bool(signals),
+        )
+        if metrics_port is not None:
+            metrics = Metrics()
+            metrics.register("standby_lag_seconds", "Age of the point that the standby has", lambda: follower.lag_s)
+            asyncio.run(metrics.serve(metrics_port, [metrics_bind]))
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda number, _: signals.append(number))
+        follower.run()
+    except (StandbyError, *FAILURES) as error:
+        return failed_with_periods(error)
+    return 0
