@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import takewhile
 from operator import eq
 from typing import Any, Final, NamedTuple
@@ -20,6 +20,7 @@ from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.collections.values import Collection
+from respkv.keyspace.hyperloglog import DENSE_BYTES, HEADER_BYTES
 from respkv.keyspace.system import page_key
 from respkv.keyspace.values import HASH, SET, SORTED_SET
 from respkv.storage import delta
@@ -133,11 +134,15 @@ def _splice(name: bytes, at: int, old: list[bytes], new: list[bytes]) -> Iterato
             yield "LSET", name, at + offset, item
 
 
-def string_edit(name: bytes, before: list[bytes], after: list[bytes]) -> list[Command] | None:
+def string_edit(
+    name: bytes, before: list[bytes], after: list[bytes], read: Callable[[], bytes]
+) -> list[Command] | None:
     """`before` and `after` are deltas of the same base. A joined delta repeats earlier changes, which is harmless."""
     length, pieces = delta.combine(0, after[len(before) :] if after[: len(before)] == before else after)
     if sum(len(data) for _, data in pieces) > STRING_BYTES_MAX:
         return None
+    if length == DENSE_BYTES:  # PFCOUNT at the standby caches its result in the header of a HyperLogLog
+        pieces.append((0, read()[:HEADER_BYTES]))
     commands: list[Command] = [("SETRANGE", name, offset, data) for offset, data in pieces]
     if length and not (before and delta.length_of(before[-1]) == length):
         commands.insert(0, ("BITFIELD", name, "INCRBY", "u8", 8 * (length - 1), 0))  # only extends the string

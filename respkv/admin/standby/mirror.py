@@ -30,8 +30,10 @@ from respkv.keyspace.system import (
 from respkv.keyspace.values import JSON, STRING, TREE_FLAG
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.storage.engine import Engine
+from respkv.storage.errors import Damaged
 from respkv.storage.opening import engine_of, open_engine
 from respkv.storage.record import MARKER, Record
+from respkv.storage.unreadable import is_marker_error
 
 EDITED_BYTES_MIN = 1024
 """A smaller value is written whole, which costs less than comparing it with its earlier state."""
@@ -43,6 +45,16 @@ UPDATE_EARLIER_BYTES = 16 << 20
 _MAINTAIN_EVERY_S: Final = 1.0
 _MAINTAIN_FOR_S: Final = 0.25
 _SYNC_EVERY_BYTES: Final = 64 << 20
+
+
+def is_lost(engine: Engine, key: bytes) -> bool:
+    """Whether the source has replaced a key or page with a marker (`respkv.storage.unreadable`)."""
+    try:
+        return engine.type_of(key) == MARKER
+    except Damaged as error:
+        if not is_marker_error(engine, error):
+            raise
+        return True
 
 
 class EarlierValue(NamedTuple):
@@ -62,13 +74,13 @@ class ShardUpdate:
     Attributes:
         keys: the selected keys that were written or deleted.
         earlier: those of them that can be edited.
-        collection_ids: those of the large collections among `earlier`.
+        collections: the keys of the large collections among `earlier`, by collection id.
         pages: the earlier records of their pages that were written; none for a new page.
     """
 
     keys: set[bytes] = field(default_factory=set)
     earlier: dict[bytes, EarlierValue] = field(default_factory=dict)
-    collection_ids: set[bytes] = field(default_factory=set)
+    collections: dict[bytes, bytes] = field(default_factory=dict)
     pages: dict[bytes, list[Record]] = field(default_factory=dict)
 
 
@@ -158,7 +170,8 @@ class Mirror:
 
     def _note_flush(self, cleared: dict[int, list[bytes]]) -> None:
         """A cluster client flushes one shard at a time, so the keys of a flush may have to be deleted one by one."""
-        self.update.definitions.update(self.definitions())  # a flush drops indexes, at the source and at the standby
+        if any(client_key(key)[0] == 0 for keys in cleared.values() for key in keys):
+            self.update.definitions.update(self.definitions())  # it drops indexes, at the source and at the standby
         for database in self.databases:
             holders = {shard for shard, engine in self.engines.items() if engine.key_count(buckets_of(database))}
             emptied = {
@@ -184,15 +197,20 @@ class Mirror:
         for key in new if may_edit else ():
             self._keep_earlier(engine, shard, key)
         for bucket, key in zip(columns.buckets, columns.keys, strict=True):
-            if bucket == PAGES_BUCKET and key not in shard.pages and parse_page_key(key)[0] in shard.collection_ids:
+            if bucket == PAGES_BUCKET and key not in shard.pages and parse_page_key(key)[0] in shard.collections:
+                if is_lost(engine, key):  # a lost page has no earlier state to compare with
+                    shard.earlier.pop(shard.collections[parse_page_key(key)[0]], None)
+                    continue
                 records = shard.pages[key] = engine.versions(key, bucket)
                 update.earlier_bytes += sum(len(record.value) for record in records)
             elif writes.shard == COORDINATOR_SHARD and key.startswith(self._definition_prefixes):
                 update.definitions.add(key)
 
     def _keep_earlier(self, engine: Engine, shard: ShardUpdate, key: bytes) -> None:
+        if is_lost(engine, key):
+            return
         kind, expire_ms = engine.type_of(key), engine.expiry(key) or 0
-        if kind == MARKER or not (kind & TREE_FLAG or engine.stored_bytes(key) >= EDITED_BYTES_MIN):
+        if not (kind & TREE_FLAG or engine.stored_bytes(key) >= EDITED_BYTES_MIN):
             return
         if kind in (STRING, JSON):
             deltas = list(filter(None, engine.deltas_of(key)))
@@ -203,7 +221,7 @@ class Mirror:
             shard.earlier[key] = EarlierValue(kind, expire_ms, records)
             self.update.earlier_bytes += sum(len(record.value) for record in records)
             if kind & TREE_FLAG:
-                shard.collection_ids.add(collection_id_and_last(records)[0])
+                shard.collections[collection_id_and_last(records)[0]] = key
 
     def maintain(self) -> None:
         """Frees the disk space of overwritten records. Call it only between updates, as it changes record versions."""

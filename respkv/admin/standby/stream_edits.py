@@ -57,10 +57,14 @@ class StreamEdit:
         yield from self._remove_entries()
         deleted_id = min(stream.max_deleted_id, stream.last_id)
         deleted = ("MAXDELETEDID", format_id(deleted_id)) if deleted_id != ID_MIN else ()
+        if (highest := max(self._removed, default=ID_MIN)) > stream.last_id and len(stream):
+            # Redis refuses a last id below the greatest deleted id, which XDEL has just raised.
+            yield "XSETID", name, format_id(highest), "MAXDELETEDID", "0-1"
         yield "XSETID", name, format_id(stream.last_id), "ENTRIESADDED", stream.entries_added, *deleted
         for number, group in self._groups.items():
-            if group != self._old_groups.get(number):
-                read = -1 if group.entries_read is None else group.entries_read
+            # Redis cannot load a snapshot in which a group has read more entries than were added.
+            read = -1 if group.entries_read is None else min(group.entries_read, stream.entries_added)
+            if group != self._old_groups.get(number) or read < (group.entries_read or -1):
                 yield "XGROUP", "SETID", name, group.name, format_id(group.last_id), "ENTRIESREAD", read
 
     def _edit_groups(self) -> Iterator[Command]:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, cast
 import structlog
 
 from respkv.admin.standby.edits import STRING_BYTES_MAX, Side, document_edit, list_edit, mapping_edit, string_edit
-from respkv.admin.standby.mirror import EarlierValue, Mirror, ShardUpdate
+from respkv.admin.standby.mirror import EarlierValue, Mirror, ShardUpdate, is_lost
 from respkv.admin.standby.stream_edits import StreamEdit
 from respkv.admin.transfer.declarations import CREATE, declarations_of
 from respkv.admin.transfer.target.pieces import Command, in_batches, restoring
@@ -124,6 +124,7 @@ class _ShardWriter:
     def __init__(self, engine: Engine, update: ShardUpdate) -> None:
         self._engine = engine
         self._update = update
+        self._written = {key for key in update.pages if not is_lost(engine, key)}  # the standby keeps a lost page
         self._reader = Applied(engine)
         self._earlier_reader = Applied(cast("Reader", _EarlierReader(engine, update)))
 
@@ -135,17 +136,16 @@ class _ShardWriter:
             name = client_key(key)[1] if database else key
             try:
                 found = self._engine.find(key)
+                if found is None:
+                    deleted.append(name)
+                elif isinstance(found, bytes) and len(found) <= _BATCHED_BYTES_MAX and key not in edited:
+                    strings += name, found
+                else:
+                    yield from self._value_writes(database, name, key, may_edit=key in edited)
             except Damaged as error:
                 if not is_marker_error(self._engine, error):
                     raise
                 log.warning("standby_key_kept", database=database, key=printable(name), reason="the source has lost it")
-                continue
-            if found is None:
-                deleted.append(name)
-            elif isinstance(found, bytes) and len(found) <= _BATCHED_BYTES_MAX and key not in edited:
-                strings += name, found
-            else:
-                yield from self._value_writes(database, name, key, may_edit=key in edited)
             if len(strings) >= 2 * _BATCH_KEYS:
                 yield Write(database, ("MSET", *strings))
                 strings = []
@@ -171,14 +171,16 @@ class _ShardWriter:
         if not earlier.records:
             if engine.base_version(key) != earlier.base_version:
                 return None
-            edit = document_edit if earlier.type == JSON else string_edit
-            return edit(name, earlier.deltas, list(filter(None, engine.deltas_of(key))))
+            deltas = list(filter(None, engine.deltas_of(key)))
+            if earlier.type == JSON:
+                return document_edit(name, earlier.deltas, deltas)
+            return string_edit(name, earlier.deltas, deltas, lambda: cast("Record", engine.get(key)).value)
         old, new = self._earlier_reader.find(key), self._reader.find(key)
         assert old is not None
         assert new is not None
         if isinstance(old.root, Root) and old.root.collection_id != cast("Root", new.root).collection_id:
             return None
-        before, after = Side(self._earlier_reader, old, self._update.pages), Side(self._reader, new, self._update.pages)
+        before, after = Side(self._earlier_reader, old, self._written), Side(self._reader, new, self._written)
         if new.type == STREAM:
             stream_edit = StreamEdit(name, before, after)
             return stream_edit if stream_edit.is_possible else None
@@ -198,11 +200,11 @@ class _ShardWriter:
             if value.type not in (JSON, STREAM) and not value.root.due_ms:
                 yield from restoring(name, expire_ms, rdb.dump(value.type, value.exported()), replaces=True)
                 return
-            yield "UNLINK", name
             side = Side(self._reader, value, None)
             if isinstance(value, DocumentValue):
-                yield "JSON.SET", name, "$", value.text()
+                commands: Iterable[Command] = [("JSON.SET", name, "$", value.text())]
             else:
-                yield from StreamEdit(name, None, side) if value.type == STREAM else mapping_edit(name, None, side)
+                commands = StreamEdit(name, None, side) if value.type == STREAM else mapping_edit(name, None, side)
+            yield from [("UNLINK", name), *commands]  # all pages are read first, because one may be lost
         if expire_ms:
             yield "PEXPIREAT", name, expire_ms
