@@ -71,9 +71,11 @@ def run(destination: str, request: Request, scope: RestoreScope) -> int:
             points.wait_for_time(catalog, end_us, request.timeline)
         start = _start_of(catalog, request)
         feed = Feed(catalog, start, request.after, scope, warn, is_timeline_chosen=request.timeline is not None)
-        _print_feed(feed, request, end_us)
-    except Discontinued as error:
-        return failed_with_periods(ArchiveError(f"{error}; {_GAP_REMEDY}"))
+        try:
+            _print_feed(feed, request, end_us)
+        except Discontinued as error:
+            catalog.refresh()
+            raise NotRestorable(f"{error}; {_GAP_REMEDY}", catalog.periods()) from None
     except FAILURES as error:
         return failed_with_periods(error)
     return 0
@@ -92,6 +94,8 @@ def _start_of(catalog: Catalog, request: Request) -> Point:
     later = [each.from_us for each in periods if since_us is not None and each.until_us >= since_us]
     if since_us is None or not later:
         newest = points.newest_period(catalog, timeline)
+        if since_us is None and request.until_us <= newest.from_us:
+            raise NotRestorable("--until is before the newest restorable period; add --since", periods)
         return points.point_at(catalog, newest.from_us if since_us is None else newest.until_us, newest.timeline)
     if min(later) > since_us:
         warn(f"the changes between --since and {format_time(min(later))} are not in the archive")
@@ -105,7 +109,7 @@ def _print_feed(feed: Feed, request: Request, end_us: int) -> None:
         try:
             found = feed.tail.read()
             if found is None and not (request.follows or feed.tail.has_more()):
-                if until_us < request.until_us < _NEVER_US:
+                if until_us < since_us or request.until_us < _NEVER_US:
                     warn(f"the archive ends at {format_time(until_us)}")
                 return
         except DestinationError as error:

@@ -81,7 +81,6 @@ class Feed:
         self._timeline = start.period.timeline
         self._after = (start.time_us, -1 if after is None else after.ordinal)
         self._database, self._matches = scope.database, key_matcher(scope.pattern or b"*")
-        self._shard_count = 0
         states: dict[int, ShardState] = {}
         if after is not None and after.origin_us in start.period:
             origin_us = after.origin_us
@@ -95,11 +94,10 @@ class Feed:
 
     def events(self, header: LogHeader, blocks: list[Block]) -> Iterator[tuple[FeedCursor, Event]]:
         """Yields the events that the next log object completes."""
-        shard_count, self._shard_count = max(self._shard_count, len(header.cursors)), len(header.cursors)
         for moment in self._moments.add(header, blocks):
             if moment.time_us < self._after[0]:
                 continue
-            for ordinal, event in enumerate(_events_of(moment, shard_count)):
+            for ordinal, event in enumerate(_events_of(moment)):
                 if (moment.time_us, ordinal) > self._after and self._is_selected(event):
                     cursor = self.tail.archive_id, self._timeline, moment.time_us, ordinal, moment.origin_us
                     yield FeedCursor(*cursor), event
@@ -109,15 +107,20 @@ class Feed:
         return is_in_database and (event.key is None or self._matches(event.key))
 
 
-def _events_of(moment: Moment, shard_count: int) -> Iterator[Event]:
+def _flushes_of(moment: Moment) -> Iterator[Event]:
+    """Several shards can flush in one moment by chance, so only a cross-shard transaction covers them all."""
+    flushes = [each for each in moment.writes if each.cleared]
+    is_whole = moment.shard_count == 1 or any(each.is_intent for each in flushes)
+    databases: dict[int | None, set[int]] = {}
+    for each in flushes:  # a shard that several FLUSHDB have emptied looks as after a FLUSHALL, so databases prevail
+        databases.setdefault(None if is_whole else each.shard, set()).update(flushed_databases(each.columns) or ())
+    for shard, numbers in databases.items():
+        yield from (Event("flushed", each, shard=shard) for each in (sorted(numbers) if numbers else (None,)))
+
+
+def _events_of(moment: Moment) -> Iterator[Event]:
     """Yields the flushes, and then the last event of each key."""
-    flushes = {each.shard: flushed_databases(each.columns) for each in moment.writes if each.cleared}
-    only_shard = next(iter(flushes)) if len(flushes) == 1 and shard_count > 1 else None
-    if None in flushes.values():
-        yield Event("flushed", None, shard=only_shard)
-    else:
-        for database in sorted({database for databases in flushes.values() for database in databases or ()}):
-            yield Event("flushed", database, shard=only_shard)
+    yield from _flushes_of(moment)
     for writes in moment.writes:
         columns, first = writes.columns, len(writes.cleared)
         fields = columns.fields or [0] * len(columns.keys)

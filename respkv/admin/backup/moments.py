@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from math import inf
 from typing import NamedTuple
 
 from respkv.admin.backup.objects import Block, LogEntry, LogHeader
@@ -28,6 +29,7 @@ class ShardState:
         index: that of the last entry that was read.
         intent: the one that awaits its decision.
         intent_us, slots_us: the archive times at which `intent` and `slots` were written; 0 if they are unknown.
+        removed_us: if the shard has been removed, no later entry concerns it. Its last ones may never be archived.
     """
 
     index: int = 0
@@ -35,6 +37,7 @@ class ShardState:
     slots: SlotRecord = field(default_factory=SlotRecord)
     intent_us: int = 0
     slots_us: int = 0
+    removed_us: float = inf
 
 
 class ShardWrites(NamedTuple):
@@ -44,6 +47,7 @@ class ShardWrites(NamedTuple):
     columns: Columns
     hidden: frozenset[int]
     is_handover: bool
+    is_intent: bool = False
 
     @property
     def cleared(self) -> list[bytes]:
@@ -59,11 +63,13 @@ class Moment(NamedTuple):
     """The writes with the archive time `time_us`.
 
     A reader of the entries from `origin_us` on finds this moment and all later ones without a base copy.
+    `shard_count` may include shards that are added or removed in the log objects around it.
     """
 
     time_us: int
     origin_us: int
     writes: list[ShardWrites]
+    shard_count: int = 1
 
 
 class Moments:
@@ -82,24 +88,24 @@ class Moments:
             state = self._states[block.shard]
             for entry in block.entries():
                 if entry.index > state.index:
-                    state.index = entry.index
+                    state.index, state.removed_us = entry.index, inf
                     self._waiting[entry.time_us].append((block.shard, entry))
+        last_us = max(self._waiting, default=0)
+        for shard in self._states.keys() | header.cursors.keys():
+            state = self._states[shard]
+            state.removed_us = inf if shard in header.cursors else min(state.removed_us, last_us)
         for time_us in sorted(each for each in self._waiting if each < header.until_us):
-            origin_us = min([time_us, *self._origins_us()])
+            states = [state for state in self._states.values() if time_us <= state.removed_us]
+            origin_us = min([time_us, *_origins_us(states)])
             writes: list[ShardWrites] = []
             for shard, entry in self._waiting.pop(time_us):
                 self._add_writes(writes, shard, time_us, columns_of([entry.writes]))
             if writes:
-                yield Moment(time_us, origin_us, sorted(writes, key=lambda each: each.shard))
+                yield Moment(time_us, origin_us, sorted(writes, key=lambda each: each.shard), len(states))
 
-    def _origins_us(self) -> Iterator[int]:
-        for state in self._states.values():
-            if state.intent is not None:
-                yield state.intent_us
-            if state.slots.importing or state.slots.dropping:
-                yield state.slots_us
-
-    def _add_writes(self, writes: list[ShardWrites], shard: int, written_us: int, columns: Columns) -> None:
+    def _add_writes(
+        self, writes: list[ShardWrites], shard: int, written_us: int, columns: Columns, *, is_intent: bool = False
+    ) -> None:
         """Adds the records that the log has at `written_us`, and the intents that they commit."""
         state = self._states[shard]
         before, has_internal = state.slots, bool(columns.fields) and RECORDS_BUCKET in columns.buckets
@@ -115,7 +121,15 @@ class Moments:
                 participant = self._states[number := int(key.removeprefix(INTENT_KEY))]
                 if (intent := participant.intent) is not None and intent.round == int(row.value):
                     participant.intent = None
-                    self._add_writes(writes, number, participant.intent_us, columns_of([intent.writes]))
+                    self._add_writes(writes, number, participant.intent_us, columns_of([intent.writes]), is_intent=True)
         if columns.keys:
             hidden = before.hidden if state.slots is before else before.hidden | state.slots.hidden
-            writes.append(ShardWrites(shard, columns, hidden, before.epoch != state.slots.epoch))
+            writes.append(ShardWrites(shard, columns, hidden, before.epoch != state.slots.epoch, is_intent))
+
+
+def _origins_us(states: list[ShardState]) -> Iterator[int]:
+    for state in states:
+        if state.intent is not None:
+            yield state.intent_us
+        if state.slots.importing or state.slots.dropping:
+            yield state.slots_us

@@ -47,6 +47,7 @@ class Tail:
     ) -> None:
         self.archive_id = archive_id(catalog.archive)
         self._archive = catalog.archive
+        self._catalog = catalog
         self._timeline = timeline
         self._is_timeline_chosen = is_timeline_chosen
         self._now = clock.now
@@ -65,8 +66,10 @@ class Tail:
                 if not (may_list and (self._listed or self._now() >= self._list_at) and self.has_more()):
                     break
             except BadObject as bad:
+                self._catalog.bad[bad.name] = bad  # so that its periods show the gap
                 raise Discontinued(f"the log has a gap after {format_time(self._until_us)}, because {bad}") from None
             else:
+                self._check_id()  # another archive has objects with the same names
                 if self._listed:
                     self._listed.popleft()
                     self._list_at = 0.0  # the listing may be old
@@ -79,9 +82,7 @@ class Tail:
     def has_more(self) -> bool:
         """Lists the archive, and returns whether it has the next log object."""
         self._list_at, catalog = self._now() + _OVERDUE_S, Catalog(self._archive)
-        with suppress(BadObject):
-            if archive_id(self._archive) != self.archive_id:
-                raise Discontinued(f"{self._archive.destination} now holds another archive")
+        self._check_id()
         logs = [log for log in catalog.listing.logs if log.timeline == self._timeline and log.last >= self._next - 1]
         unread = [log for log in logs if log.last >= self._next]
         if not logs or (unread and unread[0].first > self._next):
@@ -91,15 +92,25 @@ class Tail:
             self.check_successors(catalog)
         return bool(unread)
 
+    def _check_id(self) -> None:
+        with suppress(BadObject):
+            if archive_id(self._archive) != self.archive_id:
+                raise Discontinued(f"{self._archive.destination} now holds another archive")
+
     def check_successors(self, catalog: Catalog) -> None:
         """Raises `Discontinued` if a newer timeline has ended this one."""
         timelines = catalog.timelines() if catalog.listing.last_timeline > self._timeline else {}
         for each in timelines.values():
-            if self._timeline in each.continues or (each.number > self._timeline and not self._is_timeline_chosen):
+            if self._timeline in each.continues:
                 raise Discontinued(
                     f"timeline {self._timeline} ends at {format_time(self._until_us)}, and timeline {each.number} has "
                     "begun after a gap"
                 )
+        if not self._is_timeline_chosen and (newest := max(timelines, default=0)) > self._timeline:
+            raise Discontinued(
+                f"timeline {newest} has begun, and does not continue timeline {self._timeline} (if it belongs to a "
+                f"copy of the cluster, add --timeline {self._timeline})"
+            )
 
 
 def _logs_from(point: Point) -> list[LogObject]:
