@@ -16,6 +16,7 @@ import msgspec
 
 from respkv.admin.backup.bases import Head, Postponed, take_base
 from respkv.admin.backup.catalog import Catalog, Period
+from respkv.admin.backup.listing import LogObject
 from respkv.admin.backup.nodes import LogReader
 from respkv.admin.backup.objects import LABEL, Archive, Label, log_name
 from respkv.admin.backup.replay import Replay
@@ -166,6 +167,15 @@ class SimArchiver:
         except (Postponed, ClientError):
             return False
         return True
+
+
+def merge(archive: Archive, parts: list[LogObject]) -> None:
+    """Merges any consecutive log objects, as the upkeep does with complete groups."""
+    contents = [archive.read_log(part.name) for part in parts]
+    for part in parts:
+        archive.destination.delete(part.name)
+    name = log_name(parts[0].timeline, parts[0].first, parts[-1].last)
+    archive.write_log(name, contents[-1][0], [block for _, blocks in contents for block in blocks])
 
 
 def period_of(archive: Archive) -> Period:

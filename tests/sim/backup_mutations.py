@@ -1,11 +1,12 @@
-"""Planted bugs in the choice of the entries that a restore applies (`respkv.admin.backup.sequencer`)."""
+"""Planted bugs in the choice of the entries that a restore applies, and in the readers of a growing log."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
 
-from respkv.admin.backup import bases
+from respkv.admin.backup import bases, moments
+from respkv.admin.backup.moments import Moments, ShardState, ShardWrites
 from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.sequencer import Sequencer
 from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY
@@ -117,3 +118,33 @@ def base_used_too_early(replace: Replace) -> None:
     def first_restorable_us(original: Any, snapshots: Any, *args: Any) -> int:
         original(snapshots, *args)
         return 1000 * snapshots[0].now_ms
+
+
+@mutation("the records of a migration count as changes")
+def migration_visible(replace: Replace) -> None:
+    replace(ShardWrites, "is_visible", lambda _self, _key: True)
+
+
+@mutation("a feed cursor does not lead back to an intent that awaits its decision")
+def origin_without_intents(replace: Replace) -> None:
+    replace(moments, "_origins_us", lambda states: (each.slots_us for each in states if each.slots.hidden))
+
+
+@mutation("a feed cursor does not lead back to the slot record that hides slots")
+def origin_without_hidden_slots(replace: Replace) -> None:
+    replace(moments, "_origins_us", lambda states: (each.intent_us for each in states if each.intent))
+
+
+@mutation("the entries that a merged log object repeats are read again")
+def merged_entries_repeated(replace: Replace) -> None:
+
+    @wrap(replace, Moments, "add")
+    def add(original: Any, self: Moments, *args: Any) -> Any:
+        for state in self._states.values():
+            state.index = 0
+        return original(self, *args)
+
+
+@mutation("the hidden slots of a removed shard keep the origin of all later feed cursors old")
+def removed_shard_remembered(replace: Replace) -> None:
+    replace(ShardState, "removed_us", property(lambda _self: float("inf"), lambda _self, _value: None))

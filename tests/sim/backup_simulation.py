@@ -12,6 +12,7 @@ from respkv.admin.backup.upkeep import Upkeep
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import running
 from tests.sim.archiver import SimArchiver, State, entry_times, period_of, restore, set_clocks, unbounded
+from tests.sim.backup_readers import Readers
 from tests.sim.backup_workload import CHUNK_BYTES, History, Writer
 from tests.sim.cluster import Sim
 from tests.sim.invariants import UNIX_S
@@ -147,6 +148,7 @@ class _Restores:
             self._restore(period, base.contents.from_us)
             self._restore(replace(period, bases=period.bases[:1]), base.contents.from_us)
         self._check_flush(period)
+        Readers(self._destination, self._states, self._rng).check()
         self._check_merged()
 
     def _sample(self, times: list[int]) -> list[int]:
