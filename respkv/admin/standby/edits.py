@@ -143,10 +143,7 @@ def string_edit(
         return None
     if length == DENSE_BYTES:  # PFCOUNT at the standby caches its result in the header of a HyperLogLog
         pieces.append((0, read()[:HEADER_BYTES]))
-    commands: list[Command] = [("SETRANGE", name, offset, data) for offset, data in pieces]
-    if length and not (before and delta.length_of(before[-1]) == length):
-        commands.insert(0, ("BITFIELD", name, "INCRBY", "u8", 8 * (length - 1), 0))  # only extends the string
-    return commands
+    return [("SETRANGE", name, offset, data) for offset, data in pieces]  # growth always writes the last byte
 
 
 def document_edit(name: bytes, before: list[bytes], after: list[bytes]) -> list[Command] | None:
