@@ -9,8 +9,7 @@ from itertools import cycle
 from respkv import log
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
-from respkv.admin.backup.restoring import Contents
-from respkv.admin.backup.target import check_new_standby, check_target
+from respkv.admin.backup.target import check_new_standby, check_standby
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.pipeline import Pipeline
@@ -32,7 +31,7 @@ def run(request: Request, url: str, metrics_bind: str, metrics_port: int | None,
     exit_on_signals()
     try:
         catalog = Catalog(Archive(destination_of(request.destination)))
-        check_target(address, scope, Contents(), allows_existing=True)
+        check_standby(address, scope)
         nodes = cycle(nodes_of(address))
         follower = ArchiveFollower(
             catalog,

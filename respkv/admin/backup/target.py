@@ -29,7 +29,7 @@ def check_target(
     with ReadingPipeline(target) as server:
         server.checked([("DBSIZE",)])  # needs a login, and a leader for each shard
         if is_cluster(target) and len(gather(target)) > 1:
-            raise ClientError(f"{target} is a port for cluster clients; give --url the standalone port")
+            raise _cluster_port(target)
         for database in range(DATABASES_MAX) if scope.database is None else (scope.database,):
             if database and not server.select(database):
                 if database == scope.database or database in contents.databases:
@@ -57,15 +57,29 @@ def check_target(
                 )
 
 
+def check_standby(target: Address, scope: RestoreScope) -> None:
+    """Raises ClientError unless `target` can take the transactions of an archive follower, which span slots."""
+    check_target(target, scope, Contents(), allows_existing=True)
+    if is_cluster(target):
+        raise _cluster_port(target)
+
+
 def check_new_standby(target: Address, scope: RestoreScope, histories: Container[str]) -> None:
     """Raises ClientError unless `target` can become the standby of the cluster with one of the history ids."""
-    for node in gather(target):
+    nodes = gather(target)
+    if all(node.error for node in nodes):
+        raise ClientError(f"cannot tell whether {target} is the archived cluster without INFO: {nodes[0].error}")
+    for node in nodes:
         if node.info.get("history_id") in histories:
             raise ClientError(f"{target} belongs to the cluster that is archived; give --url another server")
         if may_evict(node):
             raise ClientError("the target may evict keys; set its maxmemory-policy to noeviction")
     remedy = "check --url; a new standby must have none of the selected keys"
     check_target(target, scope, Contents(), allows_existing=False, remedy=remedy)
+
+
+def _cluster_port(target: Address) -> ClientError:
+    return ClientError(f"{target} is a port for cluster clients; give --url the standalone port")
 
 
 def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
