@@ -29,6 +29,10 @@ _RETRIED_CODES: Final = TRANSIENT_CODES | {
     "READONLY",
     "TRYAGAIN",
 }
+_ABORT_PREFIX: Final = "EXECABORT Transaction discarded because of: "
+_TOO_MANY_CLIENTS: Final = "ERR max number of clients"
+_ABORTS_MAX: Final = 3
+_ACL_RULES: Final = "~* +@write +@transaction +get +exists +select +dbsize +scan +info"
 _KEY: Final = POSITION_KEY.decode()
 
 T = TypeVar("T")
@@ -46,7 +50,7 @@ class Packed(NamedTuple):
 
 
 class SendAgain(Exception):
-    """The update must be sent again, without edits of the keys that have `expired` at the standby."""
+    """The update must be sent again, without edits of the keys that have `expired`, or whose fields have."""
 
     def __init__(self, expired: set[tuple[int, bytes]]) -> None:
         self.expired = expired
@@ -80,9 +84,13 @@ class StandbyConnection:
     def commit(self, writes: Sequence[Packed], position: StandbyPosition) -> bool:
         """Applies `writes` and stores `position`. Returns False if the replies were lost. Also raises `SendAgain`."""
         value = position.encode()
-        while (has_replies := self._retrying(lambda link: self._attempt(link, writes, value))) is None:
-            pass  # a watched key was written or has expired, or the standby has aborted without a conflict
-        return has_replies
+        while True:
+            for _ in range(_ABORTS_MAX):  # a watched key has changed or expired, or a shard has a new leader
+                if (has_replies := self._retrying(lambda link: self._attempt(link, writes, value))) is not None:
+                    return has_replies
+            if needed := _needed_keys(writes):  # each field that expires aborts a transaction that watches its hash
+                raise SendAgain(needed)
+            self._on_failure(ClientError("the target keeps aborting the transaction"))
 
     def close(self) -> None:
         if self._link is not None:
@@ -98,7 +106,7 @@ class StandbyConnection:
                 self._link, link = link, None
                 return result
             except ClientError as error:
-                if error.code not in _RETRIED_CODES:
+                if error.code not in _RETRIED_CODES and not str(error).startswith(_TOO_MANY_CLIENTS):
                     raise StandbyError(_with_remedy(error)) from None
                 self._on_failure(error)
             finally:
@@ -107,7 +115,7 @@ class StandbyConnection:
 
     def _attempt(self, link: Pipeline, writes: Sequence[Packed], value: bytes) -> bool | None:
         # A SELECT that fails inside a transaction, or a MULTI that fails, would not stop the commands after it.
-        needed = sorted({(write.database, write.needs) for write, _ in writes if write.needs is not None})
+        needed = sorted(_needed_keys(writes))
         checks: list[Sequence[Any]] = [("SELECT", each) for each in {write.database for write, _ in writes} - {0}]
         first = len(checks)
         for database, name in needed:
@@ -138,6 +146,10 @@ class StandbyConnection:
         return True
 
 
+def _needed_keys(writes: Sequence[Packed]) -> set[tuple[int, bytes]]:
+    return {(write.database, write.needs) for write, _ in writes if write.needs is not None}
+
+
 def _with_selects(writes: Sequence[Packed]) -> Iterator[Packed]:
     database = 0
     for each in writes:
@@ -155,7 +167,8 @@ def _check(commands: Sequence[Sequence[Any]], replies: list[Any]) -> list[Any]:
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, hiredis.ReplyError):
             reason = "ERR unknown command" if is_unknown_command(reply) else printable(reply)
-            raise ClientError(f"{reason} (the target's reply to {_describe(command)})", error_code(reply))
+            code = error_code(str(reply).removeprefix(_ABORT_PREFIX))
+            raise ClientError(f"{reason} (the target's reply to {_describe(command)})", code)
     return replies
 
 
@@ -172,7 +185,7 @@ def _with_remedy(error: ClientError) -> str:
         )
     if KnownError.of(error) is KnownError.DB_OUT_OF_RANGE:
         return f"{error}; raise the target's `databases` option, and start the follower again"
-    return f"{error}; the user needs the ACL rules ~* +@all" if error.code == "NOPERM" else str(error)
+    return f"{error}; the user needs the ACL rules {_ACL_RULES}" if error.code == "NOPERM" else str(error)
 
 
 def _describe_displacement(stored: bytes | None) -> str:

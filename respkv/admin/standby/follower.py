@@ -38,6 +38,9 @@ START_OVER: Final = (
     f"to start over, delete the selected keys and {POSITION_KEY.decode()} from the target, as FLUSHALL does, and run "
     "the command again"
 )
+_GAP_REMEDY: Final = (
+    "the target keeps its data; wait until `respkv backup list` shows a base copy after that time; then, " + START_OVER
+)
 _HEARTBEAT_S: Final = 1.0  # the position is written at least this often, which shows a second follower that one runs
 _SILENCE_S: Final = 5.0
 _RETRY_S: Final = 1.0
@@ -110,7 +113,7 @@ class ArchiveFollower:
                 raise
             except (StandbyError, ArchiveError, DestinationError) as error:
                 is_gap = isinstance(error, Discontinued | NotRestorable)
-                problem = f"{error}; the target keeps its data; {START_OVER}" if is_gap else str(error)
+                problem = f"{error}; {_GAP_REMEDY}" if is_gap else str(error)
                 self._has_failed = True
                 with suppress(StandbyError):
                     self._commit([], replace(self._position, state="failed", problem=problem))
