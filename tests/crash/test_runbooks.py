@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import urllib.request
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -22,7 +24,7 @@ from tests.crash.runbook_steps import (
 from tests.released.version import Version
 from tests.sim.corruption import value_of
 from tests.support.alterations import flip_bit_in
-from tests.support.cluster import wait_until
+from tests.support.cluster import START_S, wait_until
 from tests.support.machines import SECRET, Machine, require, run_isolated
 from tests.support.runbooks import NEW_SECRET, RUNBOOK_PAGES, UNIT, Site, executed_sections, sections, steps
 from tests.support.tutorial_site import TutorialMachine, TutorialSite
@@ -214,6 +216,66 @@ def undo_a_flushall(directory: Path) -> None:
     site.follow("Check the archive")
 
 
+def undo_one_write(directory: Path) -> None:
+    site = start_cluster(directory)
+    site.follow("Continuous backup")
+    node = site["n1"]
+    node.call("HSET", "cart:7", "tea", "1")
+    node.call("HSET", "cart:7", "cup", "2")
+    node.call("MSET", "cart:7", "bad", "cart:8", "kept")
+
+    def choose_the_last_write() -> None:
+        lines = (site["any"].root / "output").read_text().splitlines()
+        events = [json.loads(line) for line in lines if line.startswith("{")]
+        assert [(event["event"], event["key"]) for event in events] == [("written", "cart:7")] * 3
+        site.chosen["TIME"] = events[-1]["time"]
+
+    site.follow("Undo one write", meanwhile=choose_the_last_write)
+    assert (node.call("HMGET", "cart:7", "tea", "cup"), node.call("GET", "cart:8")) == ([b"1", b"2"], b"kept")
+
+
+def start_standby(directory: Path, server: str) -> Site:
+    """Starts a cluster with its archiver, and on n4 the script `server` and the follower."""
+    site = start_cluster(directory)
+    site.follow("Continuous backup")
+    site.run("n4", f"{server}\nuntil redis-cli -e -h $HOST DBSIZE; do sleep 1; done")
+    site.chosen["DEST"] = site["any"].localize("/var/lib/respkv-backup")  # in place of a bucket
+    site.follow("Set up a standby")
+    return site
+
+
+def fail_over(directory: Path) -> None:
+    settings = "requirepass = '$PASSWORD'\nbind = '$HOST'"
+    site = start_standby(directory, f'echo "{settings}" > /etc/respkv/respkv.toml; systemctl start respkv')
+    standby = site["n4"]
+    site["n1"].call("SET", "later", "1")
+    wait_until(lambda: standby.call("GET", "later"), "the standby has a later write")
+    with urllib.request.urlopen(f"http://{standby.host}:9122/metrics", timeout=START_S) as response:
+        assert float(response.read().partition(b"\nrespkv_standby_lag_seconds ")[2]) < float("inf")
+    site.run("any", "kill -9 $(cat backup.pid)")
+    for name in FOUNDERS.split():
+        site.run(name, KILL)
+
+    position = json.loads(site.follow("Fail over").splitlines()[0])
+    assert (position["state"], position["is_consistent"], position["problem"]) == ("stopped", True, "")
+    standby.check_keys()
+    assert "is not empty" in site.run("n4", 'respkv restore "$DEST" --follow --url $HOST:6379 || true')
+
+
+def move_back_to_redis(directory: Path) -> None:
+    site = start_standby(directory, 'redis-server --bind $HOST --requirepass "$PASSWORD" > redis.log &')
+    site["n1"].call("SET", "last", "write")
+
+    def fail_over_after_the_printed_time() -> None:
+        printed = (site["any"].root / "output").read_text().strip()
+        position = json.loads(site.follow("Fail over").splitlines()[0])
+        assert (position["state"], position["time"] > printed) == ("stopped", True), (position, printed)
+
+    site.follow("Move back to Redis", meanwhile=fail_over_after_the_printed_time)
+    assert site["n4"].call("MGET", "last", "respkv:standby") == [b"write", None]
+    site["n4"].check_keys()
+
+
 def restore_a_lost_key(directory: Path) -> None:
     site, value = Site(directory), value_of("cart:7") + b"\n"  # the pipeline must remove only redis-cli's newline
     node = site["n1"]
@@ -300,6 +362,12 @@ def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
 def test_undo_a_flushall(tmp_path: Path) -> None:
     require("bash")
     run_isolated(undo_a_flushall, tmp_path)
+
+
+@pytest.mark.parametrize("scenario", [undo_one_write, fail_over, move_back_to_redis])
+def test_runbooks_that_follow_the_archive(scenario: Callable[[Path], None], tmp_path: Path) -> None:
+    require("bash", "redis-cli", "redis-server")
+    run_isolated(scenario, tmp_path)
 
 
 def test_restore_a_lost_key(tmp_path: Path) -> None:

@@ -31,8 +31,11 @@ RELEASE = "0268fc1"
 WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"}
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
-# This one needs redis-cli. `restore_a_lost_key` follows it.
-WITH_REDIS_CLI = {"Lost keys"}
+# These need redis-cli. The plain scenarios follow them.
+WITH_REDIS_CLI = {"Lost keys", "Set up a standby", "Fail over", "Move back to Redis"}
+# This one connects as "Undo a FLUSHALL" does.
+REDUNDANT = {"Undo one write"}
+LEFT_OUT = WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_REDIS_CLI | REDUNDANT
 # The scenario does the work of about four plain ones. Each of its commands has its own deadline.
 TIMEOUT_S = 4 * SCENARIO_S
 
@@ -178,13 +181,13 @@ def every_runbook(directory: Path) -> None:
     site.follow("Add or remove shards", meanwhile=lambda: site.follow("Export"))
     replace_and_recover(site)
     restore_and_grow(site, backed_up)
-    assert set(executed_sections()) - site.followed == WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_REDIS_CLI
+    assert set(executed_sections()) - site.followed == LEFT_OUT
 
 
 def test_every_runbook_is_in_the_secure_scenario() -> None:
     """Reports a missing runbook without the namespaces and the minutes that the scenario needs."""
     followed = followed_in("crash/test_secure_runbooks.py", "support/secure_site.py")
-    assert set(executed_sections()) - followed == WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_REDIS_CLI
+    assert set(executed_sections()) - followed == LEFT_OUT
 
 
 @pytest.mark.campaign

@@ -23,7 +23,7 @@ from tests.support.cluster import ROOT, START_S, wait_until
 from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, write_script
 
 NEW_SECRET = "a7" * 32
-RUNBOOK_PAGES = ("operations.md", "backup.md", "recovery.md", "upgrading.md", "security.md", "scaling.md")
+RUNBOOK_PAGES = ("operations.md", "backup.md", "standby.md", "recovery.md", "upgrading.md", "security.md", "scaling.md")
 ADMIN_MACHINE = "any"
 UNIT = "etc/systemd/system/respkv.service"
 _PATHS = ("/etc/respkv", "/etc/systemd", "/opt/respkv", "/usr/src", "/var/lib/respkv", "/var/lib/private")
@@ -48,21 +48,23 @@ start() {
     echo $! > service.pid
 }
 stop() {
-    pid=$(cat service.pid) && rm service.pid
+    pid=$(cat $1.pid) && rm $1.pid
     kill $pid 2> /dev/null
     while kill -0 $pid 2> /dev/null; do sleep 1; done
 }
-start_backup() {
-    arguments=$(sed -n 's/^ExecStart=.* backup run //p' /etc/systemd/system/respkv-backup.service) || exit 5
-    unset ${!RESPKVCLI_@}
-    while IFS= read -r setting; do export "$setting"; done < /etc/respkv/backup.env
-    respkv backup run ${arguments@P} < /dev/null >> respkv.log 2>&1 &
+start_tool() {
+    arguments=$(sed -En 's/^ExecStart=.* (backup run|restore) /\\1 /p' /etc/systemd/system/respkv-$1.service) || exit 5
+    unset ${!RESPKVCLI_@} DEST
+    while IFS= read -r setting; do export "$setting"; done < /etc/respkv/$1.env
+    respkv ${arguments@P} < /dev/null >> respkv.log 2>&1 &
+    echo $! > $1.pid
 }
 case "$*" in
-    "enable --now respkv-backup") start_backup ;;
+    "enable --now respkv-"*) start_tool ${3#respkv-} ;;
+    "disable --now respkv-"*) stop ${3#respkv-} ;;
     "start respkv" | "enable --now respkv") start ;;
-    "stop respkv" | "disable --now respkv") stop ;;
-    "restart respkv") stop; start ;;
+    "stop respkv" | "disable --now respkv") stop service ;;
+    "restart respkv") stop service; start ;;
     "reload respkv") kill -HUP $(cat service.pid) ;;
     "kill --signal KILL respkv") kill -KILL $(cat service.pid) ;;
     daemon-reload) ;;
@@ -125,7 +127,7 @@ def executed_sections(pages: Iterable[str | Path] = RUNBOOK_PAGES) -> dict[str, 
 
 
 def steps(block: str) -> list[Step]:
-    block = block.replace("# On the admin machine", f"# On {ADMIN_MACHINE}")
+    block = re.sub("# On the (admin|archiver's) machine", f"# On {ADMIN_MACHINE}", block)
     before, *parts = re.split(r"^# On (n\d|any|each)\b.*\n", block, flags=re.M)
     assert not before, f"no comment says where this runs: {before}"
     return [Step(place, script) for place, script in zip(parts[::2], parts[1::2], strict=True)]
@@ -136,6 +138,7 @@ class Site:
 
     Attributes:
         followed: the headings of the sections that have been run.
+        chosen: the variables that only some sections ask the operator to set.
     """
 
     machine_type = Machine
@@ -146,6 +149,7 @@ class Site:
         self._machines: dict[str, Machine] = {}
         self._sections = executed_sections(("tutorial.md", *RUNBOOK_PAGES))
         self.followed: set[str] = set()
+        self.chosen: dict[str, str] = {}
         (directory / "src").mkdir(exist_ok=True)
         (directory / f"src/respkv-{__version__}").symlink_to(ROOT)
         self._terminal, self._input = pty.openpty()
@@ -174,7 +178,7 @@ class Site:
         """Returns the variables that the manual asks the operator to set."""
         secret = NEW_SECRET if "Rotate the secret" in self.followed else SECRET
         variables = {"NODE": machine.name, "HOST": machine.host, "SECRET": secret, "NEW_SECRET": NEW_SECRET}
-        return variables | dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH", "REDISCLI_AUTH"), PASSWORD)
+        return variables | self.chosen | dict.fromkeys(("PASSWORD", "RESPKVCLI_AUTH", "REDISCLI_AUTH"), PASSWORD)
 
     def run(self, name: str, script: str) -> str:
         """Runs a script on a machine and returns its output."""
