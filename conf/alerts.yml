@@ -155,6 +155,15 @@ groups:
           summary: The archiver reports a problem, which `respkv status` shows.
           runbook_url: docs/monitoring.md#backup-age
 
+      # Both sides have the same labels, so the alert stays pending while a follower fails and is restarted.
+      - alert: RespkvStandbyStale
+        expr: respkv_standby_lag_seconds > 60 or up{job="respkv-standby"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The archive follower at {{ $labels.instance }} is down, or its standby is over a minute behind.
+          runbook_url: docs/standby.md#watch-the-lag
+
       - alert: RespkvUpgradeUnfinished
         expr: max by (job, namespace) (respkv_cluster_upgrade_due) == 1
         for: 7d

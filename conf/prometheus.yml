@@ -12,3 +12,8 @@ scrape_configs:
       - source_labels: [__address__]
         regex: "([^:]+):.*"
         target_label: node
+
+  # The --metrics-port of each archive follower, such as "10.0.0.4:9122"; see docs/standby.md.
+  - job_name: respkv-standby
+    static_configs:
+      - targets: []

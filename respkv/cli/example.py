@@ -13,6 +13,7 @@ FILES: Final = {
     "config": "respkv.toml",
     "systemd": "respkv.service",
     "systemd-backup": "respkv-backup.service",
+    "systemd-standby": "respkv-standby.service",
     "kubernetes": "kubernetes.yaml",
     "kubernetes-backup": "kubernetes-backup.yaml",
     "haproxy": "haproxy.cfg",

@@ -25,8 +25,9 @@ pytestmark = pytest.mark.campaign
 
 SHARD = {"shard": "0"}
 NODE = {"instance": "n1"}
+FOLLOWER = {"job": "respkv-standby", "instance": "n4"}
 
-# Series of a healthy cluster, as `metric{labels}` without the prefix and the job, and their constant values.
+# Series of a healthy cluster, as `metric{labels}` without the prefix and the nodes' job, and their constant values.
 HEALTHY = {
     'up{instance="n1"}': 1,
     'shard_has_majority{instance="n1",shard="0"}': 1,
@@ -57,6 +58,9 @@ HEALTHY = {
     'backup_restorable_timestamp_seconds{instance="n2"}': "_",
     'backup_failing{instance="n2"}': "_",
 }
+FOLLOWER_UP = 'up{job="respkv-standby",instance="n4"}'
+STANDBY_LAG = 'standby_lag_seconds{job="respkv-standby",instance="n4"}'
+NO_FOLLOWER = dict.fromkeys((FOLLOWER_UP, STANDBY_LAG), "_")
 
 
 def backup(age_s: int | str, point: int = 1, failing: int = 0, node: str = "n1") -> dict[str, int | str]:
@@ -103,6 +107,16 @@ SITUATIONS: dict[str, tuple[int, dict[str, int | str], dict[str, dict[str, str]]
     "bases fail": (20, backup(2, failing=1), {"BackupFailing": {}}),
     "archiver misses a node": (20, backup("1+60x20", failing=1) | backup(2, node="n2"), {}),
     "new node knows no point": (8, backup("1+60x8") | backup(5, point=0, node="n2"), {"BackupStale": {}}),
+    "standby of an idle cluster": (20, {FOLLOWER_UP: 1, STANDBY_LAG: 6}, {}),
+    "follower restarted": (8, {FOLLOWER_UP: "1 0 1x6", STANDBY_LAG: "1 stale 90 150 1x4"}, {}),
+    "standby behind": (8, {FOLLOWER_UP: 1, STANDBY_LAG: "1+60x8"}, {"StandbyStale": FOLLOWER}),
+    "long first copy": (6, {FOLLOWER_UP: 1, STANDBY_LAG: "+Inf " * 6 + "+Inf"}, {"StandbyStale": FOLLOWER}),
+    "follower gone": (8, {FOLLOWER_UP: "1 0x7", STANDBY_LAG: "1 stale"}, {"StandbyStale": FOLLOWER}),
+    "follower keeps failing": (
+        5,
+        {FOLLOWER_UP: "0 1 0 1 0 1", STANDBY_LAG: "_ 90 stale 210 stale 330"},
+        {"StandbyStale": FOLLOWER},
+    ),
     "eight days": (8 * 1440, {"cluster_upgrade_due": 1}, {"UpgradeUnfinished": {}, "ReplicasNotCompared": SHARD}),
     "single node": (3 * 1440, {"shard_voters": 1, "shard_voters_up": 1}, {}),
 }
@@ -202,16 +216,17 @@ def unit_test(name: str, severities: dict[str, str]) -> dict[str, Any]:
     """Returns the promtool test of a situation, which expects exactly its alerts to fire."""
     minutes, changed, alerts = SITUATIONS[name]
     inputs = []
-    for series, healthy in HEALTHY.items():
+    for series, healthy in (HEALTHY | NO_FOLLOWER).items():
         metric, _, labels = series.partition("{")
         value = changed.get(metric, healthy) if 'instance="n1"' in labels else healthy
         value = changed.get(series, value)
         values = value if isinstance(value, str) else f"{value}x{minutes}"
         prefix = "" if metric == "up" else "respkv_"
-        inputs.append({"series": f'{prefix}{metric}{{job="respkv",{labels}', "values": values})
+        job = "" if series in NO_FOLLOWER else 'job="respkv",'
+        inputs.append({"series": f"{prefix}{metric}{{{job}{labels}", "values": values})
     expected = []
     for alert, own in alerts.items():
-        all_labels = own | {"alertname": f"Respkv{alert}", "severity": severities[alert], "job": "respkv"}
+        all_labels = {"alertname": f"Respkv{alert}", "severity": severities[alert], "job": "respkv"} | own
         text = ",".join(f'{label}="{value}"' for label, value in all_labels.items())
         expected.append({"labels": f'ALERTS{{alertstate="firing",{text}}}', "value": 1})
     check = {"expr": 'ALERTS{alertstate="firing"}', "eval_time": f"{minutes}m", "exp_samples": expected}
@@ -244,7 +259,8 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         for series in HEALTHY
         if not series.startswith("up{")
     }
-    assert set(re.findall(r"respkv_\w+", ALERTS.read_text())) == {name for name, _ in assumed}
+    of_follower = {"respkv_standby_lag_seconds"}  # the runbook of the standby reads it
+    assert set(re.findall(r"respkv_\w+", ALERTS.read_text())) == {name for name, _ in assumed} | of_follower
     port = free_ports(1)
 
     def served() -> set[tuple[str, frozenset[str]]]:
@@ -265,7 +281,7 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
         assert drawn - {name for name, _ in served()} == set()
 
 
-@pytest.mark.parametrize("name", ["systemd", "systemd-backup"])
+@pytest.mark.parametrize("name", ["systemd", "systemd-backup", "systemd-standby"])
 def test_systemd_accepts_the_printed_unit(name: str, tmp_path: Path) -> None:
     require("systemd-analyze")
     unit = tmp_path / "respkv.service"
@@ -275,7 +291,13 @@ def test_systemd_accepts_the_printed_unit(name: str, tmp_path: Path) -> None:
     assert unit.name not in done.stderr  # an invalid line is only a warning
 
 
-def test_the_unit_of_the_archiver_has_the_sandbox_of_a_node() -> None:
-    node, archiver = ((ROOT / "conf" / name).read_text() for name in ("respkv.service", "respkv-backup.service"))
+@pytest.mark.parametrize("file", ["respkv-backup.service", "respkv-standby.service"])
+def test_the_unit_of_a_tool_has_the_sandbox_of_a_node(file: str) -> None:
+    node, tool = ((ROOT / "conf" / name).read_text() for name in ("respkv.service", file))
     sandbox = node[node.index("DynamicUser=") :]
-    assert archiver.endswith(sandbox.replace("StateDirectory=respkv", "StateDirectory=respkv-backup"))
+    assert tool.endswith(sandbox.replace("StateDirectory=respkv", "StateDirectory=respkv-backup"))
+
+
+def test_the_follower_has_the_user_of_the_archiver_and_a_private_tmpdir_on_disk() -> None:
+    unit = (ROOT / "conf/respkv-standby.service").read_text()
+    assert {"User=respkv-backup", "Environment=TMPDIR=/var/tmp", "PrivateTmp=yes"} <= set(unit.splitlines())
