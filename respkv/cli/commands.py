@@ -259,6 +259,7 @@ NAME is one of:
     config              every option with its default, commented out
     systemd             a unit that starts this installation of respkv
     systemd-backup      a unit for continuous backup
+    systemd-standby     a unit that keeps a standby current
     kubernetes          a StatefulSet of three nodes
     kubernetes-backup   a Deployment for continuous backup
     haproxy             one address for all nodes
