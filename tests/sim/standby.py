@@ -48,6 +48,7 @@ class Link(Pipeline):
     def __init__(self, standby: Standby) -> None:
         self._socket = standby.sim.socket("a")
         self._standby, self._reader, self._failure, self._hint = standby, hiredis.Reader(), "", ""
+        self.call("PING")  # in place of AUTH, which gets the refusal of a full server
 
     def send(self, data: bytes) -> None:
         self.deliver(self._standby.intercept(self, data) or data)
