@@ -51,6 +51,7 @@ from tests.bench.processes import PeerError
 from tests.bench.runs import Bench, Results
 from tests.bench.scaling import ScalingBench
 from tests.bench.sharding import ShardingBench, choose_parts
+from tests.bench.standby import StandbyBench
 from tests.bench.table import build_command_table, build_report, build_table, summarize_cpu
 from tests.bench.wire import ServerError
 
@@ -445,6 +446,47 @@ def measure_backup(
                 printed.append(bench.memory_table(mib))
             if only in (None, "choosing"):
                 printed.append(choosing_table())
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    return _print_tables(printed, facts, bench.problems)
+
+
+@app.command(name="standby")
+def measure_standby(
+    *,
+    only: Literal["lag", "copy"] | None = None,
+    nodes: Literal[1, 3] = 1,
+    seconds: PositiveFloat = 30.0,
+    peak_seconds: PositiveFloat = 4.0,
+    keys: PositiveInt = 300_000,
+    entries: PositiveInt = 1_000_000,
+) -> int:
+    """Measure the lag, the resources and the start of `respkv restore --follow`. Prints Markdown tables.
+
+    Parameters
+    ----------
+    only
+        Run only this part.
+    nodes
+        Number of nodes in the source.
+    seconds
+        Duration of each of the four runs at a third of the peak rate.
+    peak_seconds
+        Duration of the runs that measure the peak rate.
+    keys
+        Number of keys in the part `copy`.
+    entries
+        Length of the stream in the part `copy`.
+    """
+    with _prepared(Load("", pipeline=1, seconds=peak_seconds)) as (base, facts):
+        if base.driver.binary is None:
+            raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+        bench, printed = StandbyBench(base, nodes), []
+        try:
+            if only != "copy":
+                printed += bench.lag_tables(seconds)
+            if only != "lag":
+                printed.append(bench.copy_table(keys, entries))
         except (PeerError, ServerError, DriverError) as error:
             bench.problems.add(f"the benchmark stopped: {error}")
     return _print_tables(printed, facts, bench.problems)

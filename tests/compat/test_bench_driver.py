@@ -16,6 +16,8 @@ from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_w
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
 from tests.bench.runs import Bench
+from tests.bench.standby import WORKLOADS as STANDBY_WORKLOADS
+from tests.bench.standby import StandbyBench
 from tests.support.cluster import ROOT, wait_until
 
 pytestmark = pytest.mark.campaign
@@ -228,6 +230,14 @@ def test_the_backup_benchmark_measures_each_of_its_parts(driver: Driver, tmp_pat
     assert "| `MSET`, two of three shards | 400 |" in replay  # the warm-up is archived too
     assert "| `--url` |" in bench.restore_table(keys=100)
     assert "| 10 |" in bench.memory_table(mib=10)
+    assert bench.problems == set()
+
+
+def test_the_standby_benchmark_measures_each_of_its_parts(driver: Driver, tmp_path: Path) -> None:
+    load = Load("", 1, keyspace=100, seconds=0.2)
+    bench = StandbyBench(Bench(driver, load, tmp_path / "servers", lambda _: None), nodes=1)
+    tables = *bench.lag_tables(1, STANDBY_WORKLOADS[-1:]), bench.copy_table(keys=100, entries=5000)
+    assert all("| respkv |" in table and "| Redis |" in table for table in tables)
     assert bench.problems == set()
 
 
