@@ -158,8 +158,7 @@ class _ShardWriter:
         if earlier is None or not may_edit or (edit := self._edit(name, key, earlier)) is None:
             yield from (Write(database, command) for command in self._whole(name, key, expire_ms))
             return
-        old = self._earlier_reader.find(key) if earlier.records else None
-        needs = name if earlier.expire_ms or (old is not None and old.root.due_ms) else None
+        needs = name if earlier.expire_ms else None  # a hash that has lost all its fields can still be edited
         if expire_ms or earlier.expire_ms:  # even if it is unchanged, because an edit can empty a list for a moment
             edit = chain(edit, [("PEXPIREAT", name, expire_ms) if expire_ms else ("PERSIST", name)])
         yield from (Write(database, command, needs) for command in edit)

@@ -141,7 +141,7 @@ def test_keys_and_fields_that_expire_before_their_renewal_arrives_are_restored(d
 
 def test_a_hash_whose_fields_keep_expiring_does_not_starve_the_follower():
     expiring = [f"HEXPIRE hash {5 + number} FIELDS 1 {field}" for number, field in enumerate(ITEMS.split()[::2])]
-    recording = Recording([f"HSET hash {ITEMS}", *expiring], ["HSET hash f v"])
+    recording = Recording([f"HSET hash {ITEMS}", "EXPIRE hash 1000", *expiring], ["HSET hash f v"])
     with Sim(nodes=1, shards=2) as sim:
         standby = Standby(sim, recording)
         standby.intercept = lambda _, data: b"HSET" in data and sim.run(3)  # an expiry counts as a write for WATCH
