@@ -1,74 +1,155 @@
-"""`respkv restore --follow` with the targets and the mistakes of real deployments."""
+"""`respkv restore --follow` with the targets, destinations and mistakes of real deployments."""
+
+from __future__ import annotations
 
 import json
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import contextmanager
 from urllib.request import urlopen
 
 import pytest
 import redis
 
+from respkv import cli
 from respkv.admin.backup.directory import DirectoryDestination
+from respkv.admin.backup.opening import open_destination
 from tests.support.archiving import archiving
 from tests.support.certificates import Authority
 from tests.support.cluster import ROOT, STOP_S, environment, free_ports, running_redis, wait_until
+from tests.support.running import stable_cluster
+from tests.support.s3_mock import S3Mock
 from tests.support.wire import HOST
 
 
 @pytest.fixture
-def follow(single, tmp_path):
-    """Starts a follower of the archive of `single`."""
-
-    def start(url, *flags):
-        words = [sys.executable, "-m", "respkv", "restore", str(tmp_path / "archive"), "--follow", "--url", url, *flags]
-        process = subprocess.Popen(words, env=environment({}), stderr=subprocess.PIPE, text=True, cwd=ROOT)
-        stack.callback(stack.enter_context(process).kill)
-        return process
-
+def archiver(single, tmp_path):
     single.call("SET", "key", "1")
-    with archiving(DirectoryDestination(tmp_path / "archive", creates=True), single) as archiver, ExitStack() as stack:
+    with archiving(DirectoryDestination(tmp_path / "archive", creates=True), single) as archiver:
         archiver.wait()
-        yield start
+        yield archiver
 
 
-def error_of(process):
-    text = process.communicate(timeout=STOP_S)[1]
-    assert process.returncode == 1, text
-    return text
+@contextmanager
+def following(destination, url, *flags, variables={}):  # noqa: B006
+    words = [sys.executable, "-m", "respkv", "restore", str(destination), "--follow", "--url", url, *flags]
+    options = {"stderr": subprocess.STDOUT, "stdout": subprocess.PIPE, "text": True, "cwd": ROOT}
+    with subprocess.Popen(words, env=environment({}) | variables, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
-def test_a_restricted_user_follows_over_tls_until_the_target_lacks_a_type(single, follow, tmp_path):
+def wait_for(process, client, value):
+    def has_arrived():
+        return process.poll() is not None or client.get("key") == value
+
+    wait_until(has_arrived, "the key has arrived")
+    assert process.poll() is None, process.stdout.read()
+
+
+def output_of(process, status):
+    output = process.communicate(timeout=STOP_S)[0]
+    assert process.returncode == status, output
+    return output
+
+
+def test_a_restricted_user_follows_over_tls_through_a_read_only_period(single, archiver, tmp_path):
     authority, tls_port, metrics_port = Authority(tmp_path), free_ports(1), free_ports(1)
     certificate, key = authority.issue("redis", "localhost")
     options = ("--tls-port", tls_port, "--tls-cert-file", certificate, "--tls-key-file", key, "--tls-ca-cert-file")
     flags = (*authority.tool_flags(), "--metrics-port", str(metrics_port))
     with running_redis(tmp_path, *map(str, options), str(authority.file)) as port, redis.Redis(HOST, port) as client:
-        client.execute_command("ACL SETUSER u on >p ~* +@write +@transaction +get +exists +select +dbsize +scan +info")
-        process = follow(f"rediss://u:p@localhost:{tls_port}", *flags)
-        wait_until(lambda: client.get("key"), "the first copy has arrived")
-        client.replicaof(HOST, free_ports(1))
-        single.call("SET", "key", "2")
-        wait_until(lambda: "errorstat_READONLY" in client.info("errorstats"), "a write is refused")
-        client.replicaof("NO", "ONE")
-        wait_until(lambda: client.get("key") == b"2", "the update has arrived")
-        with urlopen(f"http://{HOST}:{metrics_port}/metrics") as response:
-            assert 0 < float(response.read().rpartition(b"respkv_standby_lag_seconds ")[2]) < float("inf")
-        with single.client() as source:
-            source.pipeline().set("key", 3).execute_command("JSON.SET", "document", "$", "1").execute()
-        assert "lacks a data type" in error_of(process)
-        assert (client.get("key"), json.loads(client.get("respkv:standby"))["state"]) == (b"2", "failed")
+        rules = "~* +@write +@transaction +get +exists +select +dbsize +scan +info"
+        client.execute_command(f"ACL SETUSER follower on >secret {rules}")
+        with following(archiver.destination, f"rediss://follower:secret@localhost:{tls_port}", *flags) as process:
+            wait_for(process, client, b"1")
+            client.replicaof(HOST, free_ports(1))
+            single.call("SET", "key", "2")
+            wait_until(lambda: "errorstat_READONLY" in client.info("errorstats"), "a write is refused")
+            client.replicaof("NO", "ONE")
+            wait_for(process, client, b"2")
+            with urlopen(f"http://{HOST}:{metrics_port}/metrics") as response:
+                assert 0 < float(response.read().rpartition(b"respkv_standby_lag_seconds ")[2]) < float("inf")
+            process.terminate()
+            assert "READONLY" in output_of(process, 0)
+        assert json.loads(client.get("respkv:standby"))["state"] == "stopped"
 
 
-def test_unsuitable_targets_are_refused_and_not_written(single, follow, tmp_path):
-    single.call("ACL", "SETUSER", "u", "on", ">p", "~*", "+@all", "-info")
-    assert "without INFO" in error_of(follow(f"redis://u:p@{HOST}:{single.port}", "--match", "none"))
-    single.call("ACL", "DELUSER", "u")
-    assert "the cluster that is archived" in error_of(follow(f"{HOST}:{single.port}", "--match", "none"))
-    assert "for cluster clients" in error_of(follow(f"{HOST}:{single.port + 1000}"))
+@pytest.mark.parametrize(
+    ("commands", "remedy"),
+    [
+        (["HSET hash f v", "HEXPIRE hash 1000 FIELDS 1 f"], "lacks a data type"),
+        (["JSON.SET document $ 1"], "lacks a data type"),
+        (["SELECT 2", "SET key 1", "SELECT 0"], "raise the target's `databases` option"),
+    ],
+)
+def test_nothing_of_an_update_is_applied_if_the_target_cannot_take_it(single, archiver, tmp_path, commands, remedy):
+    with running_redis(tmp_path, "--databases", "2") as port, redis.Redis(HOST, port) as client:
+        if remedy == "lacks a data type" and commands[-1].split()[0].lower() in client.command():
+            pytest.skip("this Redis has the type")
+        with following(archiver.destination, f"{HOST}:{port}") as process, single.client() as source:
+            wait_for(process, client, b"1")
+            transaction = source.pipeline().set("key", 2)
+            for command in commands:
+                transaction.execute_command(*command.split())
+            transaction.execute()
+            assert remedy in output_of(process, 1)
+        assert (client.get("key"), client.dbsize()) == (b"1", 2)
+        assert json.loads(client.get("respkv:standby"))["state"] == "failed"
+
+
+def test_unsuitable_targets_are_refused_and_not_written(single, archiver, tmp_path):
+    def refusal(url, *flags):
+        with following(archiver.destination, url, *flags) as process:
+            return output_of(process, 1)
+
+    single.call("ACL", "SETUSER", "blind", "on", ">secret", "~*", "+@all", "-info")
+    assert "the cluster that is archived" in refusal(f"{HOST}:{single.port}", "--match", "none")
+    assert "INFO" in refusal(f"redis://blind:secret@{HOST}:{single.port}", "--match", "none")
+    single.call("ACL", "DELUSER", "blind")
+    assert single.call("DBSIZE") == 1
     with running_redis(tmp_path, "--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru") as port:
-        assert "may evict keys" in error_of(follow(f"{HOST}:{port}"))
+        assert "may evict keys" in refusal(f"{HOST}:{port}")
         with redis.Redis(HOST, port) as client:
             client.pipeline().config_set("maxmemory", 0).set("own", 1).execute()
-            assert "is not empty" in error_of(follow(f"{HOST}:{port}"))
-            assert (client.keys(), single.call("DBSIZE")) == ([b"own"], 1)
+            assert "is not empty" in refusal(f"{HOST}:{port}")
+            assert client.keys() == [b"own"]
+    assert "for cluster clients" in refusal(f"{HOST}:{single.port + 1000}")
+
+
+@pytest.mark.parametrize("flag", ["--at=now", "--before-flush", "--keep-existing", "--replace", "--users"])
+def test_flags_that_contradict_following_are_refused(flag, tmp_path, capsys):
+    assert cli.main(["restore", str(tmp_path), "--follow", "--url", f"{HOST}:{free_ports(1)}", flag]) == 2
+    assert "takes none of" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("flag", ["--metrics-port=9122", "--log-format=json"])
+def test_flags_of_the_follower_are_refused_without_it(flag, tmp_path, capsys):
+    assert cli.main(["restore", str(tmp_path), "--to", str(tmp_path / "file"), flag]) == 2
+    assert "need --follow" in capsys.readouterr().err
+
+
+def test_a_new_timeline_stops_the_follower_and_the_remedy_works(tmp_path, monkeypatch):
+    """The archive is in S3, which fails some requests."""
+    with S3Mock() as store, stable_cluster(tmp_path, 1, 2) as cluster, running_redis(tmp_path) as port:
+        for name, value in store.variables.items():
+            monkeypatch.setenv(name, value)
+        node, client, url = cluster["n1"], redis.Redis(HOST, port), store.url("archive")
+        node.call("SET", "key", "1")
+        with archiving(destination := open_destination(url, creates=True), node) as archiver:
+            archiver.wait()
+        with following(url, f"{HOST}:{port}", variables=store.variables) as process:
+            wait_for(process, client, b"1")
+            node.call("BACKUP", "FORGET")
+            node.call("SET", "key", "2")
+            cluster.change("shard", "remove", "1")
+            with archiving(destination, node) as archiver:
+                archiver.wait()
+            assert "timeline 2 has begun" in output_of(process, 1)
+        assert (client.get("key"), json.loads(client.get("respkv:standby"))["state"]) == (b"1", "failed")
+        client.flushall()
+        store.fail_randomly(0.1, seed=1)
+        with client, following(url, f"{HOST}:{port}", variables=store.variables) as process:
+            wait_for(process, client, b"2")

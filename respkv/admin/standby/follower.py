@@ -35,8 +35,8 @@ from respkv.system.clock import SYSTEM_CLOCK, Clock
 log = structlog.get_logger()
 
 START_OVER: Final = (
-    f"to start over, delete the selected keys and {POSITION_KEY.decode()} from the target, as FLUSHALL does, and run "
-    "the command again"
+    f"to start over, delete the selected keys and {POSITION_KEY.decode()} from the target (or run FLUSHALL and "
+    "FUNCTION FLUSH), and run the command again"
 )
 _GAP_REMEDY: Final = (
     "the target keeps its data; wait until `respkv backup list` shows a base copy after that time; then, " + START_OVER
