@@ -214,6 +214,7 @@ class StandbyBank(ArchivedBank):
 
     def kill_standby_node(self, down_s: float) -> None:
         if isinstance(self.standby, TestCluster):
+            self.wait_for_standby()  # a follower exits if the node of its --url is down while it starts
             victim = self.standby.leader(self.random.choice(self.standby.shard_ids))
             victim.kill()
             time.sleep(self.random.uniform(0, down_s))
