@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import Final
 
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import ArchiveError, BadObject
@@ -14,6 +17,8 @@ from respkv.admin.backup.points import NotRestorable, Point, Warn
 from respkv.admin.backup.replay import CorruptBase, Replay
 from respkv.admin.backup.times import format_time
 from respkv.storage.errors import EngineUnavailable, StorageError
+
+_PREFIX: Final = "respkv-replay-"
 
 
 @contextmanager
@@ -35,9 +40,9 @@ def fetched(
         with (
             in_temporary_directory(),
             blaming_base_copy(),
-            tempfile.TemporaryDirectory(prefix="respkv-restore-") as directory,
+            _own_directory() as directory,
         ):
-            on_attempt(replay := Replay(catalog.archive, *point, Path(directory), advance))
+            on_attempt(replay := Replay(catalog.archive, *point, directory, advance))
             try:
                 replay.fetch(is_thorough=is_thorough)
             except BadObject as error:
@@ -57,6 +62,25 @@ def fetched(
             point, is_thorough = last_resorts.pop(0), False
         else:
             raise NotRestorable(f"{format_time(point.time_us)} cannot be restored, because {bad}", catalog.periods())
+
+
+@contextmanager
+def _own_directory() -> Iterator[Path]:
+    """Yields a new temporary directory, and removes those of killed processes, which hold copies of all data."""
+    for other in Path(tempfile.gettempdir()).glob(f"{_PREFIX}*"):
+        with suppress(OSError), ExitStack() as cleanup:
+            if any(other.iterdir()):  # an empty one may not be locked yet
+                _lock(other, cleanup)
+                shutil.rmtree(other)
+    with ExitStack() as cleanup, tempfile.TemporaryDirectory(prefix=_PREFIX) as name:
+        with suppress(OSError):  # where directories cannot be locked, none is removed
+            _lock(Path(name), cleanup)
+        yield Path(name)
+
+
+def _lock(directory: Path, cleanup: ExitStack) -> None:
+    cleanup.callback(os.close, fd := os.open(directory, os.O_RDONLY))
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 @contextmanager
