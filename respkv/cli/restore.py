@@ -16,7 +16,7 @@ from respkv.admin.backup.fetching import in_temporary_directory
 from respkv.admin.backup.objects import Archive, ArchiveError
 from respkv.admin.backup.points import NotRestorable, Point
 from respkv.admin.backup.restoring import Contents, Restore, RestoreScope
-from respkv.admin.backup.target import check_target
+from respkv.admin.backup.target import check_target, refuse_standby
 from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
 from respkv.admin.backup.unfinished import RestoreRecord, RestoreRecords
 from respkv.admin.backup.verifying import check_objects, trial_restore, trial_timelines
@@ -98,6 +98,7 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
     exit_on_signals()
     try:
         check_target(address, scope, Contents(), allows_existing=True)
+        refuse_standby(address)
         records = RestoreRecords(nodes_of(address), tunables)
         catalog, point = _choose_or_resume(request, records) if allows_existing else _choose(request)
         own = _record_of(request, point, replaces=replaces)

@@ -9,7 +9,7 @@ from itertools import cycle
 from respkv import log
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
-from respkv.admin.backup.target import check_new_standby, check_standby
+from respkv.admin.backup.target import check_empty, check_standby
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.pipeline import Pipeline
@@ -31,14 +31,14 @@ def run(request: Request, url: str, metrics_bind: str, metrics_port: int | None,
     exit_on_signals()
     try:
         catalog = Catalog(Archive(destination_of(request.destination)))
-        check_standby(address, scope)
+        check_standby(address, scope, {each.history for each in catalog.periods()})
         nodes = cycle(nodes_of(address))
         follower = ArchiveFollower(
             catalog,
             request.timeline,
             scope,
             connect=lambda: Pipeline(next(nodes)),
-            check_empty=lambda: check_new_standby(address, scope, {each.history for each in catalog.periods()}),
+            check_empty=lambda: check_empty(address, scope),
             is_stopping=lambda: bool(signals),
         )
         if metrics_port is not None:

@@ -28,7 +28,9 @@ from respkv import cli as command_line
 from respkv.admin.backup import objects, unfinished
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.directory import DirectoryDestination
+from respkv.admin.backup.fetching import fetched
 from respkv.admin.backup.objects import LABEL, Archive, Retention
+from respkv.admin.backup.points import Point
 from respkv.admin.backup.upkeep import Upkeep
 from respkv.admin.backup.verifying import check_objects, trial_restore
 from respkv.admin.transfer import files
@@ -287,6 +289,22 @@ def test_a_target_with_selected_keys_needs_a_flag(source, cli, url, target):
 
 
 @one_engine
+def test_a_standby_is_refused(source, cli, url, target):
+    target.set("respkv:standby", "{}")
+    assert "is a standby" in cli("restore", source.path, "--url", url, "--replace", status=1)
+    assert target.dbsize() == 1
+
+
+def test_the_copy_of_a_killed_process_is_removed_but_not_that_of_a_running_one(source, cli, file, tmp_path):
+    (tmp_path / "tmp/respkv-replay-killed/0").mkdir(parents=True)
+    catalog, period = Catalog(archive_at(source.path)), only_period(source.path)
+    with fetched(catalog, Point(period, period.until_us), print) as running:
+        with fetched(catalog, running.point, print):
+            assert len(list((tmp_path / "tmp").iterdir())) == 2
+        assert len(list(running.shards())) == len(period.bases[0].contents.shards)
+    cli("restore", source.path, "--to", file)
+
+
 def test_the_target_is_checked_before_and_after_the_replay(source, cli, url, target, monkeypatch):
     write = restore.Restore.write
     replays = Mock(side_effect=lambda: target.set("meanwhile", 1))

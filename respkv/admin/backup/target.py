@@ -6,7 +6,8 @@ import re
 from collections.abc import Container
 from typing import Final
 
-from respkv.admin.backup.restoring import OWN_KEYS, Contents, RestoreScope
+from respkv.admin.backup.restoring import POSITION_KEY, Contents, RestoreScope
+from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.client import Address, ClientError
 from respkv.admin.overview import gather
 from respkv.admin.transfer.pipeline import ReadingPipeline
@@ -57,15 +58,21 @@ def check_target(
                 )
 
 
-def check_standby(target: Address, scope: RestoreScope) -> None:
-    """Raises ClientError unless `target` can take the transactions of an archive follower, which span slots."""
+def refuse_standby(target: Address) -> None:
+    """Raises ClientError if `target` is a standby, which a restore would make differ from its source unnoticed."""
+    with ReadingPipeline(target) as server:
+        if server.ask([("EXISTS", POSITION_KEY)])[0] == 1:
+            raise ClientError(
+                f"{target} is a standby; restore into its source, or stop its follower and delete the key "
+                f"{POSITION_KEY.decode()}"
+            )
+
+
+def check_standby(target: Address, scope: RestoreScope, histories: Container[str]) -> None:
+    """Raises ClientError unless `target` can be a standby of the cluster that has one of the history ids."""
     check_target(target, scope, Contents(), allows_existing=True)
-    if is_cluster(target):
+    if is_cluster(target):  # even with one node, because transactions span slots
         raise _cluster_port(target)
-
-
-def check_new_standby(target: Address, scope: RestoreScope, histories: Container[str]) -> None:
-    """Raises ClientError unless `target` can become the standby of the cluster with one of the history ids."""
     nodes = gather(target)
     if all(node.error for node in nodes):
         raise ClientError(f"cannot tell whether {target} is the archived cluster without INFO: {nodes[0].error}")
@@ -74,6 +81,10 @@ def check_new_standby(target: Address, scope: RestoreScope, histories: Container
             raise ClientError(f"{target} belongs to the cluster that is archived; give --url another server")
         if may_evict(node):
             raise ClientError("the target may evict keys; set its maxmemory-policy to noeviction")
+
+
+def check_empty(target: Address, scope: RestoreScope) -> None:
+    """Raises ClientError if `target` has selected keys, and so cannot become a standby."""
     remedy = "check --url; a new standby must have none of the selected keys"
     check_target(target, scope, Contents(), allows_existing=False, remedy=remedy)
 
@@ -84,7 +95,7 @@ def _cluster_port(target: Address) -> ClientError:
 
 def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
     batches = server.scan(["SCAN"], "MATCH", pattern, "COUNT", _SCAN_COUNT)
-    return next((name for names in batches for name in names if name not in OWN_KEYS), None)
+    return next((name for names in batches for name in names if name != RECORDS_KEY), None)
 
 
 def _name_of(library: bytes) -> bytes:
