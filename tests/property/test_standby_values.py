@@ -67,6 +67,27 @@ def test_a_small_change_to_a_large_value_sends_and_reads_little(run, monkeypatch
     run.check()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("adding", "removing"), [("HSET", "HDEL"), ("ZADD", "ZREM"), ("SADD", "SREM")])
+def test_scattered_writes_are_read_from_the_deltas(tmp_path, adding, removing):
+    with Mirroring(tmp_path) as run:
+        run((adding, "k", *PAIRS))
+        run.send()
+        run((adding, "k", *[word for number in range(100) for word in (number + 0.5, f"new{number}")]))
+        run((removing, "k", *ITEMS[::100]))
+        assert not run.mirror.update.shards[0].pages
+        run.check()
+
+
+def test_a_large_value_that_has_expired_since_is_not_sent_again(run):
+    run(("HSET", "k", *PAIRS[:200]), "PEXPIRE k 10")
+    run.send()
+    run("HSET k f v", "PEXPIRE k 20")
+    now_ms = run.sources[0].db.now_ms
+    for later_ms, first in ((19, "RESTORE"), (20, "UNLINK")):
+        assert [each.command[0] for each in update_writes(run.mirror, {(0, b"k")}, now_ms + later_ms)] == [first]
+
+
 @pytest.mark.parametrize("renewal", ["PEXPIRE k 1000", "HPEXPIRE k 1000 FIELDS 1 7", "HPERSIST k FIELDS 1 7"])
 def test_a_renewal_restores_what_has_expired_at_the_standby(run, renewal):
     run(("HSET", "k", *PAIRS[:200]), renewal.replace("1000", "10").replace("HPERSIST k", "HPEXPIRE k 10"))

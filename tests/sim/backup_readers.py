@@ -135,9 +135,6 @@ def _end_update(mirror: Mirror, model: State) -> None:
         if command == "FLUSHDB":
             for key in [key for key in model if key[0] == database]:
                 del model[key]
-        elif command == "UNLINK":  # a flush leaves out a shard without slots, which may have hidden keys
-            for name in args:
-                assert model.pop((database, name.decode()), None), f"no client has deleted {name}"
         else:
             assert command in ("MSET", "SET"), f"no client has caused {command} {args}"
             for name, value in zip(args[::2], args[1::2], strict=True):

@@ -50,10 +50,10 @@ class Packed(NamedTuple):
 
 
 class SendAgain(Exception):
-    """The update must be sent again, without edits of the keys that have `expired`, or whose fields have."""
+    """The update must be sent again, without edits of `keys`, which have expired or whose fields keep expiring."""
 
-    def __init__(self, expired: set[tuple[int, bytes]]) -> None:
-        self.expired = expired
+    def __init__(self, keys: set[tuple[int, bytes]]) -> None:
+        self.keys = keys
 
 
 class Displaced(StandbyError):
@@ -82,7 +82,7 @@ class StandbyConnection:
         return None if self._stored is None else StandbyPosition.decode(self._stored)
 
     def commit(self, writes: Sequence[Packed], position: StandbyPosition) -> bool:
-        """Applies `writes` and stores `position`. Returns False if the replies were lost. Also raises `SendAgain`."""
+        """Applies `writes` and stores `position`, and returns whether the replies have arrived. Raises `SendAgain`."""
         value = position.encode()
         while True:
             for _ in range(_ABORTS_MAX):  # a watched key has changed or expired, or a shard has a new leader
@@ -114,6 +114,7 @@ class StandbyConnection:
                     link.close()
 
     def _attempt(self, link: Pipeline, writes: Sequence[Packed], value: bytes) -> bool | None:
+        """Works like `commit`, but returns None if the standby aborts the transaction."""
         # A SELECT that fails inside a transaction, or a MULTI that fails, would not stop the commands after it.
         needed = sorted(_needed_keys(writes))
         checks: list[Sequence[Any]] = [("SELECT", each) for each in {write.database for write, _ in writes} - {0}]
@@ -127,7 +128,7 @@ class StandbyConnection:
             _ask(link, [("DISCARD",)])
             return False
         if stored != self._stored:
-            raise Displaced(_describe_displacement(stored))
+            raise Displaced(_describe_displacement(stored, self._stored))
         if missing := {key for key, exists in zip(needed, replies[first + 2 :: 3], strict=False) if not exists}:
             raise SendAgain(missing)
         queued = list(_with_selects([*writes, Packed.of(Write(0, ("SET", POSITION_KEY, value)))]))
@@ -188,11 +189,13 @@ def _with_remedy(error: ClientError) -> str:
     return f"{error}; the user needs the ACL rules {_ACL_RULES}" if error.code == "NOPERM" else str(error)
 
 
-def _describe_displacement(stored: bytes | None) -> str:
+def _describe_displacement(stored: bytes | None, expected: bytes | None) -> str:
     if stored is None:
-        return f"the key {_KEY} has been deleted, so the target is no longer a standby; to start over, empty the target"
-    follower = StandbyPosition.decode(stored).follower
-    return (
-        f"the target's position was changed, by another follower ({follower}) or because the target has lost its last "
-        "writes; run only one follower, which resumes from that position"
-    )
+        return (
+            f"the key {_KEY} has been deleted, so the target is no longer a standby; a new follower copies everything "
+            "again, if the target is empty"
+        )
+    found = StandbyPosition.decode(stored)
+    if expected is not None and found.time_us < StandbyPosition.decode(expected).time_us:
+        return "the target has lost its last writes; start the follower again, which resumes where the target is now"
+    return f"the position was changed by another follower ({found.follower}), or rolled back; start exactly one"

@@ -1,6 +1,7 @@
-"""Finds the edits of large values. Each function returns None if the value must be written whole instead.
+"""Finds the edits of large values. A result of None means that the value must be written whole instead.
 
 Every page on the path to a changed item is written, so comparing the written pages finds all changes of a collection.
+Scattered writes would make that slow for hashes, sets and sorted sets, so the mirror reads theirs from the deltas.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import re
 from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import takewhile
 from operator import eq
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -19,7 +20,7 @@ from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.tree import Root, TreeNode
-from respkv.keyspace.collections.values import Collection
+from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.hyperloglog import DENSE_BYTES, HEADER_BYTES
 from respkv.keyspace.system import page_key
 from respkv.keyspace.values import HASH, SET, SORTED_SET
@@ -35,20 +36,20 @@ _decode_raw: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 class Side(NamedTuple):
-    """A collection before or after an update. `written` has the keys of the pages to compare; None stands for all."""
+    """A collection before or after an update. `compared` has the keys of the pages to compare; None stands for all."""
 
     reader: Applied
     value: Collection
-    written: Container[bytes] | None
+    compared: Container[bytes] | None
 
     def parts(self, order: int = 0) -> Iterator[Any]:
-        """Yields the written leaf pages of a tree in order, and the item count in place of each other subtree."""
+        """Yields the compared leaf pages of a tree in order, and the item count in place of each other subtree."""
         root = self.value.root
         return self._parts_of(root, order, root.tops[order]) if isinstance(root, Root) else iter([root])
 
     def _parts_of(self, root: Root, order: int, node: TreeNode) -> Iterator[Any]:
         for at, number in enumerate(node.numbers):
-            if self.written is not None and page_key(root.collection_id, number) not in self.written:
+            if self.compared is not None and page_key(root.collection_id, number) not in self.compared:
                 yield node.counts[at]
             elif isinstance(child := self.reader.pages.child(root, order, node, at), TreeNode):
                 yield from self._parts_of(root, order, child)
@@ -59,17 +60,26 @@ class Side(NamedTuple):
         return (part for part in self.parts(order) if not isinstance(part, int))
 
 
-def mapping_edit(name: bytes, before: Side | None, after: Side) -> Iterator[Command]:
-    """Edits a hash, set or sorted set, or creates it if there is no `before`."""
+def mapping_edit(name: bytes, before: Side | None, after: Side, logged: dict[bytes, Any]) -> Iterator[Command]:
+    """Edits a hash, set or sorted set, or creates it if there is no `before`. `logged` is from `ShardUpdate.fields`."""
     (old, old_expiries), (new, expiries), kind = _fields(before), _fields(after), after.value.type
     changed = {field: value for field, value in new.items() if old.get(field) != value}
     # HSET removes an expiry, and restores a field that has expired at the standby before its renewal arrived.
     changed |= {field: new[field] for field, _ in expiries.items() ^ old_expiries.items() if field in new}
+    removed = old.keys() - new.keys()
+    for field, value in logged.items():
+        if field in new:
+            changed[field] = new[field]
+        elif value is None:
+            removed.add(field)
+        elif field not in removed or Mapping.get(cast("Mapping", after.value), field) is not None:
+            changed[field] = value  # it may have left a compared page, and come back on another
+            removed.discard(field)
     rows: Iterable[Any] = changed.items()
     if kind != HASH:
         rows = zip(changed) if kind == SET else zip(changed.values(), changed, strict=True)
     yield from in_batches((ADDING[kind], name), rows)
-    yield from in_batches((_REMOVING[kind], name), zip(old.keys() - new.keys()))
+    yield from in_batches((_REMOVING[kind], name), zip(removed))
     yield from expiring_fields(name, {field: at_ms for field, at_ms in expiries.items() if field in changed})
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
-from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -93,7 +92,8 @@ class ArchiveFollower:
         self._time_us = 0  # that of the position; another thread reads it
         self._committed_at = self._logged_at = float("-inf")
         self._stop_at = float("inf")
-        self._is_loaded = self._is_failing = self._has_failed = False
+        self._failure = ""  # the last one that was retried, until the position advances
+        self._is_loaded = self._has_failed = False
 
     @property
     def lag_s(self) -> float:
@@ -202,43 +202,47 @@ class ArchiveFollower:
         if self._until_us == self._position.time_us and not self._mirror.update.record_bytes:
             self._beat()
         else:
-            self._send(partial(update_writes, self._mirror))
+            self._send(lambda unedited: update_writes(self._mirror, unedited, self._clock.unix_ms()))
             self._mirror.update = Update()
         self._mirror.maintain()
 
     def _send(self, writes: Callable[[Unedited], Iterator[Write]]) -> None:
         """Takes the standby to `_until_us`."""
-        expired: set[tuple[int, bytes]] = set()
+        unedited: set[tuple[int, bytes]] = set()
         while True:
             try:
-                return self._try_sending(writes(None if self._position.is_partial else expired))
+                return self._try_sending(writes(None if self._position.is_partial else unedited))
             except SendAgain as error:
-                expired |= error.expired
+                unedited |= error.keys
 
     def _try_sending(self, writes: Iterator[Write]) -> None:
         complete = replace(self._position, time_us=self._until_us)
-        unfinished = replace(self._position, partial_us=max(self._until_us, self._position.partial_us))
+        partial = replace(self._position, partial_us=max(self._until_us, self._position.partial_us))
         rest: Iterator[Packed] = map(Packed.of, writes)
-        first, is_one = _take(rest, ATOMIC if self._position.time_us else PART)
+        first, fits = _take(rest, ATOMIC if self._position.time_us else PART)
         try:
-            # Only the reply shows whether the standby has accepted a definition, so the position waits for it.
-            if not is_one or _has_definition(first):
-                rest, is_last = chain(first, rest), False
-                while not is_last:
-                    part, is_last = _take(rest, ATOMIC if is_one else PART)
-                    if not self._commit(part, unfinished) and _has_definition(part):
-                        raise SendAgain(set())
-                    self._pause(0)
-                first = []
-            self._commit(first, complete)
+            if fits and not _may_be_rejected(first):
+                self._commit(first, complete)
+            else:
+                self._send_parts(chain(first, rest), ATOMIC if fits else PART, partial)
+                self._commit([], complete)
         except PartlyApplied:
-            self._position = unfinished
+            self._position = partial
             raise
+
+    def _send_parts(self, writes: Iterator[Packed], limit: TransactionLimit, partial: StandbyPosition) -> None:
+        is_last = False
+        while not is_last:
+            part, is_last = _take(writes, limit)
+            has_replies = self._commit(part, partial)
+            if not has_replies and _may_be_rejected(part):
+                raise SendAgain(set())  # the position is now partial, so the next attempt has no edits
+            self._pause(0)
 
     def _commit(self, writes: list[Packed], position: StandbyPosition) -> bool:
         has_replies = self._standby.commit(writes, position)
-        if self._is_failing and position.time_us > self._time_us:
-            self._is_failing = False
+        if self._failure and position.time_us > self._time_us:
+            self._failure = ""
             log.info("standby_recovered")
         self._position, self._time_us, self._committed_at = position, position.time_us, self._clock.now()
         return has_replies
@@ -253,21 +257,22 @@ class ArchiveFollower:
     def _pause_after(self, error: Exception) -> None:
         if self._has_failed:
             raise StandbyError(str(error))
-        if not self._is_failing:
-            self._is_failing = True
+        if not self._failure:
             log.warning("standby_failing", problem=str(error))
+        self._failure = str(error)
         self._pause(_RETRY_S)
 
     def _pause(self, seconds: float) -> None:
         """Logs the lag when that is due, and waits. Raises `StandbyError` if stopping has taken too long."""
         now = self._clock.now()
         if now >= self._logged_at + _PROGRESS_EVERY_S and self._time_us:
-            self._logged_at = now
-            log.info("standby_progress", time=format_time(self._time_us), lag_s=round(self.lag_s, 1))
+            self._logged_at, problem = now, {"problem": self._failure} if self._failure else {}
+            log.info("standby_progress", time=format_time(self._time_us), lag_s=round(self.lag_s, 1), **problem)
         if self._is_stopping():
             self._stop_at = min(self._stop_at, now + (_STOP_S if self._is_loaded else 0))
             if now >= self._stop_at:
-                raise StandbyError("the follower was stopped before it had reached the end of the archive")
+                cause = f" ({self._failure})" if self._failure else ""
+                raise StandbyError(f"the follower was stopped before the end of the archive{cause}; start it again")
         self._sleep(seconds)
 
 
@@ -283,8 +288,9 @@ def _take(writes: Iterator[Packed], limit: TransactionLimit) -> tuple[list[Packe
     return taken, True
 
 
-def _has_definition(writes: list[Packed]) -> bool:
-    return any(each.write.is_definition for each in writes)
+def _may_be_rejected(writes: list[Packed]) -> bool:
+    """Whether only the replies show that the standby has accepted `writes`, so that the position must wait for them."""
+    return any(each.write.may_be_rejected for each in writes)
 
 
 def _warn(text: str) -> None:

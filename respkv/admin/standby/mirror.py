@@ -7,12 +7,13 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from respkv.admin.backup.moments import Moment, ShardWrites
 from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.restoring import OWN_KEYS, RestoreScope
 from respkv.commands.core.glob import key_matcher
+from respkv.keyspace.collections.pages import decode
 from respkv.keyspace.collections.tree import collection_id_and_last
 from respkv.keyspace.slots import load_slot_record, slot_set
 from respkv.keyspace.system import (
@@ -27,8 +28,9 @@ from respkv.keyspace.system import (
     library_key,
     parse_page_key,
 )
-from respkv.keyspace.values import JSON, STRING, TREE_FLAG
+from respkv.keyspace.values import HASH, JSON, SET, SORTED_SET, STRING, TREE_FLAG
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.shard.protocol.entry import Row, rows_of
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import engine_of, open_engine
@@ -75,12 +77,14 @@ class ShardUpdate:
         keys: the selected keys that were written or deleted.
         earlier: those of them that can be edited.
         collections: the keys of the large collections among `earlier`, by collection id.
-        pages: the earlier records of their pages that were written; none for a new page.
+        fields: by key, the last value that a page's deltas have given each field or member; None if it was removed.
+        pages: the records of each page before the first write that `fields` does not describe; none for a new page.
     """
 
     keys: set[bytes] = field(default_factory=set)
     earlier: dict[bytes, EarlierValue] = field(default_factory=dict)
     collections: dict[bytes, bytes] = field(default_factory=dict)
+    fields: defaultdict[bytes, dict[bytes, Any]] = field(default_factory=lambda: defaultdict(dict))
     pages: dict[bytes, list[Record]] = field(default_factory=dict)
 
 
@@ -173,7 +177,7 @@ class Mirror:
         if any(client_key(key)[0] == 0 for keys in cleared.values() for key in keys):
             self.update.definitions.update(self.definitions())  # it drops indexes, at the source and at the standby
         for database in self.databases:
-            holders = {shard for shard, engine in self.engines.items() if engine.key_count(buckets_of(database))}
+            holders = {shard for shard in self.engines if self._owns_keys(shard, database)}
             emptied = {
                 shard
                 for shard in holders
@@ -184,6 +188,11 @@ class Mirror:
             else:
                 for shard in emptied:
                     self.update.shards[shard].keys.update(self.keys(shard, database))
+
+    def _owns_keys(self, shard: int, database: int) -> bool:
+        engine = self.engines[shard]
+        hidden = slot_set(load_slot_record(engine).hidden)
+        return any(hidden.exclude(list(keys)) for _, keys in engine.scan(buckets_of(database)))
 
     def _note_writes(self, writes: ShardWrites, *, may_edit: bool) -> None:
         """Notes the keys of `writes`, and keeps the earlier state of large values before it is overwritten."""
@@ -196,15 +205,29 @@ class Mirror:
             return
         for key in new if may_edit else ():
             self._keep_earlier(engine, shard, key)
-        for bucket, key in zip(columns.buckets, columns.keys, strict=True):
-            if bucket == PAGES_BUCKET and key not in shard.pages and parse_page_key(key)[0] in shard.collections:
-                if is_lost(engine, key):  # a lost page has no earlier state to compare with
-                    shard.earlier.pop(shard.collections[parse_page_key(key)[0]], None)
-                    continue
-                records = shard.pages[key] = engine.versions(key, bucket)
-                update.earlier_bytes += sum(len(record.value) for record in records)
-            elif writes.shard == COORDINATOR_SHARD and key.startswith(self._definition_prefixes):
-                update.definitions.add(key)
+        for row in rows_of(columns) if shard.collections and PAGES_BUCKET in columns.buckets else ():
+            if row.bucket == PAGES_BUCKET and row.key not in shard.pages:
+                self._note_page(engine, shard, row)
+        if writes.shard == COORDINATOR_SHARD and RECORDS_BUCKET in columns.buckets:
+            update.definitions.update(key for key in keys if key.startswith(self._definition_prefixes))
+
+    def _note_page(self, engine: Engine, shard: ShardUpdate, row: Row) -> None:
+        """Keeps a page before it is first written, unless the record itself says what changes."""
+        collection_id = parse_page_key(row.key)[0]
+        if (key := shard.collections.get(collection_id)) is None:
+            return
+        if row.field < 0 and row.encoded[0] in (HASH, SET, SORTED_SET) and (value := row.value):
+            words = decode(value)
+            if isinstance(words[0], float):  # the order by score, which follows from the members
+                return
+            if isinstance(words[0], bytes) and int not in map(type, words):  # an integer is a field's expiry
+                shard.fields[key].update(zip(words[::2], words[1::2], strict=True))
+                return
+        if is_lost(engine, row.key):  # it has no earlier state to compare with
+            shard.earlier.pop(key, None)
+        else:
+            records = shard.pages[row.key] = engine.versions(row.key, PAGES_BUCKET)
+            self.update.earlier_bytes += sum(len(record.value) for record in records)
 
     def _keep_earlier(self, engine: Engine, shard: ShardUpdate, key: bytes) -> None:
         if is_lost(engine, key):

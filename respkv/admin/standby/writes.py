@@ -33,6 +33,7 @@ from respkv.storage.unreadable import is_marker_error
 
 log = structlog.get_logger()
 
+_ACCEPTED_STRING_BYTES: Final = 1 << 19  # well below the lowest `proto-max-bulk-len`
 _BATCH_KEYS: Final = 500
 _BATCHED_BYTES_MAX: Final = 4096
 _REMOVALS: Final = {
@@ -51,14 +52,14 @@ class Write(NamedTuple):
     Attributes:
         needs: the key that it edits, if that can expire at the standby before the update arrives.
         may_fail: it removes something that may be absent.
-        is_definition: the standby can reject it only during the execution of the transaction.
+        may_be_rejected: the standby may reject it during the execution of the transaction.
     """
 
     database: int
     command: Command
     needs: bytes | None = None
     may_fail: bool = False
-    is_definition: bool = False
+    may_be_rejected: bool = False
 
 
 def all_writes(mirror: Mirror) -> Iterator[Write]:
@@ -69,14 +70,14 @@ def all_writes(mirror: Mirror) -> Iterator[Write]:
             yield from _ShardWriter(engine, ShardUpdate()).writes(database, mirror.keys(shard, database), ())
 
 
-def update_writes(mirror: Mirror, unedited: Unedited) -> Iterator[Write]:
+def update_writes(mirror: Mirror, unedited: Unedited, now_ms: int = 0) -> Iterator[Write]:
     """Yields the commands of the mirror's update. Raises StorageError and OSError."""
     update = mirror.update
     yield from (Write(database, ("FLUSHDB", "ASYNC")) for database in sorted(update.flushed))
     if update.definitions:
         yield from _definition_writes(mirror, update.definitions)
     for shard, changed in update.shards.items():
-        writer, by_database = _ShardWriter(mirror.engines[shard], changed), dict[int, list[bytes]]()
+        writer, by_database = _ShardWriter(mirror.engines[shard], changed, now_ms), dict[int, list[bytes]]()
         edited = set() if unedited is None else {key for key in changed.earlier if client_key(key) not in unedited}
         for key in changed.keys:
             by_database.setdefault(client_key(key)[0], []).append(key)
@@ -92,11 +93,11 @@ def _definition_writes(mirror: Mirror, keys: set[bytes]) -> Iterator[Write]:
         yield from (Write(0, (*removal, name), may_fail=True) for name in names)
     for key in sorted(keys):
         if key.startswith(library_key(b"")) and (code := db.system_value(key)) is not None:
-            yield Write(0, ("FUNCTION", "LOAD", code), is_definition=True)
+            yield Write(0, ("FUNCTION", "LOAD", code), may_be_rejected=True)
     for command in declarations_of(db):
         index = command[1] if command[0] == CREATE else command[2]  # dropping an index deletes its aliases
         if index_key(index) in keys or alias_key(command[1]) in keys:
-            yield Write(0, command, is_definition=True)
+            yield Write(0, command, may_be_rejected=True)
 
 
 class _EarlierReader:
@@ -119,12 +120,13 @@ class _EarlierReader:
 
 
 class _ShardWriter:
-    """Writes keys of one shard, including expired keys and fields: the standby's clock decides what has expired."""
+    """Writes keys of one shard, also expired ones, except for the large values that have expired by `now_ms`."""
 
-    def __init__(self, engine: Engine, update: ShardUpdate) -> None:
+    def __init__(self, engine: Engine, update: ShardUpdate, now_ms: int = 0) -> None:
         self._engine = engine
         self._update = update
-        self._written = {key for key in update.pages if not is_lost(engine, key)}  # the standby keeps a lost page
+        self._now_ms = now_ms
+        self._compared = {key for key in update.pages if not is_lost(engine, key)}  # the standby keeps a lost page
         self._reader = Applied(engine)
         self._earlier_reader = Applied(cast("Reader", _EarlierReader(engine, update)))
 
@@ -155,13 +157,18 @@ class _ShardWriter:
 
     def _value_writes(self, database: int, name: bytes, key: bytes, *, may_edit: bool) -> Iterator[Write]:
         expire_ms, earlier = self._engine.expiry(key) or 0, self._update.earlier.get(key)
-        if earlier is None or not may_edit or (edit := self._edit(name, key, earlier)) is None:
-            yield from (Write(database, command) for command in self._whole(name, key, expire_ms))
-            return
-        needs = name if earlier.expire_ms else None  # a hash that has lost all its fields can still be edited
-        if expire_ms or earlier.expire_ms:  # even if it is unchanged, because an edit can empty a list for a moment
-            edit = chain(edit, [("PEXPIREAT", name, expire_ms) if expire_ms else ("PERSIST", name)])
-        yield from (Write(database, command, needs) for command in edit)
+        needs, commands = None, self._edit(name, key, earlier) if earlier and may_edit else None
+        if earlier and commands is not None:
+            needs = name if earlier.expire_ms else None  # a hash that has lost all its fields can still be edited
+            if expire_ms or earlier.expire_ms:  # even if it is unchanged, because an edit can empty a list for a moment
+                commands = chain(commands, [("PEXPIREAT", name, expire_ms) if expire_ms else ("PERSIST", name)])
+        elif earlier and 0 < expire_ms <= self._now_ms:  # sending it in each update would keep the follower behind
+            commands = [("UNLINK", name)]
+        else:
+            commands = self._whole(name, key, expire_ms)
+        for command in commands:
+            is_long = command[0] in ("SETRANGE", "APPEND") and self._engine.stored_bytes(key) >= _ACCEPTED_STRING_BYTES
+            yield Write(database, command, needs, may_be_rejected=is_long)
 
     def _edit(self, name: bytes, key: bytes, earlier: EarlierValue) -> Iterable[Command] | None:
         engine = self._engine
@@ -179,11 +186,13 @@ class _ShardWriter:
         assert new is not None
         if isinstance(old.root, Root) and old.root.collection_id != cast("Root", new.root).collection_id:
             return None
-        before, after = Side(self._earlier_reader, old, self._written), Side(self._reader, new, self._written)
+        before, after = Side(self._earlier_reader, old, self._compared), Side(self._reader, new, self._compared)
         if new.type == STREAM:
             stream_edit = StreamEdit(name, before, after)
             return stream_edit if stream_edit.is_possible else None
-        return list_edit(name, before, after) if new.type == LIST else mapping_edit(name, before, after)
+        if new.type == LIST:
+            return list_edit(name, before, after)
+        return mapping_edit(name, before, after, self._update.fields[key])
 
     def _whole(self, name: bytes, key: bytes, expire_ms: int) -> Iterator[Command]:
         if self._engine.type_of(key) == STRING and (record := self._engine.get(key)) is not None:
@@ -203,7 +212,7 @@ class _ShardWriter:
             if isinstance(value, DocumentValue):
                 commands: Iterable[Command] = [("JSON.SET", name, "$", value.text())]
             else:
-                commands = StreamEdit(name, None, side) if value.type == STREAM else mapping_edit(name, None, side)
+                commands = StreamEdit(name, None, side) if value.type == STREAM else mapping_edit(name, None, side, {})
             yield from [("UNLINK", name), *commands]  # all pages are read first, because one may be lost
         if expire_ms:
             yield "PEXPIREAT", name, expire_ms

@@ -244,3 +244,19 @@ def test_a_rejected_definition_stops_it_even_if_the_reply_is_lost(standby):
     standby.call("FUNCTION DELETE own")
     standby.follow()
     standby.assert_current()
+
+
+def test_an_edit_of_a_long_string_that_may_have_failed_unseen_is_repaired():
+    def lose_reply(link, data):
+        if b"SETRANGE" in data:
+            link.deliver(data)
+            sim.run(0.1)
+            raise ClientError("fault")
+
+    recording = Recording([f"SET k {'x' * 600_000}"], ["SETRANGE k 10 y"])
+    with Sim(nodes=1, shards=2) as sim:
+        standby = Standby(sim, recording)
+        standby.on_wait = lambda: standby.stages and standby.call.pipeline("DEL k", "SADD k wrong")
+        standby.intercept = lose_reply
+        standby.follow()
+        standby.assert_current()
