@@ -33,7 +33,7 @@ from respkv.storage.unreadable import is_marker_error
 
 log = structlog.get_logger()
 
-_ACCEPTED_STRING_BYTES: Final = 1 << 19  # well below the lowest `proto-max-bulk-len`
+_ACCEPTED_STRING_BYTES: Final = 1 << 20  # the lowest `proto-max-bulk-len`
 _BATCH_KEYS: Final = 500
 _BATCHED_BYTES_MAX: Final = 4096
 _REMOVALS: Final = {
@@ -98,6 +98,12 @@ def _definition_writes(mirror: Mirror, keys: set[bytes]) -> Iterator[Write]:
         index = command[1] if command[0] == CREATE else command[2]  # dropping an index deletes its aliases
         if index_key(index) in keys or alias_key(command[1]) in keys:
             yield Write(0, command, may_be_rejected=True)
+
+
+def _makes_long_string(command: Command) -> bool:
+    if command[0] == "SETRANGE":
+        return bool(command[2] + len(command[3]) > _ACCEPTED_STRING_BYTES)
+    return bool(command[0] == "APPEND")
 
 
 class _EarlierReader:
@@ -166,9 +172,7 @@ class _ShardWriter:
             commands = [("UNLINK", name)]
         else:
             commands = self._whole(name, key, expire_ms)
-        for command in commands:
-            is_long = command[0] in ("SETRANGE", "APPEND") and self._engine.stored_bytes(key) >= _ACCEPTED_STRING_BYTES
-            yield Write(database, command, needs, may_be_rejected=is_long)
+        yield from (Write(database, each, needs, may_be_rejected=_makes_long_string(each)) for each in commands)
 
     def _edit(self, name: bytes, key: bytes, earlier: EarlierValue) -> Iterable[Command] | None:
         engine = self._engine

@@ -253,10 +253,11 @@ def test_an_edit_of_a_long_string_that_may_have_failed_unseen_is_repaired():
             sim.run(0.1)
             raise ClientError("fault")
 
-    recording = Recording([f"SET k {'x' * 600_000}"], ["SETRANGE k 10 y"])
+    recording = Recording([f"SET k {'x' * 5000}"], ["SETRANGE k 2000000 y"])
     with Sim(nodes=1, shards=2) as sim:
         standby = Standby(sim, recording)
         standby.on_wait = lambda: standby.stages and standby.call.pipeline("DEL k", "SADD k wrong")
         standby.intercept = lose_reply
         standby.follow()
+        assert sim.events("standby_failing")
         standby.assert_current()
