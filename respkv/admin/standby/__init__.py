@@ -1,7 +1,7 @@
 """Keeps a server current with an archive (`respkv restore --follow`). `docs/internals/backup.md` has the design.
 
-The *archive follower* is a client that reads an archive and writes to a *standby*: a respkv cluster, or a standalone
-Redis or Valkey. `respkv.admin.backup` defines the terms of archives. In this package, "follower" never means a replica.
+The archive follower is a client that reads an archive and writes to a standby: a respkv cluster, or a standalone Redis
+or Valkey. `respkv.admin.backup` defines the terms of archives. In this package, "follower" never means a replica.
 
 - The *mirror* is the follower's temporary copy of all shards. The log holds records and not commands, so the follower
   applies them there, and reads the resulting values.
