@@ -52,9 +52,9 @@ class SimDisk(PowerLossDisk):
     def free_bytes(self, directory):
         return self.reported_free_bytes
 
-    def flip_bit(self, path, at):
+    def damage(self, path, kind, at=0):
         self.is_corrupt = True
-        super().flip_bit(path, at)
+        super().damage(path, kind, at)
 
     def durable_content(self, path):
         """Returns what a power loss is certain to leave of a file."""

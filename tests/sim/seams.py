@@ -11,7 +11,7 @@ import logging
 import os
 import random
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -37,6 +37,7 @@ from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
 from tests.sim import rocksdb_engine
+from tests.support.damage import read_errors
 
 if TYPE_CHECKING:
     from respkv.reply import RespError
@@ -218,7 +219,8 @@ def installed(world: World) -> Iterator[None]:
     try:
         for place, name, value in seams:
             setattr(place, name, value)
-        yield
+        with read_errors() if world.parameters.corrupts else nullcontext():
+            yield
     finally:
         for place, name, value in saved:
             setattr(place, name, value)

@@ -24,6 +24,7 @@ from random import Random
 from typing import NamedTuple
 
 from respkv.fileio.disk import Disk
+from tests.support.damage import Damage
 
 CHANGES = "create allocate write truncate sync sync_dir rename unlink remove_dir"
 """The methods that modify the disk."""
@@ -261,15 +262,17 @@ class PowerLossDisk(FaultDisk):
             file.drop_writes()
 
     def flip_bit(self, path, at):
-        """Silently flips one bit of a file."""
-        with path.open("r+b") as file:
-            file.seek(at)
-            (byte,) = file.read(1)
-            file.seek(at)
-            file.write(bytes((byte ^ 4,)))
-        durable = self._names.get(str(path), _File()).durable  # RocksDB's own files are not tracked
-        if at < len(durable):
-            durable[at] ^= 4
+        self.damage(path, Damage.BIT, at)
+
+    def damage(self, path, kind, at=0):
+        """Silently damages a file, both in the page cache and on the disk. `kind` is a `Damage`."""
+        kind.apply(path, at)
+        file = self._names.get(str(path), _File())  # RocksDB's own files are not tracked
+        if kind is Damage.DELETED:
+            self._note_name(path, None)
+            self._durable_names.pop(str(path), None)
+        else:
+            file.durable[:] = kind.of(file.durable, at)
 
     def close_all(self):
         """Closes the descriptors that the process left open."""
