@@ -1,14 +1,12 @@
-"""Chooses bytes of data files and journals to corrupt, and says what their corruption costs a replica."""
+"""Chooses bytes of data files to corrupt, and says what their corruption costs a replica."""
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
 from respkv.keyspace.system import INTENT_KEY, system_key
-from respkv.raft import segment
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, KEY_LOG_SUFFIX
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead, frames
 from respkv.storage.bitcask.key_log import KeyLog
@@ -73,20 +71,3 @@ def listed_part(path: Path, content: bytes) -> bytes:
 def data_file_of(path: Path) -> Path:
     """Returns the data file to which a hint or key log belongs. A data file belongs to itself."""
     return path.with_name(".".join(path.name.split(".")[:2]) + DATA_SUFFIX)
-
-
-def choose_journal_frame(directory: Path, rng: random.Random) -> tuple[Path, Span] | None:
-    """Chooses a frame after whose corruption the journal can be salvaged: a synced outline follows it."""
-    found = segment.intact_frames(directory)
-    synced = max((frame.synced for frame in found), default=0)
-    outlines = [frame.sequence for frame in found if frame.sequence <= synced and _has_outline(frame)]
-    if not (candidates := [frame for frame in found if frame.sequence < max(outlines, default=0)]):
-        return None
-    frame = rng.choice(rng.choice((candidates, candidates[-8:])))  # the data files lack the newest entries
-    kinds = (segment.ENTRY, segment.RESTORED)
-    units = frozenset((shard, index) for kind, shard, index, _, _ in frame.records() if kind in kinds)
-    return frame.file, Span("journal frame", frame.offset, frame.offset + segment.FRAME.size + len(frame.body), units)
-
-
-def _has_outline(frame: segment.Frame) -> bool:
-    return any(kind == segment.BASE and index == 0 for kind, _, index, _, _ in frame.records())

@@ -16,10 +16,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from respkv.raft.segment import JournalCorrupt, scan
 from respkv.raft.snapshot import INCOMING
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX
-from tests.sim.corrupt_bytes import EVERYTHING, Span, Unit, choose_journal_frame, data_file_of, data_spans
+from tests.sim.corrupt_bytes import EVERYTHING, Span, Unit, data_file_of, data_spans
+from tests.sim.corrupt_journals import JournalCorruption, has_corrupt_journal
 from tests.sim.data_loss import VOTERS_MIN
 from tests.sim.invariants import Broken
 
@@ -64,6 +64,7 @@ class Corruption:
         self._rng = random.Random(f"corruption {world.seed}")
         self._stored: dict[tuple[str, int], int] = defaultdict(int)  # committed entries, by node and shard
         self._is_aimed = False
+        self.journals = JournalCorruption(world, self._rng, self._flip_if_permitted, self._stays_on_a_majority)
 
     def start(self) -> None:
         """Starts to follow the replicas, until the faults end."""
@@ -82,7 +83,7 @@ class Corruption:
         world, rng = self._world, self._rng
         self._forget_repaired()
         for node in rng.sample(list(world.nodes.values()), rng.randint(1, len(world.nodes))):
-            attempt = self._corrupt_journal if journals else self._corrupt_data
+            attempt = self.journals.corrupt if journals else self._corrupt_data
             hits = [any(attempt(node) for _ in range(ATTEMPTS)) for _ in range(rng.choice((1, 2, 5)))]
             if any(hits) and node.up:
                 self.reveal(node, journals=journals)
@@ -113,11 +114,6 @@ class Corruption:
             self.corrupt(journals=self._rng.random() < 0.2)
             if node.up and self._rng.random() < 0.4:
                 node.dies_by_power, node.disk.dies_in = self._rng.random() < 0.6, self._rng.randint(1, 30)
-
-    def _corrupt_journal(self, node: SimNode) -> bool:
-        directory = node.disk.root / "journal"
-        chosen = choose_journal_frame(directory, self._rng) if directory.exists() else None
-        return chosen is not None and self._flip_if_permitted(node, None, *chosen)
 
     def _corrupt_data(self, node: SimNode) -> bool:
         rng, shard = self._rng, self._rng.choice(self._world.shards)
@@ -159,7 +155,7 @@ class Corruption:
     # -- the account
 
     def has_hit_journal(self, node: SimNode) -> bool:
-        return bool(self._flips_of(node, None))
+        return bool(self._flips_of(node, None)) or self.journals.has_hit(node)
 
     def _flips_of(self, node: SimNode, shard: int | None) -> list[Flip]:
         return [flip for flip in self.flips if flip.node is node and flip.shard == shard]
@@ -192,6 +188,7 @@ class Corruption:
         return all(len(lacking | losers[each]) <= spare for each in (list(losers) if unit is EVERYTHING else [unit]))
 
     def _losses(self, shard: int) -> Iterator[tuple[str, Unit]]:
+        yield from self.journals.losses(shard)
         for flip in self.flips:
             yield from ((flip.node.name, unit) for number, unit in flip.units if number == shard)
         for replica in self._world.replicas_of(shard):  # markers are copied with snapshots
@@ -200,6 +197,7 @@ class Corruption:
     def _forget_repaired(self) -> None:
         world = self._world
         ailing = {shard for shard in world.shards if not world.is_at_target(shard)}
+        self.journals.forget_repaired(ailing)
         self.flips = [
             flip
             for flip in self.flips
@@ -216,7 +214,7 @@ class Corruption:
             flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(self.suffixes)]
             found = [(flip.node, flip.shard, path) for flip in flips for path in flip.files()]
             files = [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
-            files += [f"the journal of {node.name}" for node in world.nodes.values() if _has_corrupt_journal(node)]
+            files += [f"the journal of {node.name}" for node in world.nodes.values() if has_corrupt_journal(node)]
             replicas = [replica for shard in world.shards for replica in world.replicas_of(shard)]
             voters = [each for each in replicas if each.node in world.cluster_map.placement[each.shard.id]]
             return files + [f"shard {each.shard.id} on {each.node}" for each in voters if not each.is_healthy]
@@ -225,7 +223,7 @@ class Corruption:
         while True:
             for node in world.up():
                 world.at(world.now, node, partial(verify_data, node))
-                if _has_corrupt_journal(node):
+                if has_corrupt_journal(node):
                     world.at(world.now, node, node.server.verifier.start)
             world.run(2.0)
             if not left():
@@ -247,14 +245,6 @@ class Corruption:
 
     def _corrupt_offsets(self, node: SimNode, shard: int, path: Path) -> list[int]:
         return [flip.at for flip in self._flips_of(node, shard) if flip.name == path.name and path in flip.files()]
-
-
-def _has_corrupt_journal(node: SimNode) -> bool:
-    try:
-        scan(node.disk.root / "journal")
-    except JournalCorrupt:
-        return True
-    return False
 
 
 def verify_data(node: SimNode) -> None:
