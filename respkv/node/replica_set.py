@@ -8,6 +8,8 @@ ahead of the data files, so the node can start after a crash at any point:
 | create | an empty log is added               | the replica and its directory are made | drops the empty log again |
 | drop   | the log is replaced by a tombstone  | the directory is deleted               | deletes the directory     |
 
+If the disk or the quota has no space for the new directory, the node runs without the replica and tries again.
+
 The first replica of a new shard has no leader to invite it. The node *founds* it if the map names this node and the
 incarnation of its journal. A node that has lost its journal has another incarnation, so it cannot found a shard again
 from an outdated map, after that shard has gained replicas or slots. All replicas of a removed shard are dropped.
@@ -34,7 +36,7 @@ import structlog
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Shard
 from respkv.config import Config
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.fileio.removal import list_entries
 from respkv.node.scheduler import Scheduler
 from respkv.raft.configuration import Configuration
@@ -43,15 +45,19 @@ from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.messages import DISMISSAL, INVITATION, Dismissal, Invitation
+from respkv.raft.timing import NEVER
 from respkv.raft.validation import check
 from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.quarantine import DELETE_PAUSE_S, delete_directory, quarantine_directory
 from respkv.shard.replica.replica import Replica
+from respkv.shard.replica.space import PROBE_EVERY_S
 from respkv.system.threads import Worker
 
 log = structlog.get_logger()
+
+_FOUNDING_INDEX = 2  # of a new shard's first configuration; an empty log ends at 1
 
 
 class MakeReplica(Protocol):
@@ -110,6 +116,7 @@ class ReplicaSet:
         self._after_sync: dict[int, tuple[int, Callable[[], None]]] = {}  # by shard: journal sequence, second step
         self._deleting: set[int] = set()
         self._is_short_of_space = False
+        self._create_at = NEVER  # no replica is created before this time
         self._dismissed_at: dict[int, int] = {}  # by shard: the highest index in a `Dismissal`
         self._uninvited: set[int] = set()  # shards whose replica is dropped if it is empty
         removed = [shard.id for shard in cluster_map.topology.shards if shard.is_removed]
@@ -118,8 +125,12 @@ class ReplicaSet:
             journal.flush_and_wait()
         for number in (*journal.tombstones, *removed):
             delete_directory(self._path(number), disk)
-        for number in journal.logs:
-            self._open(number, None)
+        for number, shard_log in journal.logs.items():
+            is_new = cluster_map.has_changed and shard_log.last_index <= _FOUNDING_INDEX
+            if not is_new:
+                self._open(number, None)
+            elif self._open_if_space(number, None) is None:
+                self._create_later(number, config.node, None)
         self._update_remote_handles()
         if cluster_map.has_changed:
             self._uninvited = set(self.replicas)
@@ -223,7 +234,7 @@ class ReplicaSet:
         configuration = Configuration(voters={node: change.founder}, epoch=self._map.topology.epoch)
         force_configuration(journal.logs[number], self._identity, configuration, term=1)
         journal.flush()
-        self._after_sync[number] = journal.sequence, partial(self._create, number, node, None)
+        self._create_later(number, node, None)
         self._sync_journal()
 
     def _prepare_to_add(self, number: int) -> bool:
@@ -240,31 +251,57 @@ class ReplicaSet:
             has_space = self._disk.free_bytes(self._config.dir) >= self._config.disk_headroom_bytes
         except OSError:  # the file system does not report its free space
             return True
-        if not has_space and not self._is_short_of_space:
-            reason = "less than disk-headroom-bytes are free: free disk space, or cancel the change"
-            log.warning("invitation_postponed", shard=number, reason=reason)
+        if not has_space:
+            self._report_shortage(number, "less than disk-headroom-bytes are free")
         self._is_short_of_space = not has_space
         return has_space
 
+    def _report_shortage(self, number: int, problem: str) -> None:
+        if not self._is_short_of_space:
+            reason = f"{problem}: free disk space, or cancel the change"
+            log.warning("invitation_postponed", shard=number, reason=reason)
+        self._is_short_of_space = True
+
+    def _create_later(self, number: int, peer: str, invitation: Invitation | None) -> None:
+        self._after_sync[number] = self._journal.sequence, partial(self._create, number, peer, invitation)
+
     def _create(self, number: int, peer: str, invitation: Invitation | None) -> None:
-        """Creates the replica whose log has been synced. `invitation` is None if this node founds the shard."""
+        """Creates the replica whose log has been synced.
+
+        `invitation` is None if this node founds the shard, or has restarted since it was invited.
+        """
         if self._is_removed(number):
             if self._journal.may_drop():
                 self._drop_log(number, removed_at=0)
             else:
-                self._after_sync[number] = self._journal.sequence, partial(self._create, number, peer, invitation)
+                self._create_later(number, peer, invitation)
             return
         topology = self._map.topology
-        replica = self._open(number, invitation)
+        if self._clock.now() < self._create_at or (replica := self._open_if_space(number, invitation)) is None:
+            self._create_later(number, peer, invitation)
+            return
         self._disk.sync_dir(self._config.dir)
-        if invitation is None:
+        if invitation is not None:
+            log.info("replica_created", shard=number, invited_by=peer, index=invitation.index)
+        elif replica.group.votes:
             log.info("shard_founded", shard=number)
         else:
-            log.info("replica_created", shard=number, invited_by=peer, index=invitation.index)
+            self._uninvited.add(number)
         self._changed(number)
         replica.follow(topology.shards[number], topology.epoch)
         for name in list(self._peers.links):
             replica.link_up(name)
+
+    def _open_if_space(self, number: int, invitation: Invitation | None) -> Replica | None:
+        """Opens a new replica, or returns None if its files do not fit. The reported free space ignores quotas."""
+        try:
+            return self._open(number, invitation)
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            self._report_shortage(number, str(error))
+            self._create_at = self._clock.now() + PROBE_EVERY_S
+            return None
 
     def _open(self, number: int, invitation: Invitation | None) -> Replica:
         topology = self._map.topology

@@ -243,6 +243,45 @@ def test_a_halted_replica_can_be_moved_to_another_node(free_bytes: int) -> None:
         assert sim.call("c", "GET key0") == VALUE
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("then", "engine"), [("waits", "bitcask"), ("restarts", "bitcask"), ("cancels", "bitcask"), ("restarts", "rocksdb")]
+)
+def test_a_node_at_its_quota_postpones_a_new_replica(then: str, engine: str) -> None:
+    with Sim(nodes=1, **SMALL_DISK) as sim:
+        write(sim, 1)
+        new = sim.join(engine=engine)
+        sim.run(1)
+        Capacity(sim[new].disk, 0, is_quota=True, is_contended=True)
+        sim.operate("REPLICAS 2", wait=False)
+        assert "quota" in sim.run_until("invitation_postponed", on=new)["reason"]
+        if then == "restarts":
+            sim.restart(new)
+        elif then == "cancels":
+            sim.operate("CANCEL ROLLBACK", wait=False)  # the full node cannot store the new map
+            sim.run_until(lambda: not sim.world.cluster_map.change, "the change has ended")
+        sim.run(3)
+        assert (sim.call(new, "GET key0"), sim[new].replicas) == (VALUE, {})
+        remove_limit(sim[new].disk)
+        sim.verify()
+        assert list(sim[new].journal.logs) == ([] if then == "cancels" else [0])
+
+
+@pytest.mark.slow
+def test_a_node_at_its_quota_postpones_founding_a_shard() -> None:
+    with Sim(nodes=1, **SMALL_DISK) as sim:
+        write(sim, 1)
+        sim.send("a", "CLUSTER CHANGE ADD-SHARD 1")
+        sim.run_until(lambda: 1 in sim["a"].journal.logs, "the new shard has a log")
+        Capacity(sim["a"].disk, 0, is_quota=True, is_contended=True)
+        sim.run_until("invitation_postponed")
+        sim.restart("a")
+        sim.run(3)
+        remove_limit(sim["a"].disk)
+        sim.wait_for_change()
+        assert (sim.leaders, sim.call("a", "GET key0")) == ("aa", VALUE)
+
+
 @finds("needed_follower_halts")
 def test_deletes_and_elections_work_while_two_followers_are_nearly_full() -> None:
     with Sim() as sim:
