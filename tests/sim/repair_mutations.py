@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace as replace_fields
 
 from respkv.control.verification.leader import ComparisonLeader
@@ -117,6 +118,18 @@ def quarantine_deleted_unverified(replace: Replace) -> None:
 @mutation("a replica discards its files although no majority of the others has passed a comparison")
 def discards_unverified(replace: Replace) -> None:
     replace(Discard, "permitted_by", lambda self, _comparison, _requested_at: self.need)
+
+
+@mutation("a replica discards its files although the other replicas differ")
+def discards_despite_mismatch(replace: Replace) -> None:
+    @wrap(replace, Discard, "permitted_by")
+    def permitted_by(original: Any, self: Discard, comparison, requested_at):
+        return original(self, msgspec.structs.replace(comparison, mismatch=None), requested_at)
+
+
+@mutation("older quarantines are deleted although the replicas differ")
+def quarantine_deleted_despite_mismatch(replace: Replace) -> None:
+    replace(repair, "is_passed_by_all", lambda comparison: not comparison.skipped)
 
 
 @mutation("a comparison that began before the need allows a replica to discard its files")

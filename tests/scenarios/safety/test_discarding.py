@@ -11,7 +11,8 @@ from tests.sim.capacity import Capacity
 from tests.sim.cluster import Sim
 from tests.sim.corruption import break_metadata, corrupt_value, has_intact_copy, store, wait_intact
 from tests.sim.mutations import finds
-from tests.sim.storage import SMALL_FILES
+from tests.sim.storage import SMALL_FILES, edited
+from tests.support.alterations import alter, replacing
 
 KEYS = [f"key:{number}" for number in range(100)]
 
@@ -34,6 +35,15 @@ def require_space(sim, names):
         repair = sim.replica(name).repair
         repair._refused_index = 1 << 40
         repair.discard.require(Need.DELETE_ALL)
+
+
+def make_differ(sim, name):
+    """Changes a value on one node, and gives it a valid checksum."""
+    assert sim.call("a", "SET plain value") == b"OK"
+    store(sim, KEYS[:10])
+    with edited(sim, name) as root:
+        alter(root, lambda _engine: b"plain", replacing(b"value", b"wrong"))
+    sim.rejoin(name)
 
 
 def quarantines(sim, name):
@@ -109,3 +119,27 @@ def test_older_quarantines_stay_until_all_voters_have_been_verified():
         assert len(kept) == 2
         sim.rejoin("b")
         sim.run_until(lambda: quarantines(sim, "c") == kept[1:], "the older one is deleted", 120)
+
+
+@pytest.mark.slow
+@finds("discards_despite_mismatch")
+def test_a_follower_keeps_its_files_while_the_other_replicas_differ():
+    with cluster() as sim:
+        make_differ(sim, "b")
+        require_space(sim, "c")
+        sim.run(10)
+        assert not sim.events("replica_files_removed")
+        assert sim.events("discard_postponed", on="c", verified=["a", "b"])
+
+
+@pytest.mark.slow
+@finds("quarantine_deleted_despite_mismatch")
+def test_older_quarantines_stay_while_the_replicas_differ():
+    with cluster() as sim:
+        make_differ(sim, "b")
+        for _ in range(2):
+            break_metadata(sim, "c")
+            sim.start("c")
+            sim.run_until("replica_repaired", on="c")
+        sim.run(15)
+        assert len(quarantines(sim, "c")) == 2
