@@ -32,14 +32,6 @@ def modules(pattern: str = "") -> Iterator[tuple[Path, ast.Module]]:
             yield file, ast.parse(text)
 
 
-def statements(node):
-    """Yields the statements below `node`. That is much faster than `ast.walk`, which visits every expression too."""
-    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
-        for child in getattr(node, field, ()):
-            yield child
-            yield from statements(child)
-
-
 def log_events() -> Iterator[LogEvent]:
     """Yields every log call in respkv; a conditional name yields both of its values."""
     for file, module in modules(rf"\.({'|'.join(LEVELS)})\("):

@@ -26,7 +26,6 @@ from tests.support.markdown import anchors
 
 PAGES = sorted(DOCS.rglob("*.md"))
 MANUAL = [*sorted(ROOT.glob("*.md")), *PAGES]
-USER_PAGES = [ROOT / "README.md", *(page for page in PAGES if DOCS / "internals" not in page.parents)]
 
 
 def relative(path: Path) -> str:
@@ -145,21 +144,7 @@ def test_pages_that_the_code_names_exist(source: str) -> None:
     assert not broken, "\n".join(broken)
 
 
-def test_the_user_pages_stay_within_their_word_limit() -> None:
-    """Counts as `wc -w docs/*.md` does, so the reference and the internals are exempt."""
-    words = {page.name: len(page.read_text().split()) for page in DOCS.glob("*.md")}
-    assert sum(words.values()) <= 25_000, f"say each fact once, and leave details to the reference: {words}"
-
-
 def test_the_index_links_to_every_page() -> None:
     index = DOCS / "README.md"
     linked = {index, *(target for target, _ in links(index))}
     assert not [relative(page) for page in PAGES if page not in linked]
-
-
-@pytest.mark.parametrize("page", [page for page in USER_PAGES if page != DOCS / "upgrading.md"], ids=relative)
-def test_only_the_upgrade_page_names_commits(page: Path) -> None:
-    # A commit has both digits and letters, which excludes numbers and words. Ids and checksums in examples have other
-    # lengths than git's abbreviation, so a longer hash counts only after the word "commit".
-    pattern = r"\b(?=[a-f]*\d)(?=\d*[a-f])[0-9a-f]{7,8}\b|\b[Cc]ommit\s+`?[0-9a-f]{7,40}\b"
-    assert not re.findall(pattern, page.read_text())

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import re
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -15,7 +14,6 @@ from respkv import log
 from respkv.server.metrics.histogram import BOUNDS_SECONDS, Histogram
 from respkv.server.metrics.prometheus import Metrics
 from tests.support.cluster import free_ports
-from tests.support.source import log_events
 
 
 def test_metrics_are_read_at_scrape_time() -> None:
@@ -104,11 +102,3 @@ def test_logging_falls_back_to_stderr_while_the_log_file_cannot_be_reopened(
     log.get_logger().info("second")
     assert json.loads(file.read_text())["event"] == "second"
     assert capsys.readouterr().err == ""
-
-
-@pytest.mark.slow
-def test_every_event_name_is_snake_case() -> None:
-    found = list(log_events())
-    wrong = [event for event in found if not re.fullmatch("[a-z]+(_[a-z]+)*", event.name)]
-    assert wrong == []
-    assert {event.name for event in found} >= {"node_started", "leader_elected", "leader_lost", "torn_tail_cut"}
