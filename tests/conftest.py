@@ -18,6 +18,8 @@ import structlog
 from hypothesis import HealthCheck, settings
 from structlog._config import BoundLoggerLazyProxy
 
+from tests.support.variants import mark_variants
+
 settings.register_profile("default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("thorough", deadline=None, max_examples=2000, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
@@ -54,10 +56,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks all tests outside `QUICK_SUITES` as slow."""
+    """Marks all tests outside `QUICK_SUITES` as slow, and the cases that `ci_cases` leaves out as campaigns."""
     for item in items:
         if _suite_of(item) not in QUICK_SUITES:
             item.add_marker(pytest.mark.slow)
+    mark_variants(items)
 
 
 def pytest_runtest_logreport(report: pytest.TestReport | pytest.CollectReport) -> None:

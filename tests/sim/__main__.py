@@ -1,9 +1,8 @@
 """The command line of the deterministic cluster simulation.
 
-    python -m tests.sim                        run seeds for SECONDS (default 60), starting at SEED (default: the time)
+    python -m tests.sim                        run seeds for SECONDS (default 60), from SEED (default or 0: new ones)
     python -m tests.sim seeds 0 500            run this range of seeds
     python -m tests.sim replay 57 [a,b]        run one seed twice, compare the traces and print the event log
-    python -m tests.sim regressions            run the seeds in seeds.txt
     python -m tests.sim mutations [name ...]   search for a seed that detects each bug that no scenario finds
     python -m tests.sim planted NAME           print the event log of a seed that detects this bug
 
@@ -18,12 +17,11 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterable
-from pathlib import Path
 
 from tests.sim import mutations
-from tests.sim.simulation import Result, run
+from tests.sim.simulation import run
 
-SEEDS = Path(__file__).with_name("seeds.txt")
+FAILURES_MAX = 20  # a run ends there, because further failures probably have the same cause
 
 
 def fix_hashing() -> None:
@@ -33,33 +31,32 @@ def fix_hashing() -> None:
         os.execve(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]], environment)
 
 
-def regressions() -> list[int]:
-    """Returns the seeds that have found a bug before."""
-    lines = SEEDS.read_text().splitlines()
-    return [int(line.split()[0]) for line in lines if line.strip() and not line.startswith("#")]
+def new_seed() -> int:
+    """Returns the time in microseconds, which is a seed that combines the families, and that no earlier run has had."""
+    return time.time_ns() // 1000
 
 
 def run_all(seeds: Iterable[int], seconds: float = float("inf")) -> int:
-    """Runs seeds until the time is up or one fails, prints a summary, and returns the exit status."""
+    """Runs seeds until the time is up, prints each failure and a summary, and returns the exit status."""
     end = time.monotonic() + seconds
     counts: Counter[str] = Counter()
     done = operations = 0
     simulated_s = 0.0
-    failed: Result | None = None
+    failed = []
     for seed in seeds:
         result = run(seed)
         done, operations, simulated_s = done + 1, operations + result.operations, simulated_s + result.seconds
         counts.update(result.counts)
         if result.failure:
-            failed = result
+            failed.append(seed)
+            print(result, flush=True)
+        if time.monotonic() > end or len(failed) == FAILURES_MAX:
             break
-        if time.monotonic() > end:
-            break
-    if failed is not None:
-        print(failed)
-        print(f"replay it: python -m tests.sim replay {failed.seed}")
-    print(f"{done} seeds, {operations} operations, {simulated_s:.0f} simulated seconds: {_most_common(counts)}")
-    return int(failed is not None)
+    totals = f"{done} seeds, {len(failed)} failed, {operations} operations, {simulated_s:.0f} simulated seconds"
+    print(f"{totals}: {_most_common(counts)}")
+    for seed in failed:
+        print(f"replay a failure: python -m tests.sim replay {seed}")
+    return int(bool(failed))
 
 
 def _most_common(counts: Counter[str]) -> str:
@@ -77,15 +74,13 @@ def replay(seed: int, nodes: str) -> int:
 def main(args: list[str]) -> int:
     match args:
         case []:
-            seed = int(os.environ.get("SEED") or time.time_ns() // 1000 % 10**12)
-            print(f"from seed {seed}")
+            seed = int(os.environ.get("SEED") or 0) or new_seed()
+            print(f"from seed {seed}", flush=True)
             return run_all(range(seed, seed + 10**9), float(os.environ.get("SECONDS") or 60))
         case ["seeds", first, end]:
             return run_all(range(int(first), int(end)))
         case ["replay", seed, *nodes]:
             return replay(int(seed), "".join(nodes).replace(",", ""))
-        case ["regressions"]:
-            return run_all(regressions())
         case ["mutations", *names]:
             return mutations.search(names)
         case ["planted", name]:

@@ -39,6 +39,8 @@ def _candidates(world: World, rng: random.Random) -> list[SimNode]:
 
 def _stopped_image(node: SimNode) -> Image:
     node.kill()
+    if node.has_rocksdb:  # the disk does not know RocksDB's own files
+        node.disk.adopt_files()
     return node.disk.image()
 
 

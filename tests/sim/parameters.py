@@ -73,6 +73,7 @@ CORRUPTION_FROM = 700_000_000  # the first seed that corrupts all replicas
 ROCKSDB_FROM = 780_000_000  # the first of 10 million among those seeds that run RocksDB
 LOST_BLOCKS_FROM = 789_000_000  # the first seed with RocksDB in which a block may be corrupt on a majority
 LOST_COPIES_FROM = 790_000_000  # the first of those seeds in which a record may be corrupt on a majority
+COMBINED_FROM = 800_000_000  # the first seed that may combine any of these families, on either engine
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -140,7 +141,7 @@ class Parameters:
     fills_disks: bool = False  # disks fill up; after the other faults, one stays full until leadership has settled
     corrupts: bool = False  # the files of all nodes are corrupted, but each record stays intact on a majority
     loses_copies: bool = False  # with `corrupts`: some records do not
-    rocksdb_nodes: str = ""  # with `corrupts`: the names of the nodes that run RocksDB
+    rocksdb_nodes: str = ""  # the names of the nodes that run RocksDB
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
     request_s: float = 1.0  # the maximum time between two requests
@@ -274,10 +275,10 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, inherits=True)
     if not bias and (seed % 11 == 6 or corrupts(seed)):
         parameters = replace(parameters, cache_bytes=0, faults=parameters.faults | {"corruption": 5.0})
-    if not bias and seed % 8 in {4, 5, 7}:  # excludes the seeds in seeds.txt, so that their parameters stay the same
+    if not bias and seed % 8 in {4, 5, 7}:
         parameters = replace(parameters, inline_sync=True)
     if not bias:
-        parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})  # also excludes the seeds in seeds.txt
+        parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})
         parameters = _with_rocksdb(_with_families(parameters, seed), seed)
     if bias:
         merged = dict(bias)
@@ -496,11 +497,16 @@ def _with_lost_copies(parameters: Parameters, seed: int) -> Parameters:
     return replace(parameters, loses_copies=True, faults=parameters.faults | faults, kinds=kinds)
 
 
+def runs_rocksdb(seed: int) -> bool:
+    """The 10 million seeds from `ROCKSDB_FROM` on run RocksDB, and so do 14 in 41 from `COMBINED_FROM` on."""
+    return ROCKSDB_FROM <= seed < LOST_COPIES_FROM or (seed >= COMBINED_FROM and seed % 41 % 3 == 0)
+
+
 def _with_rocksdb(parameters: Parameters, seed: int) -> Parameters:
     """Runs RocksDB on all nodes or, in a quarter of the seeds that keep a majority intact, on every second one."""
-    if not ROCKSDB_FROM <= seed < LOST_COPIES_FROM:
+    if not runs_rocksdb(seed) or "corruption" in parameters.faults:  # that fault finds its record in Bitcask's keydir
         return parameters
-    is_mixed = seed % 4 == 3 and not parameters.loses_copies
+    is_mixed = seed % 4 == 3 and not (parameters.loses_copies or parameters.mistakes)  # directories may be swapped
     return replace(parameters, rocksdb_nodes=string.ascii_letters[:: 2 if is_mixed else 1])
 
 

@@ -109,7 +109,7 @@ def _preload(world: World) -> None:
     commands = world.workload.preload()
     if world.parameters.loses_copies:
         commands = [[b"SET", key, value] for key, value in world.corruption.kept.items()]
-    if world.parameters.rocksdb_nodes:
+    if world.parameters.rocksdb_nodes and world.parameters.corrupts:
         commands += [[b"SET", key, value] for key, value in FILLERS.items()]
     final_checks.send(world, commands)
 

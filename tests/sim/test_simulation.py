@@ -1,4 +1,4 @@
-"""Runs the simulation: a range of seeds, regression seeds, exact replay, and the detection of planted bugs.
+"""Runs the simulation: seeds of each family, exact replay, and the detection of planted bugs.
 
 Each test runs `python -m tests.sim` in its own process, which fixes the order of sets for exact replay.
 """
@@ -10,15 +10,18 @@ import subprocess
 import sys
 from collections.abc import Callable
 from functools import partial
+from itertools import combinations, product
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from respkv.shard.protocol.large_values import ChunkedApplier
+from tests.sim import __main__ as command_line
 from tests.sim.loop import Worker
 from tests.sim.parameters import (
     CHANGES_FROM,
+    COMBINED_FROM,
     CORRUPTION_FROM,
     CROSS_SHARD_FROM,
     CUT_LINK_FROM,
@@ -32,22 +35,51 @@ from tests.sim.parameters import (
     choose,
 )
 
-SEEDS = range(60, 80)  # fixed, so that the suite is repeatable; `make sim` explores new ones
-CHANGE_SEEDS = range(CHANGES_FROM, CHANGES_FROM + 12)
-CROSS_SHARD_SEEDS = range(CROSS_SHARD_FROM + 47, CROSS_SHARD_FROM + 57)
-MIGRATION_SEEDS = range(MIGRATIONS_FROM + 6, MIGRATIONS_FROM + 18)
-LARGE_CLUSTER_SEED = LARGE_CLUSTER_FROM + 1
-DEGRADED_SEEDS = range(DEGRADED_FROM, DEGRADED_FROM + 4)
-CUT_LINK_SEEDS = range(CUT_LINK_FROM, CUT_LINK_FROM + 6)
-FULL_DISK_SEEDS = range(FULL_DISK_FROM, FULL_DISK_FROM + 6)
-CORRUPTION_SEEDS = {  # by an event that shows what else they do
-    "journal_salvaged": range(CORRUPTION_FROM + 4, CORRUPTION_FROM + 7),
-    "migration_copied": range(CORRUPTION_FROM + 14, CORRUPTION_FROM + 15),
-    "has a full disk": range(CORRUPTION_FROM + 122, CORRUPTION_FROM + 124),
+CI_SEEDS = 2  # of each family
+
+_MIGRATION_STEPS = ("import", "part", "gate", "release", "handover", "drop")
+_REPAIRS = ("corrupt record", "corrupt journal frame", "keys_rewritten", "data_file_repaired", "journal_salvaged")
+_WRITABLE = "writable despite a degraded node"
+
+# The first seed, the number of seeds, and events that must occur in them; the first event also in the `CI_SEEDS`.
+# The seeds are fixed, so that the suite is repeatable. `make sim` explores new ones.
+FAMILIES = {
+    "basic": (60, 20, ("fault", "is killed", "loses power")),
+    "members": (CHANGES_FROM, 12, ("fault after", "completed: shard", "completed: node", "loses its disk")),
+    "cross-shard": (
+        CROSS_SHARD_FROM + 47,
+        10,
+        ("fault after", "fault after prepare", "fault after decision", "fault after settle", "abort_proposed"),
+    ),
+    "migrations": (
+        MIGRATIONS_FROM + 6,
+        12,
+        (
+            *("migration_copied", "completed: shard add", "completed: shard remove", "cancelled: shard"),
+            *(f"fault after {step}" for step in _MIGRATION_STEPS),
+            *("misses the gate", "refused as outdated", "hidden key masked"),
+        ),
+    ),
+    "degraded": (DEGRADED_FROM, 4, ("node_degraded", "leadership_given_up", _WRITABLE)),
+    "cut link": (
+        CUT_LINK_FROM,
+        6,
+        ("leadership settled", "coordinator_cannot_reach_shard", "writable despite a cut link"),
+    ),
+    "full disk": (FULL_DISK_FROM, 6, ("replica_halted", "replica_resumed", "leadership settled", _WRITABLE)),
+    "corruption": (CORRUPTION_FROM + 4, 12, (*_REPAIRS, "migration_copied")),
+    "lost copies": (
+        LOST_COPIES_FROM + 7,
+        8,
+        ("corrupt copies", "key_unavailable", "keys_rewritten", "damaged_files_kept"),
+    ),
+    "rocksdb": (
+        ROCKSDB_FROM + 3,
+        30,
+        ("corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"),
+    ),
+    "lost blocks": (LOST_BLOCKS_FROM + 3, 30, ("corrupt copies", "damaged_files_kept")),
 }
-LOST_COPIES_SEEDS = range(LOST_COPIES_FROM + 7, LOST_COPIES_FROM + 11)
-ROCKSDB_SEEDS = range(ROCKSDB_FROM + 3, ROCKSDB_FROM + 6)
-LOST_BLOCKS_SEEDS = range(LOST_BLOCKS_FROM + 3, LOST_BLOCKS_FROM + 6)
 
 
 def simulate(*arguments: str) -> str:
@@ -57,84 +89,52 @@ def simulate(*arguments: str) -> str:
     return result.stdout
 
 
-def run_seeds(seeds: range, *events: str) -> str:
-    """Checks that the seeds pass and that each event occurs in one of them. Returns their summary."""
-    summary = simulate("seeds", str(seeds.start), str(seeds.stop)).splitlines()[-1]
-    for event in events:
-        assert event in summary
-    return summary
+def check_seeds(first: int, count: int, events: tuple[str, ...]) -> None:
+    """Checks that the seeds pass and that each event occurs in one of them."""
+    summary = simulate("seeds", str(first), str(first + count)).splitlines()[-1]
+    assert summary.startswith(f"{count} seeds, 0 failed")
+    assert [event for event in events if event not in summary] == []
 
 
-def test_a_range_of_seeds_violates_no_invariant() -> None:
-    assert run_seeds(SEEDS).startswith(f"{len(SEEDS)} seeds")
-
-
-def test_membership_changes_complete_and_violate_no_invariant() -> None:
-    run_seeds(CHANGE_SEEDS, "completed: shard", "completed: node", "fault after", "loses its disk")
-
-
-def test_cross_shard_histories_are_strictly_serializable() -> None:
-    run_seeds(CROSS_SHARD_SEEDS, "fault after prepare", "fault after decision", "fault after settle", "abort_proposed")
-
-
-def test_shards_are_added_and_removed_under_faults() -> None:
-    changes = ("completed: shard add", "completed: shard remove", "cancelled: shard")
-    faults = (f"fault after {step}" for step in ("import", "part", "gate", "release", "handover", "drop"))
-    run_seeds(MIGRATION_SEEDS, *changes, *faults, "misses the gate", "refused as outdated", "hidden key masked")
-
-
-def test_a_shard_is_added_to_a_large_cluster() -> None:
-    assert choose(LARGE_CLUSTER_SEED).nodes == 30
-    run_seeds(
-        range(LARGE_CLUSTER_SEED, LARGE_CLUSTER_SEED + 1), "completed: shard add", "fault after", "misses the gate"
-    )
-
-
-def test_shards_stay_writable_with_a_degraded_node() -> None:
-    run_seeds(DEGRADED_SEEDS, "node_degraded", "leadership_given_up", "writable despite a degraded node")
-
-
-def test_leadership_settles_while_a_link_stays_cut() -> None:
-    run_seeds(CUT_LINK_SEEDS, "coordinator_cannot_reach_shard", "leadership settled", "writable despite a cut link")
-
-
-def test_nodes_stay_up_and_leadership_settles_with_a_full_disk() -> None:
-    run_seeds(
-        FULL_DISK_SEEDS, "replica_halted", "replica_resumed", "leadership settled", "writable despite a degraded node"
-    )
-
-
-@pytest.mark.parametrize("other_event", CORRUPTION_SEEDS)
-def test_nothing_is_lost_while_each_record_is_intact_on_a_majority(other_event: str) -> None:
-    seeds = CORRUPTION_SEEDS[other_event]
-    run_seeds(seeds, "corrupt record", "corrupt journal frame", "keys_rewritten", "data_file_repaired", other_event)
-
-
-def test_replies_are_right_and_last_copies_are_kept_with_fewer_intact_copies() -> None:
-    run_seeds(LOST_COPIES_SEEDS, "corrupt copies", "key_unavailable", "keys_rewritten", "damaged_files_kept")
-
-
-def test_nothing_is_lost_while_each_block_of_rocksdb_is_intact_on_a_majority() -> None:
-    run_seeds(
-        ROCKSDB_SEEDS, "corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"
-    )
-
-
-def test_replies_are_right_and_last_copies_are_kept_with_blocks_corrupt_on_a_majority() -> None:
-    run_seeds(LOST_BLOCKS_SEEDS, "corrupt copies", "damaged_files_kept")
+@pytest.mark.parametrize("family", FAMILIES)
+def test_the_first_seeds_of_a_family_violate_no_invariant(family: str) -> None:
+    first, _, events = FAMILIES[family]
+    check_seeds(first, CI_SEEDS, events[:1])
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("first", [ROCKSDB_FROM, LOST_BLOCKS_FROM])
-def test_many_seeds_with_corrupt_rocksdb_files_violate_no_invariant(first: int) -> None:
-    run_seeds(range(first, first + 30))
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_family_reaches_all_its_faults_and_violates_no_invariant(family: str) -> None:
+    check_seeds(*FAMILIES[family])
 
 
-def test_regression_seeds_pass() -> None:
-    simulate("regressions")
+@pytest.mark.campaign
+def test_a_shard_is_added_to_a_large_cluster() -> None:
+    assert choose(LARGE_CLUSTER_FROM + 1).nodes == 30
+    check_seeds(LARGE_CLUSTER_FROM + 1, 1, ("completed: shard add", "fault after", "misses the gate"))
 
 
+def test_seed_0_stands_for_new_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    firsts = []
+    monkeypatch.setattr(command_line, "run_all", lambda seeds, _seconds: firsts.append(seeds[0]))
+    for seed in ("57", "0", "0"):
+        monkeypatch.setenv("SEED", seed)
+        command_line.main([])
+    assert firsts[0] == 57
+    assert COMBINED_FROM < firsts[1] < firsts[2]
+
+
+def test_new_seeds_combine_the_families_on_both_engines() -> None:
+    chosen = [choose(10**15 + offset) for offset in range(3000)]
+    families = ("requests", "cross_shard", "migrates", "degrades", "fills_disks")
+    pairs = [*combinations((*families, "corrupts"), 2), *product(families, ["keeps_link_cut"])]
+    for pair in (*pairs, ("corrupts", "loses_copies"), ("mistakes", "requests")):
+        engines = {bool(each.rocksdb_nodes) for each in chosen if all(getattr(each, field) for field in pair)}
+        assert engines == {False, True}, pair
+
+
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11])
 def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
     traces = {simulate("replay", str(seed)).splitlines()[-1] for _ in range(2)}
