@@ -233,6 +233,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     import_retry_s: float = 1.0
     """The pause before an import or a comparison reconnects or retries. It is long enough for the commands that a
     failed node forwarded to finish."""
+    import_give_up_s: float = 60.0
+    """How long an import or a comparison waits for a server that is unreachable, busy or without a leader."""
     import_atomic_string_bytes_max: int = 32 << 20
     """A larger string is imported with a plain SET, which is chunked. A SET with options would block its shard."""
     embedded_start_timeout_s: float = 600.0

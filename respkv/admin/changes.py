@@ -1,6 +1,7 @@
 """A client for CLUSTER CHANGE, the command that plans, starts and reports membership changes.
 
-It fails over to another member when the one that it uses is down, partitioned or removed.
+It fails over to another member when the one that it uses is down, partitioned or removed. All requests are
+idempotent.
 """
 
 from __future__ import annotations
@@ -22,14 +23,8 @@ from respkv.tunables import Tunables
 
 POLL_S: Final = 0.25
 COMMIT_TIMEOUT_S: Final = 20.0  # longer than a node waits for the outcome of a request
-_TRANSIENT_CODES: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT", "LOADING"))
 
 _Reply = TypeVar("_Reply", Plan, ClusterStatus)
-
-
-def is_transient(error: ClientError) -> bool:
-    """Returns whether a request that failed with `error` is worth repeating. All requests are idempotent."""
-    return error.code in _TRANSIENT_CODES
 
 
 def describe_step(change: ChangeStatus) -> str:

@@ -9,6 +9,7 @@ import socket
 import ssl
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import Any, Final, Self
 from urllib.parse import unquote, urlsplit
 
@@ -47,6 +48,39 @@ class ClientError(Exception):
 def error_code(reply: object) -> str:
     """Returns the first word of an error reply or its text, such as `MOVED`."""
     return str(reply).split(" ", 1)[0]
+
+
+class Outcome(Enum):
+    """What an error says about its command. This is the table of "Errors and retries" in docs/clients.md."""
+
+    NOT_APPLIED = auto()
+    """The command was not applied, and may succeed after a short pause."""
+    NEEDS_OPERATOR = auto()
+    """The command was not applied, and fails until a resource is freed or the server accepts writes again."""
+    UNKNOWN = auto()
+    """The command may have been applied, or may still be."""
+    PERMANENT = auto()
+    """A retry would fail in the same way."""
+
+
+_OUTCOMES: Final = {
+    **dict.fromkeys(("BUSY", "CLUSTERDOWN", "LOADING", "MASTERDOWN", "TRYAGAIN"), Outcome.NOT_APPLIED),
+    **dict.fromkeys(("MISCONF", "NOREPLICAS", "OOM", "READONLY"), Outcome.NEEDS_OPERATOR),
+    **dict.fromkeys(("", "TIMEOUT"), Outcome.UNKNOWN),
+}
+
+
+def outcome_of(code: str) -> Outcome:
+    """Classifies an error code of respkv or Redis. The empty code stands for a failed connection."""
+    return _OUTCOMES.get(code, Outcome.PERMANENT)
+
+
+def is_transient(failure: object) -> bool:
+    """Whether `failure`, a ClientError or any reply, is an error that usually ends without an operator."""
+    if not isinstance(failure, (ClientError, hiredis.ReplyError)):
+        return False
+    code = failure.code if isinstance(failure, ClientError) else error_code(failure)
+    return outcome_of(code) in (Outcome.NOT_APPLIED, Outcome.UNKNOWN)
 
 
 def uses_tls(url: str) -> bool:
@@ -162,8 +196,7 @@ class Client:
 
     def call(self, *args: str | bytes) -> Any:
         """Sends one command and returns its reply: bytes, int, None or a list of these."""
-        parts = [arg if isinstance(arg, bytes) else arg.encode(errors="surrogateescape") for arg in args]
-        self.send(hiredis.pack_command(tuple(parts)))  # type: ignore[arg-type]  # it takes any length
+        self.send(hiredis.pack_command(encoded(args)))  # type: ignore[arg-type]  # it takes any length
         reply = self._read_replies(1)[0]
         if isinstance(reply, hiredis.ReplyError):
             raise ClientError(str(reply), error_code(reply))
@@ -233,6 +266,10 @@ def connect(address: Address, timeout_s: float) -> socket.socket:
             raise ConnectionError(explain_handshake(error, address.tls_options)) from None
     found.settimeout(timeout_s)
     return found
+
+
+def encoded(words: tuple[str | bytes, ...]) -> tuple[bytes, ...]:
+    return tuple(word if isinstance(word, bytes) else word.encode(errors="surrogateescape") for word in words)
 
 
 def as_dict(words: list[Any]) -> dict[bytes, Any]:

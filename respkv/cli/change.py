@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 from rich.table import Table
 
-from respkv.admin.changes import ChangeClient, describe_progress, describe_step, is_transient
-from respkv.admin.client import ClientError
+from respkv.admin.changes import ChangeClient, describe_progress, describe_step
+from respkv.admin.client import ClientError, is_transient
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import ask, cell, console, print_error, say
 from respkv.cli.status import describe_downtime

@@ -20,7 +20,7 @@ from pathlib import Path
 from threading import Event
 from typing import IO, BinaryIO, Final
 
-from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.client import Address, Client, ClientError, is_transient
 from respkv.admin.transfer.comparing import differences
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
@@ -37,7 +37,6 @@ from respkv.admin.transfer.source import (
     check_masters,
     cluster_masters,
     is_cluster,
-    is_transient,
     slot_owners,
 )
 from respkv.admin.transfer.target.connection import TargetError, nodes_of

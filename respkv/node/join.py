@@ -11,8 +11,7 @@ import msgspec
 import structlog
 
 from respkv.address import is_loopback
-from respkv.admin.changes import is_transient
-from respkv.admin.client import Address, Client, ClientError
+from respkv.admin.client import Address, Client, ClientError, is_transient
 from respkv.admin.tls import TlsOptionError
 from respkv.cluster.join import JoinRequest, sign_request, sign_response
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap

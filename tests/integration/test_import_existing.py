@@ -11,6 +11,7 @@ from random import Random
 from typing import Any
 from unittest.mock import Mock
 
+import hiredis
 import pytest
 import redis
 
@@ -106,6 +107,23 @@ def fail_after_sending(monkeypatch: pytest.MonkeyPatch, marker: bytes, failure: 
     monkeypatch.setattr(Pipeline, "send", failing_send)
 
 
+def refuse(monkeypatch: pytest.MonkeyPatch, start: bytes, times: int) -> list[int]:
+    """Makes the target answer BUSY to commands that begin with `start`. Returns the refusals that are left."""
+    send, left = Pipeline.send, list(range(times))
+
+    def refusing_send(link: Pipeline, data: bytes) -> None:
+        reader = hiredis.Reader()
+        reader.feed(data)
+        while command := reader.gets():
+            if left and b" ".join(command).startswith(start):
+                left.pop()
+                command = [b"EVAL", b"return redis.error_reply('BUSY for now')", b"0"]
+            send(link, encode_commands([command]))
+
+    monkeypatch.setattr(Pipeline, "send", refusing_send)
+    return left
+
+
 def assert_complete(client: redis.Redis) -> None:
     assert (client.dbsize(), client.lrange("list", 0, -1), client.get("text")) == (22, ITEMS, TEXT)
     assert client.pexpiretime("list") == client.pexpiretime("text") == LATER_MS
@@ -193,6 +211,48 @@ def test_a_lost_connection_neither_repeats_a_piece_nor_overwrites_a_later_key(
     assert (status, client.get("k19")) == (1, b"own")
     assert "incomplete: 21 keys written;" in output
     assert_complete(client)
+
+
+@pytest.mark.parametrize(
+    "start", [b"DBSIZE", b"FUNCTION RESTORE", b"RESTORE k5", b"RPUSH", b"RENAME", b"PEXPIREAT text"]
+)
+def test_an_import_waits_for_a_busy_target(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch, start: bytes
+) -> None:
+    left = refuse(monkeypatch, start, 8)
+    result = run(backup, tunables=Tunables(**SMALL_BATCHES, import_atomic_string_bytes_max=0))
+    assert (result, left, client.fcall("which", 0)) == ((0, "22 keys copied\n"), [], b"backup")
+    assert_complete(client)
+
+
+def test_a_refused_key_that_the_target_had_before_is_still_a_conflict(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.set("k5", "own")
+    refuse(monkeypatch, b"RESTORE k5", 1)
+    status, output = run(backup)
+    assert (status, "BUSYKEY" in output) == (1, True)
+
+
+def test_a_refused_select_puts_no_key_into_another_database(
+    client: redis.Redis, run: Import, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    with (tmp_path / "databases.rdb").open("wb") as output:
+        writer = files.Writer(output)
+        writer.add(1, b"one", 0, rdb.dump(STRING, b"1"))
+        writer.add(0, b"zero", 0, rdb.dump(STRING, b"0"))
+        writer.close()
+    refuse(monkeypatch, b"SELECT 0", 1)
+    assert run(tmp_path / "databases.rdb") == (0, "2 keys copied\n")
+    assert (client.keys(), client.info("keyspace")["db1"]["keys"]) == ([b"zero"], 1)
+
+
+def test_an_import_gives_up_on_a_target_that_stays_busy(
+    client: redis.Redis, backup: Path, run: Import, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refuse(monkeypatch, b"SET text", 100)
+    status, output = run(backup, tunables=Tunables(**SMALL_BATCHES, import_give_up_s=0))
+    assert (status, "BUSY for now" in output, "the import is incomplete" in output) == (1, True, True)
 
 
 def test_an_append_only_log_is_replayed_before_it_meets_existing_keys(

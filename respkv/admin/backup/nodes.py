@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from respkv.admin.backup.sequencer import Gap
-from respkv.admin.client import Address, Client, ClientError, parse_info
+from respkv.admin.client import Address, Client, ClientError, is_transient, parse_info
 from respkv.admin.overview import NodeStatus, gather, own_address
 from respkv.admin.transfer.export.snapshots import CutRefused, Leaders, RemoteSnapshot, open_cut, open_shard
 from respkv.errors import KnownError
@@ -18,8 +18,6 @@ from respkv.shard.protocol.backup import ArchiverReport, LogPage, SnapshotInfo
 
 _TIMEOUT_S: Final = 5.0
 _REFRESH_S: Final = 5.0
-UNAVAILABLE_CODES: Final = frozenset(("", "TRYAGAIN", "LOADING"))
-"""The error codes of a node that is down or starting, or lacks the replica."""
 _FULL_PAGE_BYTES: Final = 256 << 10  # a page of this size is worth using even if the leader might have more
 
 T = TypeVar("T")
@@ -168,7 +166,7 @@ class LogReader:
             try:
                 page = _decode(self._connections.call(address, "BACKUP", "LOG", str(shard), str(index)), LogPage)
             except ClientError as error:
-                if error.code not in UNAVAILABLE_CODES:
+                if not is_transient(error):
                     failure = error
                 continue
             if page.history != history:

@@ -8,10 +8,10 @@ from threading import Lock
 from typing import Final
 
 from respkv.admin.backup.destination import DestinationError
-from respkv.admin.backup.nodes import UNAVAILABLE_CODES, Connections, send_report
+from respkv.admin.backup.nodes import Connections, send_report
 from respkv.admin.backup.objects import ArchiveError
 from respkv.admin.backup.run import Run
-from respkv.admin.client import ClientError
+from respkv.admin.client import ClientError, is_transient
 from respkv.shard.protocol.backup import ArchiverReport
 
 _REPORT_INTERVAL_S: Final = 1.0
@@ -63,8 +63,9 @@ class Reporter:
                 destination=str(run.archive.destination),
             )
             errors = send_report(run.members, self._connections, history, report)
-            refusals = [error for error in errors if error is not None and error.code not in UNAVAILABLE_CODES]
-            rival = next((error for error in refusals if error.code == "BUSY"), None)
+            failures = [error for error in errors if error is not None]
+            rival = next((error for error in failures if error.code == "BUSY"), None)  # no script delays a report
+            refusals = [error for error in failures if error is rival or not is_transient(error)]
             # A node that has just restarted may have accepted a second archiver, which the others refuse.
             if rival is not None and not (self._has_reported and None in errors):
                 raise ArchiveError(f"another archiver is writing to {run.archive.destination} ({rival})")

@@ -8,14 +8,13 @@ from typing import Any, Final
 
 import hiredis
 
-from respkv.admin.client import Address, Client, ClientError, error_code
+from respkv.admin.client import Address, Client, ClientError, encoded, error_code, is_transient
 from respkv.errors import KnownError
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 TIMEOUT_S: Final = 60.0
 TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
 """The error codes that a cluster returns during a failover."""
-_TRIES: Final = 10
 
 
 def checked(reply: Any) -> Any:
@@ -63,12 +62,15 @@ class Pipeline(Client):
 
 
 class ReadingPipeline(Pipeline):
-    """A pipeline for read-only commands, which it retries if they fail during a failover."""
+    """A pipeline that retries commands after transient errors, so they must be idempotent and independent."""
 
     def __init__(self, address: Address, tunables: Tunables = DEFAULT_TUNABLES) -> None:
-        super().__init__(address)
-        self._retry_s = tunables.import_retry_s
+        self._tunables = tunables
         self._sent: Sequence[Sequence[Any]] = ()
+        super().__init__(address)
+
+    def call(self, *args: str | bytes) -> Any:
+        return self.checked([encoded(args)])[0]
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
         self._sent = commands
@@ -77,18 +79,17 @@ class ReadingPipeline(Pipeline):
     def replies(self, count: int) -> list[Any]:
         """Reads the replies to the last `send_all`; `count` must be the number of its commands."""
         found = super().replies(count)
-        for at in range(count):
-            tries_left = _TRIES
-            while tries_left and _is_transient(found[at]):
-                tries_left -= 1
-                time.sleep(self._retry_s)
-                super().send_all([self._sent[at]])
-                found[at] = super().replies(1)[0]
+        deadline = time.monotonic() + self._tunables.import_give_up_s
+        while (failed := [at for at in range(count) if is_transient(found[at])]) and time.monotonic() < deadline:
+            time.sleep(self._tunables.import_retry_s)
+            super().send_all([self._sent[at] for at in failed])
+            for at, reply in zip(failed, super().replies(len(failed)), strict=True):
+                found[at] = reply
         return found
 
-
-def _is_transient(reply: Any) -> bool:
-    return isinstance(reply, hiredis.ReplyError) and error_code(reply) in TRANSIENT_CODES
+    def next_replies(self, count: int) -> list[Any]:
+        """Reads some of the replies, without retries."""
+        return super().replies(count)
 
 
 def lacks_password(address: Address) -> bool:

@@ -14,11 +14,11 @@ from typing import Any
 
 import hiredis
 
-from respkv.admin.client import Address, ClientError, error_code
+from respkv.admin.client import Address, ClientError, error_code, is_transient
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.comparing import batches, databases, keys_of
 from respkv.admin.transfer.files import FileError, Output, Writer
-from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.errors import is_unknown_command
 from respkv.keyspace import rdb
@@ -53,7 +53,7 @@ def write_snapshot(
     except sqlite3.Error as error:
         raise FileError(f"cannot write to the temporary directory: {error}") from None
     writer = writer or Writer(output)
-    with Pipeline(masters[0]) as server:
+    with ReadingPipeline(masters[0]) as server:
         libraries = server.ask([("FUNCTION", "DUMP")])[0]
     if isinstance(libraries, bytes):
         writer.add_libraries(libraries)
@@ -70,11 +70,11 @@ def _scan(
     """Yields the database, name, expiry and DUMP payload of each key."""
     counts, done = [], 0
     for master in masters:
-        with Pipeline(master) as server:
+        with ReadingPipeline(master) as server:
             counts.append(databases(server, only_database))
     total = sum(sum(each.values()) for each in counts)
     for master, numbers in zip(masters, counts, strict=True):
-        with Pipeline(master) as server:
+        with ReadingPipeline(master) as server:
             reply = server.ask([("PEXPIRETIME", "")])[0]
             has_expiretime = not is_unknown_command(reply) and error_code(reply) != "NOPERM"
             for database in sorted(numbers):
@@ -88,18 +88,29 @@ def _scan(
                     on_progress(done, total)
 
 
-def _dump(server: Pipeline, names: list[bytes], *, has_expiretime: bool) -> Iterator[tuple[bytes, int, bytes]]:
+def _dump(server: ReadingPipeline, names: list[bytes], *, has_expiretime: bool) -> Iterator[tuple[bytes, int, bytes]]:
     """Yields the name, expiry and DUMP payload of each key that still exists, reading one payload at a time."""
-    expiry_command = "PEXPIRETIME" if has_expiretime else "PTTL"
-    server.send_all([command for name in names for command in (("DUMP", name), (expiry_command, name))])
-    for name in names:
-        payload, expiry = map(checked, server.replies(2))
+    for name, replies in _ask_each(server, names, "PEXPIRETIME" if has_expiretime else "PTTL"):
+        payload, expiry = map(checked, replies)
         if payload is None or expiry == -2:
             continue
         if not isinstance(payload, bytes) or len(payload) <= rdb.OVERHEAD_BYTES or not isinstance(expiry, int):
             raise ClientError(f"the source sent an invalid reply for key {name!r}; import an RDB file instead")
         base_ms = 0 if has_expiretime else SYSTEM_CLOCK.unix_ms()
         yield name, base_ms + expiry if expiry >= 0 else 0, payload
+
+
+def _ask_each(server: ReadingPipeline, names: list[bytes], expiry_command: str) -> Iterator[tuple[bytes, list[Any]]]:
+    """Yields each key with the replies to DUMP and `expiry_command`. Keys that had to be retried come last."""
+    server.send_all([command for name in names for command in (("DUMP", name), (expiry_command, name))])
+    failed = []
+    for name in names:
+        if any(map(is_transient, replies := server.next_replies(2))):
+            failed.append(name)
+        else:
+            yield name, replies
+    for name in failed:
+        yield name, server.ask([("DUMP", name), (expiry_command, name)])
 
 
 @contextmanager
@@ -116,9 +127,9 @@ def _slot_ranges(masters: Sequence[Address]) -> list[Any]:
     if len(masters) == 1:
         return []
     for master in masters:
-        with Pipeline(master) as server:
+        with ReadingPipeline(master) as server:
             nodes = server.ask([("CLUSTER", "NODES")])[0]
         if not isinstance(nodes, hiredis.ReplyError) and b"->-" in nodes:
             raise ClientError("a slot of the source is being migrated, so keys may be missed; run it again afterwards")
-    with Pipeline(masters[0]) as server:
+    with ReadingPipeline(masters[0]) as server:
         return sorted((first, last, owner[2]) for first, last, owner, *_ in server.call("CLUSTER", "SLOTS"))

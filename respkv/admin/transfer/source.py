@@ -21,7 +21,6 @@ RIGHTS: Final = (
 )
 """The ACL rules that an import needs at the source to replicate its writes. docs/moving.md lists the same rules."""
 START_AGAIN: Final = "start again with an empty target, without keys or functions"
-_TRANSIENT: Final = frozenset(("", "LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN"))  # "": no connection
 _UNUSABLE: Final = frozenset(("fail", "noaddr", "handshake"))
 
 
@@ -49,11 +48,6 @@ class KeyState(NamedTuple):
     offset: int
     is_replica: bool
     values: dict[int, tuple[int, bytes | None]]
-
-
-def is_transient(error: ClientError) -> bool:
-    """Whether the same request may succeed later."""
-    return error.code in _TRANSIENT
 
 
 def is_cluster(address: Address) -> bool:

@@ -14,7 +14,7 @@ from typing import IO, Final
 from respkv.acl.user import DEFAULT
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.files import aux_field
-from respkv.admin.transfer.pipeline import Pipeline, lacks_password
+from respkv.admin.transfer.pipeline import ReadingPipeline, lacks_password
 
 AUX_FIELD: Final = b"respkv-acl"
 _RESET: Final = ("resetpass", "resetkeys", "resetchannels", "clearselectors", "-@all")
@@ -23,7 +23,7 @@ _RESET: Final = ("resetpass", "resetkeys", "resetchannels", "clearselectors", "-
 
 def fetch_users(address: Address) -> bytes:
     """Returns the server's users in the format of an ACL file. Raises ClientError."""
-    with Pipeline(address) as server:
+    with ReadingPipeline(address) as server:
         return b"".join(line + b"\n" for line in server.call("ACL", "LIST"))
 
 
@@ -43,7 +43,7 @@ def restore_users(text: bytes, address: Address, warn: Callable[[str], None], *,
     is_open = {b"on", b"nopass"} <= set(users.get(DEFAULT, ()))
     is_target_open = not lacks_password(replace(address, user="", password=""))
     if keeps_existing:
-        with Pipeline(address) as server:
+        with ReadingPipeline(address) as server:
             for name in server.call("ACL", "USERS"):
                 if name != DEFAULT or is_open or not is_target_open:
                     users.pop(name, None)
@@ -51,7 +51,7 @@ def restore_users(text: bytes, address: Address, warn: Callable[[str], None], *,
         warn("the user 'default' was not restored, because that would remove the password of the target")
         del users[DEFAULT]
     own_name = address.user.encode() or DEFAULT
-    with Pipeline(address) as server:
+    with ReadingPipeline(address) as server:
         for name in sorted(users, key=own_name.__eq__):  # the connection's own user may lose the permission
             try:
                 server.call("ACL", "SETUSER", name, *_RESET, *users[name])

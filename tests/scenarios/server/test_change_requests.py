@@ -8,8 +8,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
-from respkv.admin.changes import is_transient
-from respkv.admin.client import ClientError, error_code
+from respkv.admin.client import ClientError, error_code, is_transient
 from tests.sim.cluster import Sim
 from tests.support.replies import error
 from tests.support.wire import Wire

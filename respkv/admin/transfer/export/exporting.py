@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 import respkv.commands  # noqa: F401 - fills the table
-from respkv.admin.client import Address, ClientError
+from respkv.admin.client import Address, ClientError, is_transient
 from respkv.admin.transfer import OnProgress, users
 from respkv.admin.transfer.declarations import declarations_of
 from respkv.admin.transfer.dumping import live_keys
@@ -37,8 +37,6 @@ from respkv.system import platform
 
 _TRIES: Final = 5
 _RETRY_S: Final = 0.5  # doubled after each try, so that a node has time to repair corruption
-_RETRIED: Final = frozenset(("", "TRYAGAIN", "CLUSTERDOWN", "TIMEOUT"))
-"""Error codes after which the export starts again. A lost connection has the empty code."""
 _PROGRESS_SCALE: Final = 3
 """In the progress bar, fetching the data files counts as one third, and writing their keys as the rest."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000
@@ -132,7 +130,7 @@ class _Export:
                     snapshots = open_snapshots(connections)
                     self._prefetch(snapshots, Path(directory), may_retry=may_retry)
                 except ClientError as error:
-                    if error.code not in _RETRIED or not may_retry:
+                    if not is_transient(error) or not may_retry:
                         raise
                 else:
                     for snapshot in snapshots:
@@ -184,7 +182,7 @@ class _Export:
             try:
                 self._fetch(snapshot, path, may_retry=False)
             except ClientError as error:
-                if error.code not in _RETRIED:
+                if not is_transient(error):
                     raise
                 raise ClientError(
                     f"the snapshot of shard {snapshot.shard} was lost ({error}); run the export again. It starts again "

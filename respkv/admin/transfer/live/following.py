@@ -4,6 +4,7 @@ Writes are replayed in batches, and a transaction stays one transaction (`respkv
 replaying a write might give another result than it had at the source, its keys become *stale at the target*:
 
 - The target lost a node, so the outcome of a batch is unknown, and INCR or LPUSH cannot be repeated.
+- The target was busy and refused a part of a batch, so a retry would change the order of its writes.
 - A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.live.deadlines`).
 - The key has moved to another master, and the replication streams of two masters have no order between them.
 - The target rejected the write, or the write also names a key that is stale.
@@ -21,15 +22,15 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Self
 
-from respkv.admin.client import Address, ClientError
+from respkv.admin.client import Address, ClientError, Outcome, is_transient, outcome_of
 from respkv.admin.transfer.files import Declaration, Item, Library
 from respkv.admin.transfer.live.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.live.deadlines import NEVER, Deadlines
 from respkv.admin.transfer.live.protocol import interpreting
 from respkv.admin.transfer.live.replication import Replication, Write
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases
-from respkv.admin.transfer.source import CannotContinue, KeyState, Redirect, is_transient, read_keys, unknown_master
-from respkv.admin.transfer.target.connection import OutcomeUnknown, Target
+from respkv.admin.transfer.source import CannotContinue, KeyState, Redirect, read_keys, unknown_master
+from respkv.admin.transfer.target.connection import Target, TargetUnavailable
 from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
 from respkv.admin.transfer.target.pieces import restoring
 from respkv.admin.transfer.target.unsupported import unsupported_name
@@ -269,7 +270,7 @@ class Following:
                         target.add(*command, may_fail=True)
             target.flush()
             now_ms = target.now_ms() if any(planned.safe_until_ms < NEVER for planned in all_planned) else 0
-        except OutcomeUnknown:
+        except TargetUnavailable:
             target.reconnect()
             self._mark_stale(key for planned in all_planned for key in planned.keys)
             return
@@ -297,12 +298,13 @@ class Following:
         is_deletion = write.command[:2] == [b"FUNCTION", b"DELETE"]  # another master's may have come first
         while True:
             try:
+                self._target.select(write.database, None)
                 self._target.add(write.database, write.command, None, may_fail=is_deletion)
                 self._target.flush()
                 self._target.take_rejected()
                 return
-            except OutcomeUnknown:
-                if name not in (*_FLUSHING, b"FUNCTION", b"SCRIPT"):
+            except TargetUnavailable as error:
+                if outcome_of(error.code) is Outcome.UNKNOWN and name not in (*_FLUSHING, b"FUNCTION", b"SCRIPT"):
                     shown = name.decode(errors="replace")
                     raise CannotContinue(f"it is unknown whether the target executed {shown}") from None
                 self._target.reconnect()
@@ -318,7 +320,7 @@ class Following:
             target.flush()
             if not target.take_rejected():
                 return
-        except OutcomeUnknown:
+        except TargetUnavailable:
             target.reconnect()
         databases = other_databases(write.command)
         target.repeating(lambda: self._mark_stale(key for database in databases for key in target.keys_in(database)))
@@ -344,7 +346,7 @@ class Following:
                     for command in commands:
                         self._target.add(database, command, None)
             self._target.flush()
-        except OutcomeUnknown:
+        except TargetUnavailable:
             self._target.reconnect()
             return
         for key, (master, state) in states.items():

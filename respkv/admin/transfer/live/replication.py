@@ -28,6 +28,7 @@ from respkv.admin.transfer.live.protocol import (
     parse_resync,
     parse_snapshot_header,
 )
+from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.source import CannotContinue
 from respkv.fileio.disk import naming
@@ -251,7 +252,7 @@ class Replication:
         Raises ClientError if the query fails, or if `self.id` is neither the source's current nor its previous
         replication ID.
         """
-        with Client(self.address, TIMEOUT_S) as client:
+        with ReadingPipeline(self.address) as client:
             info = parse_info(client.text("INFO", "replication"))
         if self.id.decode() not in (info["master_replid"], info["master_replid2"]):
             raise _restarted()

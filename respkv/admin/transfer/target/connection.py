@@ -1,8 +1,8 @@
 """The connection through which an import writes to its target.
 
-When a node fails, `OutcomeUnknown` is raised, and `reconnect` connects to another node or to the same one after its
-restart. The commands in flight may or may not have been executed, so the caller gives each command a tag, such as its
-position in the input, and `reconnect` returns the tags of those commands.
+After a transient error, `TargetUnavailable` is raised, and `reconnect` connects to the next node. Commands behind a
+refused one may have been applied, so only the caller knows what to repeat. It gives each command a tag, such as its
+position in the input, and `reconnect` returns the tags of the unacknowledged commands.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 import hiredis
 
-from respkv.admin.client import Address, ClientError, error_code
+from respkv.admin.client import Address, ClientError, Outcome, error_code, is_transient, outcome_of
 from respkv.admin.overview import gather, own_address
-from respkv.admin.transfer.pipeline import TRANSIENT_CODES, Pipeline, checked
+from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.errors import busy_key
 from respkv.tunables import Tunables
 
 _BATCH_BYTES: Final = 1 << 20
-_CONNECT_TIMEOUT_S: Final = 60.0
-_TRIES: Final = 5  # attempts per command
+_TRIES: Final = 5  # the fewest attempts per command
 _SCAN_KEYS: Final = 1000
 _PROBE: Final = (("MULTI",), ("EXISTS", *range(32)), ("EXEC",))  # these keys are on several shards, if there are any
+_PREPARING: Final = (b"*2\r\n$6\r\nSELECT", b"*2\r\n$6\r\nEXISTS")  # each retry repeats these, so they are no progress
 _UNKNOWN_DATABASE: Final = -1
 
 T = TypeVar("T")
@@ -46,28 +46,41 @@ class _Sent(NamedTuple, Generic[T]):
     on_reply: OnReply | None = None
 
 
+class Unacknowledged(NamedTuple, Generic[T]):
+    tag: T
+    may_be_applied: bool
+
+
 class TargetError(ClientError):
     """An error of the target, as opposed to one of the server or file that is being imported."""
 
 
-class OutcomeUnknown(TargetError):
-    """The outcome of the commands in flight is unknown."""
+class TargetUnavailable(TargetError):
+    """A transient error has left commands unacknowledged."""
 
 
 @contextmanager
 def _as_target_error() -> Iterator[None]:
-    """Raises a `ClientError` of the block as `OutcomeUnknown` if a retry may succeed, and as `TargetError` if not."""
+    """Raises a `ClientError` of the block as `TargetUnavailable` if it is transient, or else as `TargetError`."""
     try:
         yield
     except ClientError as error:
-        is_transient = error.code in ("", *TRANSIENT_CODES)
-        raise (OutcomeUnknown if is_transient else TargetError)(str(error), error.code) from None
+        raise (TargetUnavailable if is_transient(error) else TargetError)(str(error), error.code) from None
 
 
 def _describe(reply: Any, packed: bytes) -> str:
     """Returns an error reply followed by the name and the first argument of its command."""
     words = [word[:60].decode(errors="replace") for word in packed.split(b"\r\n", 6)[2:6:2]]
     return f"{busy_key().text if reply is None else reply} ({' '.join(words)})"  # null is the refusal of SET NX
+
+
+def _cause(reply: Any) -> Any:
+    """Returns the error that an EXECABORT quotes, or else `reply`."""
+    return (
+        hiredis.ReplyError(str(reply).partition(" because of: ")[2] or "ERR")
+        if error_code(reply) == "EXECABORT"
+        else reply
+    )
 
 
 def nodes_of(address: Address) -> list[Address]:
@@ -103,26 +116,28 @@ class Target(Generic[T]):
     def __init__(self, nodes: Sequence[Address], tunables: Tunables) -> None:
         self.tunables = tunables
         self._nodes = cycle(nodes)
-        self._databases = {0}  # known to exist at the target
         self._tries_left = _TRIES
+        self._give_up_at: float | None = None
         self._connect()
 
     def _connect(self) -> None:
-        deadline = time.monotonic() + _CONNECT_TIMEOUT_S
+        deadline = time.monotonic() + self.tunables.import_give_up_s
         while True:
             try:
                 self._link = Pipeline(next(self._nodes))
                 self._link.call("DBSIZE")  # succeeds once every shard has a leader
                 break
             except ClientError as error:
-                if time.monotonic() > deadline or error.code not in ("", *TRANSIENT_CODES):
+                if time.monotonic() > deadline or not is_transient(error):
                     raise TargetError(str(error), error.code) from None
                 time.sleep(self.tunables.import_retry_s)
         self._database = 0
+        self._databases = {0}  # those that this connection has selected
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self._in_flight: deque[_Sent[T]] = deque()
         self._rejected: list[T] = []
+        self._unacknowledged: list[Unacknowledged[T]] = []
         self._has_transactions: bool | None = None
 
     def add(
@@ -131,7 +146,8 @@ class Target(Generic[T]):
         """Sends the command in a batch, at the latest when `flush` is called.
 
         An error reply raises ClientError, from this or a later call; with `may_fail` it is reported by `take_rejected`
-        instead. With `on_reply`, the replies that it does not accept raise ClientError.
+        instead. With `on_reply`, the replies that it does not accept raise ClientError, and the command must not
+        depend on others in flight.
         """
         if database != self._database:
             self._select(database, tag)
@@ -146,16 +162,24 @@ class Target(Generic[T]):
             replies.append(reply)
             return accepts(reply)
 
+        self.flush()
+        self.select(database, tag)
         self.add(database, command, tag, on_reply=on_reply)
         self.flush()
         return replies[0]
+
+    def select(self, database: int, tag: T) -> None:
+        """Selects `database` and waits for the reply, because commands behind a refused SELECT would use another."""
+        if database != self._database:
+            self._select(database, tag)
+            self.flush()
 
     def repeating(self, action: Callable[[], R]) -> R:
         """Calls the idempotent `action`, and again after each reconnection until its outcome is known."""
         while True:
             try:
                 return action()
-            except OutcomeUnknown:
+            except TargetUnavailable:
                 self.reconnect()
 
     def add_transaction(self, commands: Sequence[tuple[int, Sequence[Any], T]]) -> None:
@@ -211,8 +235,9 @@ class Target(Generic[T]):
         """Sends the current batch, then reads the replies to all earlier batches."""
         before = len(self._in_flight) - len(self._unsent)
         data, self._unsent, self._unsent_bytes = b"".join(self._unsent), [], 0
-        with _as_target_error():
-            self._link.send(data)
+        if data:
+            with _as_target_error():
+                self._link.send(data)
         self._receive(before)
 
     def flush(self) -> None:
@@ -239,10 +264,9 @@ class Target(Generic[T]):
         """
         if self._has_transactions is None:
             with _as_target_error():
-                reply = self._link.ask(_PROBE)[-1]
-                if isinstance(reply, hiredis.ReplyError) and error_code(reply) in TRANSIENT_CODES:
-                    checked(reply)
-            self._has_transactions = isinstance(reply, list)
+                replies = self._link.ask(_PROBE)
+                checked(next(filter(is_transient, map(_cause, replies)), None))
+            self._has_transactions = isinstance(replies[-1], list)
         return self._has_transactions
 
     def keys_in(self, database: int) -> Iterator[bytes]:
@@ -262,26 +286,33 @@ class Target(Generic[T]):
         return exists
 
     def _receive(self, count: int) -> None:
-        """Handles the next `count` replies. After a failure it reads all others too, so that `on_reply` sees them."""
+        """Handles the next `count` replies.
+
+        After a failure it reads all others too, so that `on_reply` sees them, and no retry overtakes a delayed command.
+        """
         failures: list[TargetError] = []
         try:
             self._handle_replies(count, failures)
             if failures:
                 self._handle_replies(len(self._in_flight), failures)
-        except OutcomeUnknown:
-            if not failures:
-                raise
+        except TargetUnavailable as error:
+            failures.append(error)
         if failures:
-            raise failures[0]
+            raise next((each for each in failures if not isinstance(each, TargetUnavailable)), failures[0])
 
     def _handle_replies(self, count: int, failures: list[TargetError]) -> None:
         with _as_target_error():
             replies = self._link.replies(count)
         for reply in replies:
-            sent = self._in_flight[0]
+            sent = self._in_flight.popleft()
             code = error_code(reply) if isinstance(reply, hiredis.ReplyError) else None
-            if code in TRANSIENT_CODES:
-                raise OutcomeUnknown(_describe(reply, sent.packed), code)
+            if code is not None and is_transient(reply):
+                failures.append(TargetUnavailable(_describe(reply, sent.packed), code))
+                self._unacknowledged.append(Unacknowledged(sent.tag, outcome_of(code) is Outcome.UNKNOWN))
+                continue
+            if self._unacknowledged and not sent.on_reply:  # it ran out of order, so its reply means nothing
+                self._unacknowledged.append(Unacknowledged(sent.tag, may_be_applied=True))
+                continue
             if not (sent.on_reply(reply) if sent.on_reply else code is None or sent.may_fail):
                 failures.append(TargetError(_describe(reply, sent.packed), code or ""))
             elif code is not None and sent.may_fail:
@@ -289,22 +320,24 @@ class Target(Generic[T]):
             elif sent.queued:
                 results = zip(sent.queued, reply, strict=True)
                 self._rejected += [each for each, result in results if isinstance(result, hiredis.ReplyError)]
-            self._in_flight.popleft()
-            self._tries_left = _TRIES
+            if not sent.packed.startswith(_PREPARING):
+                self._tries_left, self._give_up_at = _TRIES, None
 
-    def reconnect(self) -> list[T]:
-        """Reconnects and returns the tags of the unacknowledged commands, in order.
+    def reconnect(self) -> list[Unacknowledged[T]]:
+        """Reconnects and returns the unacknowledged commands, in order.
 
-        Call it while handling `OutcomeUnknown`; it re-raises that exception after `_TRIES` attempts without progress.
+        Call it while handling `TargetUnavailable`. It re-raises that exception if there has been no progress for
+        `_TRIES` attempts and for `import_give_up_s`.
         """
         self._tries_left -= 1
-        if not self._tries_left:
+        self._give_up_at = self._give_up_at or time.monotonic() + self.tunables.import_give_up_s
+        if self._tries_left <= 0 and time.monotonic() >= self._give_up_at:
             raise  # noqa: PLE0704
-        unacknowledged = [sent.tag for sent in self._in_flight]
+        found = self._unacknowledged + [Unacknowledged(sent.tag, may_be_applied=True) for sent in self._in_flight]
         self._link.close()
         time.sleep(self.tunables.import_retry_s)
         self._connect()
-        return unacknowledged
+        return found
 
     def close(self) -> None:
         self._link.close()

@@ -12,7 +12,7 @@ from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import CREATE
 from respkv.admin.transfer.files import Declaration, FileError, Item, Key, OnForeignIndexes, Position, check, read
 from respkv.admin.transfer.pipeline import Pipeline
-from respkv.admin.transfer.target.connection import OutcomeUnknown, Target, has_database
+from respkv.admin.transfer.target.connection import Target, TargetUnavailable, has_database
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.admin.transfer.target.restorer import OnExisting, Restorer
 from respkv.admin.transfer.target.tally import Tally
@@ -92,7 +92,7 @@ def copy_file(
                     _copy(filter(is_needed, read(data, first)), restorer, on_offset, admit)
                     target.flush()
                     return tally.copied - before
-                except OutcomeUnknown:
+                except TargetUnavailable:
                     first = restorer.reconnect()
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 import hiredis
 
 from respkv.admin.client import error_code
-from respkv.admin.transfer.declarations import CREATE, Converted, not_imported
+from respkv.admin.transfer.declarations import CREATE, Command, Converted, not_imported
 from respkv.admin.transfer.files import Declaration, Item, Key, Library, Position
 from respkv.admin.transfer.target.connection import Target, TargetError
 from respkv.admin.transfer.target.pieces import is_large, restoring, string_in
@@ -58,13 +58,16 @@ class Restorer:
         self._tally = tally
         self._on_existing = on_existing
         self._last_at = 0  # the offset of the furthest item that was submitted
-        self._repeated_until = 0  # items up to this offset were submitted before the last failure
+        self._unfinished: set[int] = set()  # the offsets of the submitted items that have no outcome yet
+        self._maybe_written: set[int] = set()  # those of the items that an unacknowledged command may have written
+        self._declared: set[Command] = set()  # the finished declarations, which may share an offset
+        self._absent_at: int | None = None  # that of the last huge string that the target did not have
 
     def reconnect(self) -> Position:
-        """Call it while handling `OutcomeUnknown`. Returns the position from which the items must be restored again."""
-        position = self._target.reconnect()[0]
-        self._repeated_until = self._last_at
-        return position
+        """Call it while handling `TargetUnavailable`. Returns the position from which to submit the items again."""
+        commands = self._target.reconnect()
+        self._maybe_written.update(each.tag.at for each in commands if each.may_be_applied)
+        return commands[0].tag
 
     def skip(self, key: Key) -> None:
         """Counts a key that the caller copies in another way."""
@@ -75,13 +78,20 @@ class Restorer:
         """Submits an item. Its outcome is known at the latest when the target is flushed."""
         self._tally.is_partial = True
         replaces = self._on_existing == "replace"
-        if self._is_new(item) and isinstance(item, Key):
-            self._tally.unconfirmed += 1
+        if self._is_new(item):
+            self._unfinished.add(item.position.at)
+            self._tally.unconfirmed += isinstance(item, Key)
+        elif item.position.at not in self._unfinished or (
+            isinstance(item, Declaration) and item.command in self._declared
+        ):
+            return
+        self._target.select(item.position.database if isinstance(item, Key) else 0, item.position)
         if isinstance(item, Library):
             command = "FUNCTION", "RESTORE", item.payload, "REPLACE" if replaces else "APPEND"
             self._target.add(0, command, item.position, on_reply=partial(self._library_replied, item))
         elif isinstance(item, Declaration):
             self._declare(item)
+            self._declared.add(item.command)
         elif not is_large(item.payload):
             self._submit(item, *restoring(item.name, item.expire_ms, item.payload, replaces=replaces))
         elif (value := string_in(item.name, item.payload)) is not None:
@@ -105,7 +115,7 @@ class Restorer:
             error = KnownError.of(reply)
             if self._on_existing == "fail":
                 exists = error in (KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS)
-                return exists and item.position.at <= self._repeated_until
+                return exists and item.position.at in self._maybe_written
             # An alias has no index if an existing alias was kept in place of that index.
             return error in _REMOVALS or (not replaces and error is KnownError.NOT_AN_INDEX_NAME)
 
@@ -117,9 +127,10 @@ class Restorer:
         elif conflict and replaces:
             self._target.add(0, (_REMOVALS[conflict], command[1]), item.position)
             self._target.add(0, command, item.position)
+            self._target.flush()
         elif conflict and self._on_existing == "keep":
             self._tally.kept_declarations += 1
-        elif conflict and is_converted and item.position.at > self._repeated_until:
+        elif conflict and is_converted and item.position.at not in self._maybe_written:
             # This is no error, because the application may have created the index at the target in advance.
             name = printable(command[1])
             self._warn(f"the target keeps its different search index or alias '{name}'; --replace overwrites it")
@@ -127,7 +138,8 @@ class Restorer:
     def _restore_string(self, key: Key, value: bytes) -> None:
         replaces, database = self._on_existing == "replace", key.position.database
         is_huge = len(value) > self._target.tunables.import_atomic_string_bytes_max and self._on_existing != "keep"
-        if is_huge and (replaces or self._call(key, "EXISTS", key.name) == 0):
+        if is_huge and (replaces or self._absent_at == key.position.at or self._call(key, "EXISTS", key.name) == 0):
+            self._absent_at = key.position.at  # a retry must set the expiry even if it finds the key
             self._target.add(database, ("SET", key.name, value), key.position)
             if key.expire_ms:
                 self._target.add(database, ("PEXPIREAT", key.name, key.expire_ms), key.position)
@@ -178,12 +190,13 @@ class Restorer:
         return self._count(position, exists=is_error or reply is None)
 
     def _library_replied(self, library: Library, reply: Any) -> bool:
+        self._unfinished.remove(library.position.at)
         if not isinstance(reply, hiredis.ReplyError):
             return True
         if KnownError.of(reply) not in (KnownError.LIBRARY_EXISTS, KnownError.FUNCTION_EXISTS):
             return False
         self._tally.kept_libraries += self._on_existing == "keep"
-        return self._on_existing == "keep" or library.position.at <= self._repeated_until
+        return self._on_existing == "keep" or library.position.at in self._maybe_written
 
     def _finish(self, key: Key, *, exists: bool) -> None:
         if not self._count(key.position, exists=exists):
@@ -191,13 +204,14 @@ class Restorer:
 
     def _count(self, position: Position, *, exists: bool) -> bool:
         """Counts a key that was written, or was not because it `exists`. Returns whether the import may continue."""
+        self._unfinished.remove(position.at)
         tally = self._tally
         tally.unconfirmed -= 1
         if not exists:
             tally.copied += 1
         elif self._on_existing == "keep":
             tally.kept += 1
-        elif position.at <= self._repeated_until:
+        elif position.at in self._maybe_written:
             tally.copied += 1
             tally.doubtful += 1
         else:
