@@ -50,6 +50,7 @@ class KnownError(StrEnum):
     ONLY_ONE_SHARD = "the cluster has only one shard; use BACKUP BEGIN 0"
     CUT_NEEDS_VERSION_2 = "BACKUP CUT needs cluster version 2; run `respkv change upgrade`"
     NEEDS_DOCUMENTS = "JSON and search need cluster version 3; {}"
+    NEEDS_VERSION_4 = "{} needs cluster version 4; upgrade every node, then run `respkv change upgrade`"
     INDEX_EXISTS = "Index already exists"
     ALIAS_EXISTS = "Alias already exists"
     NAME_TAKEN_BY_INDEX = "Alias conflicts with an existing index name"
@@ -57,6 +58,7 @@ class KnownError(StrEnum):
     NOT_AN_INDEX_NAME = "Unknown index name (or name is an alias itself)"
     DUPLICATE_FIELD = "Duplicate field in schema - {}"
     NO_SUCH_ALIAS = "Alias does not exist"
+    CORRUPT_VALUE = "the value is corrupt on disk and there is no other replica that can supply it: {}"
     # These come last, because they could match a name that another error quotes.
     NO_SUCH_INDEX = "{}: no such index"
     UNSUPPORTED_COMMAND = "{} is not supported by respkv"
@@ -104,7 +106,7 @@ def needs_documents(*, is_new: bool) -> RespError:
 
 
 def needs_version_4(feature: str) -> RespError:
-    return generic(f"{feature} needs cluster version 4; upgrade every node, then run `respkv change upgrade`")
+    return KnownError.NEEDS_VERSION_4.error(feature)
 
 
 def index_exists() -> RespError:
@@ -554,8 +556,8 @@ def script_lost() -> RespError:
 
 def corrupt_value(where: str) -> RespError:
     """The error for reading a corrupt value that no other replica can supply."""
-    return RespError(
-        f"ERR the value is corrupt on disk and there is no other replica that can supply it: {where}; "
+    return KnownError.CORRUPT_VALUE.error(
+        f"{where}; "
         "start any replica that is down, and retry; if `respkv status` names the key as lost, restore or delete it"
     )
 

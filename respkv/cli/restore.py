@@ -98,7 +98,7 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
     exit_on_signals()
     try:
         check_target(address, scope, Contents(), allows_existing=True)
-        refuse_standby(address)
+        refuse_standby(address, "restore", warn)
         records = RestoreRecords(nodes_of(address), tunables)
         catalog, point = _choose_or_resume(request, records) if allows_existing else _choose(request)
         own = _record_of(request, point, replaces=replaces)

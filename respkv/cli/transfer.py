@@ -20,8 +20,9 @@ from pathlib import Path
 from threading import Event
 from typing import IO, BinaryIO, Final
 
+from respkv.admin.backup.target import refuse_standby
 from respkv.admin.client import Address, Client, ClientError, is_transient
-from respkv.admin.transfer.comparing import differences
+from respkv.admin.transfer.comparing import definition_differences, differences
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
 from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer
@@ -157,6 +158,7 @@ def run_import(
     exit_on_signals()
     try:
         target = nodes_of(target_address(url, only_database))
+        refuse_standby(target[0], "import", warn)
         unsupported = Unsupported(print_error, skips=skips_unsupported)
         job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables)
         with failing_on_eviction(target[0]), reporting_incomplete(tally, remedy):
@@ -448,6 +450,9 @@ def run_compare(source: str, url: str) -> int:
             masters = slot_owners(address) if is_cluster(address) else [address]
             old = [closing.enter_context(ReadingPipeline(master)) for master in masters]
             new = closing.enter_context(ReadingPipeline(target_address(url, only_database)))
+            others = definition_differences(old, new, warn, only_database)
+            for difference in others:
+                print(difference)
             with progress("comparing") as on_progress:
                 for database, name, reason in differences(old, new, on_progress, only_database):
                     count += 1
@@ -455,5 +460,6 @@ def run_compare(source: str, url: str) -> int:
                         print(f"{printable(name)} (database {database}): {printable(reason)}")
     except ClientError as error:
         return failed(error)
-    print(f"{counted(count, 'key')} differ{'s' if count == 1 else ''}" if count else "no difference")
-    return int(count > 0)
+    counts = [counted(number, noun) for number, noun in ((count, "key"), (len(others), "definition")) if number]
+    print(f"{' and '.join(counts)} differ{'s' if count + len(others) == 1 else ''}" if counts else "no difference")
+    return int(bool(counts))

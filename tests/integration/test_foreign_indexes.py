@@ -1,4 +1,4 @@
-"""`respkv import` of Redis's search indexes, from files and from a mock of Redis."""
+"""`respkv import` and `compare` of Redis's search indexes, from files and from a mock of Redis."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import hiredis
 import pytest
 
 from respkv import cli
-from respkv.admin.client import Address
+from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Write
 from respkv.admin.transfer.rewriting import for_client
@@ -90,6 +90,7 @@ def redis_mock(rdb: bytes | None, *rule: str) -> Iterator[str]:
         b"SCAN": encoded(["0", []]),
         b"FT._LIST": encoded(["shop", "old", "odd", "secret"]),
         b"FT.INFO shop": encoded(info("shop", *rule)),
+        b"FT.INFO store": encoded(info("shop", *rule)),
         b"FT.INFO old": encoded(info("old")),
         b"FT.INFO odd": encoded(info("odd", "novelty", "1")),
         b"FT.INFO secret": b"-NOPERM no\r\n",
@@ -129,8 +130,8 @@ def target(port: int) -> Iterator[Wire]:
 def run(port: int, target: Wire, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
     monkeypatch.setattr(transfer, "exit_on_signals", lambda: None)
 
-    def run(*words: object, login: str = "") -> str:
-        assert cli.main(["import", *map(str, words), "--url", f"redis://{login}{HOST}:{port}"]) == 0
+    def run(*words: object, login: str = "", command: str = "import", status: int = 0) -> str:
+        assert cli.main([command, *map(str, words), "--url", f"redis://{login}{HOST}:{port}"]) == status
         return "".join(capsys.readouterr())
 
     return run
@@ -188,9 +189,42 @@ def test_a_different_index_of_the_target_is_kept_unless_it_is_replaced(
     assert declarations_at(Address(HOST, port)) == [SHOP, ALIAS]
 
 
-def test_an_index_that_the_target_rejects_does_not_stop_the_import(target: Wire, run: Run, file: Path) -> None:
+def test_an_index_that_the_target_denies_stops_the_import(port: int, target: Wire, run: Run, file: Path) -> None:
     target("ACL SETUSER limited reset on >secret ~* +@all -ft.create")
-    output = run(file, login="limited:secret@")
-    assert "index 'shop' is not copied: NOPERM" in output
-    assert "alias 'store' is not copied" in output
-    assert target("EXISTS key") == 1
+    assert "NOPERM" in run(file, login="limited:secret@", status=1)
+    writes = [[Write(0, CREATE.encode().split(), 1)]]
+    with Following([Address(HOST, port, "secret", "limited")], master_count=1) as following:
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        with pytest.raises(ClientError, match="NOPERM"):
+            following.advance()
+
+
+def test_a_standby_is_refused(target: Wire, run: Run, file: Path) -> None:
+    target("SET respkv:standby position")
+    assert "is a standby; import into its source" in run(file, "--replace", status=1)
+    assert target("DBSIZE") == 1
+
+
+def test_compare_reports_the_indexes_and_aliases_that_differ(target: Wire, run: Run) -> None:
+    target(CREATE.replace("HNSW 8", "HNSW 10 EF_RUNTIME 20"))  # which Redis does not reveal
+    for command in ("FT.ALIASADD store shop", "FT.ALIASADD extra shop", "FT.CREATE secret SCHEMA x TAG"):
+        target(command)
+    with redis_mock(None) as source:
+        output = run(source, command="compare", status=1)
+        target("FT.ALTER shop SCHEMA ADD $.n NUMERIC")
+        assert "shop (search index): different definition" in run(source, command="compare", status=1)
+    assert output.splitlines()[:4] == [
+        "odd (search index): only at the source",
+        "old (search index): only at the source",
+        "extra (index alias): only at the target",
+        "3 definitions differ",
+    ]
+    assert "'secret' was compared only by name; at the source: NOPERM" in output
+    assert "the source does not list its index aliases" in output
+
+
+def test_compare_says_what_a_restricted_user_cannot_read(port: int, target: Wire, run: Run) -> None:
+    target("ACL SETUSER limited reset on >secret ~* +@all -function -ft._list")
+    output = run(f"{HOST}:{port}", login="limited:secret@", command="compare")
+    assert output.startswith("no difference\n")
+    assert all(f"{what} were not compared: NOPERM" in output for what in ("function libraries", "search indexes"))

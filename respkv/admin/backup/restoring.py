@@ -17,10 +17,10 @@ from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import Command, declarations_of
+from respkv.admin.transfer.definitions import libraries_in
 from respkv.admin.transfer.dumping import live_keys
 from respkv.admin.transfer.export.exporting import write_keys
 from respkv.admin.transfer.files import Output, Writer
-from respkv.admin.transfer.target.copying import libraries_in
 from respkv.admin.transfer.users import AUX_FIELD
 from respkv.commands.core.glob import key_matcher
 from respkv.keyspace.collections.hashes import HashValue

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final
 
 from respkv.admin.backup.restoring import POSITION_KEY, Contents, RestoreScope
 from respkv.admin.backup.unfinished import KEY as RECORDS_KEY
-from respkv.admin.client import Address, ClientError
+from respkv.admin.client import Address, ClientError, error_code
 from respkv.admin.overview import gather
-from respkv.admin.transfer.pipeline import ReadingPipeline
+from respkv.admin.transfer.definitions import by_name
+from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.target.copying import libraries_at
 from respkv.admin.transfer.target.evictions import may_evict
@@ -19,7 +19,6 @@ from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import printable
 
 _SCAN_COUNT: Final = 10_000
-_LIBRARY_NAME: Final = re.compile(rb"""[^\n]*?\s["']?name=["']?(\w+)""", re.IGNORECASE)
 _EXISTING_REMEDY: Final = "--keep-existing adds only what the target lacks, and --replace overwrites what it has"
 
 
@@ -43,9 +42,9 @@ def check_target(
                     f"the target is not empty: database {database} has the key '{printable(name[:60])}'; {remedy}"
                 )
     if contents.libraries and not allows_existing:
-        existing = {_name_of(code): code for code in libraries_at(target)}
-        for code in contents.libraries:
-            if existing.get(name := _name_of(code), code) != code:
+        existing = by_name(libraries_at(target))
+        for name, code in by_name(contents.libraries).items():
+            if existing.get(name, code) != code:
                 raise ClientError(
                     f"the target has another version of the function library '{printable(name)}'; {remedy}"
                 )
@@ -58,14 +57,18 @@ def check_target(
                 )
 
 
-def refuse_standby(target: Address) -> None:
-    """Raises ClientError if `target` is a standby, which a restore would make differ from its source unnoticed."""
+def refuse_standby(target: Address, verb: str, warn: Callable[[str], None]) -> None:
+    """Raises ClientError if `target` is a standby, which a restore or an import would make differ from its source."""
     with ReadingPipeline(target) as server:
-        if server.ask([("EXISTS", POSITION_KEY)])[0] == 1:
-            raise ClientError(
-                f"{target} is a standby; restore into its source, or stop its follower and delete the key "
-                f"{POSITION_KEY.decode()}"
-            )
+        reply, key = server.ask([("EXISTS", POSITION_KEY)])[0], POSITION_KEY.decode()
+    if reply == 1:
+        raise ClientError(
+            f"{target} is a standby; {verb} into its source, or stop its archive follower and delete the key {key}"
+        )
+    if error_code(reply) in ("NOPERM", "MOVED"):
+        warn(f"cannot tell whether {target} is a standby, because `EXISTS {key}` fails: {reply}")
+    else:
+        checked(reply)
 
 
 def check_standby(target: Address, scope: RestoreScope, histories: Container[str]) -> None:
@@ -96,8 +99,3 @@ def _cluster_port(target: Address) -> ClientError:
 def _first_key(server: ReadingPipeline, pattern: bytes) -> bytes | None:
     batches = server.scan(["SCAN"], "MATCH", pattern, "COUNT", _SCAN_COUNT)
     return next((name for names in batches for name in names if name != RECORDS_KEY), None)
-
-
-def _name_of(library: bytes) -> bytes:
-    found = _LIBRARY_NAME.match(library)
-    return found[1] if found else library

@@ -1,4 +1,4 @@
-"""Compares the keys of the source and the target of an import.
+"""Compares the keys and definitions of the source and the target of an import.
 
 The comparison covers values and expiry times. It excludes the encoding of a value and, in a stream's consumer groups,
 the read counter, delivery times and counts, and consumers without pending entries. In a document, it excludes the order
@@ -7,8 +7,8 @@ of members, which Redis changes when it deletes one, and the difference between 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
 from typing import Any, Final
@@ -17,13 +17,15 @@ import hiredis
 import msgspec
 
 from respkv.admin.client import ClientError, error_code, parse_info
-from respkv.admin.transfer import OnProgress
+from respkv.admin.transfer import OnProgress, definitions
+from respkv.admin.transfer.definitions import ONLY_AT_SOURCE, ONLY_AT_TARGET, Difference
 from respkv.admin.transfer.large import call_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.unsupported import unsupported_name
 from respkv.keyspace import hyperloglog, rdb
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
 from respkv.keyspace.values import JSON, SET, STREAM, STRING, TYPE_NAMES
+from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK
 
 _SCAN_COUNT: Final = 1000
@@ -79,7 +81,52 @@ def differences(
                 missing = [name for name, exists in _exist(source, missing) if not exists]
             for name, exists in _exist(target, missing):
                 if exists:
-                    yield database, name, "only at the target"
+                    yield database, name, ONLY_AT_TARGET
+
+
+def definition_differences(
+    sources: Sequence[Pipeline], target: Pipeline, warn: Callable[[str], None], only_database: int | None = None
+) -> list[Difference]:
+    """Compares the definitions that an import would copy, and warns of those that it cannot read. Raises ClientError.
+
+    The connections must be in database 0.
+    """
+    found: list[Difference] = []
+    with _warning_if_denied("function libraries", warn):
+        libraries = [definitions.read_libraries(source.ask) for source in sources]
+        merged, ours = (
+            {name: code for each in libraries for name, code in each.items()},
+            definitions.read_libraries(target.ask),
+        )
+        for each in libraries:  # the masters of a Redis Cluster may have different versions
+            found += definitions.library_differences(merged | each, ours)
+    if only_database:  # the target may have been filled from other sources too
+        return sorted({each for each in found if each.reason != ONLY_AT_TARGET})
+    with _warning_if_denied("search indexes", warn):
+        found += _index_differences(sources[0], target, warn)
+    return list(dict.fromkeys(found))
+
+
+@contextmanager
+def _warning_if_denied(what: str, warn: Callable[[str], None]) -> Iterator[None]:
+    try:
+        yield
+    except ClientError as error:
+        if definitions.is_server_failure(error):
+            raise ClientError(f"cannot compare the {what}: {error}", error.code) from None
+        warn(f"{what} were not compared: {error}")
+
+
+def _index_differences(source: Pipeline, target: Pipeline, warn: Callable[[str], None]) -> Iterator[Difference]:
+    theirs, ours = definitions.read_indexes(source.ask), definitions.read_indexes(target.ask)
+    for side, server, indexes, other in (("source", source, theirs, ours), ("target", target, ours, theirs)):
+        definitions.resolve_aliases(server.ask, indexes, other.aliases)
+        for name in sorted(indexes.unknown.keys() & other.commands.keys()):
+            reason = indexes.unknown[name]
+            warn(f"the search index '{printable(name)}' was compared only by name; at the {side}: {reason}")
+        if not indexes.lists_aliases:
+            warn(f"the {side} does not list its index aliases, so any that exist only there were not noticed")
+    return definitions.index_differences(theirs, ours)
 
 
 def _exist(server: Pipeline, names: list[bytes]) -> Iterator[tuple[bytes, bool]]:
@@ -117,10 +164,10 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
             our_value = b"none" if large else None
         if checked(their_value) in _ABSENT or checked(our_value) in _ABSENT:
             if their_value != our_value:
-                yield name, "only at the source" if our_value in _ABSENT else "only at the target"
+                yield name, ONLY_AT_SOURCE if our_value in _ABSENT else ONLY_AT_TARGET
         elif not is_same(name, their_value, our_value):
             yield name, "different value"
-        elif (their_ttl < 0) != (our_ttl < 0) or abs(their_ttl - our_ttl) > _TTL_SLACK_MS:
+        elif (checked(their_ttl) < 0) != (checked(our_ttl) < 0) or abs(their_ttl - our_ttl) > _TTL_SLACK_MS:
             yield name, "different expiry"
 
 

@@ -32,7 +32,7 @@ FOREIGN_INDEXES: Final = (
 
 
 class Converted(tuple[bytes, ...]):
-    """The declaration of a foreign index or alias. An import continues without it if the target rejects it."""
+    """The declaration of a foreign index or alias. An import continues without it if the target does not support it."""
 
     __slots__ = ()
 

@@ -17,6 +17,7 @@ import hiredis
 from respkv.admin.client import Address, ClientError, error_code, is_transient
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.comparing import batches, databases, keys_of
+from respkv.admin.transfer.definitions import is_server_failure
 from respkv.admin.transfer.files import FileError, Output, Writer
 from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.target.indexes import declarations_at
@@ -57,6 +58,8 @@ def write_snapshot(
         libraries = server.ask([("FUNCTION", "DUMP")])[0]
     if isinstance(libraries, bytes):
         writer.add_libraries(libraries)
+    elif is_server_failure(libraries):
+        checked(libraries)
     else:
         warn(f"functions are not copied, if the source has any: {libraries}")
     if not only_database:

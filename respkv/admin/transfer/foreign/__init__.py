@@ -16,10 +16,11 @@ from respkv.search.declaring import create_command, parse_create
 
 @dataclass
 class Conversion:
-    """The declarations of the indexes that respkv can create, and a warning for each other index."""
+    """The declarations of the indexes that respkv can create, and a warning and the reason for each other index."""
 
     declarations: list[Converted] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    refused: dict[bytes, str] = field(default_factory=dict)
 
     def add(self, name: bytes, arguments: Sequence[bytes], aliases: Sequence[bytes] = ()) -> None:
         """Adds the index that FT.CREATE declares with `arguments`, which follow its name."""
@@ -32,4 +33,5 @@ class Conversion:
             self.declarations += [Converted((ALIAS_ADD, alias, name)) for alias in aliases]
 
     def refuse(self, name: bytes, reason: str, aliases: Sequence[bytes] = ()) -> None:
+        self.refused[name] = reason
         self.warnings.append(not_imported(name, reason, aliases))

@@ -9,9 +9,10 @@ from typing import IO, Final
 
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer import OnProgress
-from respkv.admin.transfer.declarations import CREATE
+from respkv.admin.transfer.declarations import CREATE, Command
+from respkv.admin.transfer.definitions import read_libraries
 from respkv.admin.transfer.files import Declaration, FileError, Item, Key, OnForeignIndexes, Position, check, read
-from respkv.admin.transfer.pipeline import Pipeline
+from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.target.connection import Target, TargetUnavailable, has_database
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.admin.transfer.target.restorer import OnExisting, Restorer
@@ -23,7 +24,6 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 Admit = Callable[[Item], bool]
 """A predicate that decides whether an item is restored. It may be called twice for one item."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000
-_LIBRARY_BYTES_MAX: Final = 512 << 20
 
 
 def copy_file(
@@ -54,7 +54,7 @@ def copy_file(
     tally = tally or Tally()
     is_in_range, checked = cache(partial(has_database, nodes, tunables)), 0
     existing_libraries = cache(lambda: {rdb.dump_libraries([code]) for code in libraries_at(nodes[0])})
-    existing_declarations = cache(lambda: set(declarations_at(nodes[0])))
+    existing_declarations = cache(partial(_existing_declarations, nodes[0]))
 
     def is_selected(key: Key) -> bool:
         return only_database in (None, key.position.database)
@@ -101,6 +101,14 @@ def _unsupported(key: Key) -> str:
     return f"of {key.unsupported_type}" if key.unsupported_type else unsupported_name(key.name)
 
 
+def _existing_declarations(node: Address) -> set[Command]:
+    """The declarations that the import can skip. If they cannot be read, it sends all, which may replace lost ones."""
+    try:
+        return set(declarations_at(node))
+    except ClientError:
+        return set()
+
+
 def libraries_at(node: Address) -> list[bytes]:
     """Returns the code of each function library of the target, or none if they cannot be read.
 
@@ -108,16 +116,10 @@ def libraries_at(node: Address) -> list[bytes]:
     encounters the same libraries each time.
     """
     try:
-        with Pipeline(node) as server:
-            payload = server.call("FUNCTION", "DUMP")
+        with ReadingPipeline(node) as server:
+            return list(read_libraries(server.ask).values())
     except ClientError:
         return []
-    return libraries_in(payload)
-
-
-def libraries_in(payload: bytes) -> list[bytes]:
-    """Returns the code of each library in a payload of FUNCTION DUMP."""
-    return rdb.load_libraries(payload, _LIBRARY_BYTES_MAX)
 
 
 def _copy(items: Iterable[Item], restorer: Restorer, on_offset: Callable[[int], None], admit: Admit) -> None:

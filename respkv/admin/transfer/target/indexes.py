@@ -7,9 +7,9 @@ from typing import Final, TypeVar
 
 import hiredis
 
-from respkv.admin.client import Address
-from respkv.admin.transfer.declarations import ALIAS_ADD, CREATE, Command, not_imported
-from respkv.admin.transfer.foreign import Conversion
+from respkv.admin.client import Address, ClientError, error_code
+from respkv.admin.transfer.declarations import CREATE, Command, Converted, not_imported
+from respkv.admin.transfer.definitions import is_server_failure, read_indexes
 from respkv.admin.transfer.foreign import info as foreign_info
 from respkv.admin.transfer.pipeline import ReadingPipeline
 from respkv.admin.transfer.target.connection import Target
@@ -27,32 +27,36 @@ WITHOUT_EFFECT: Final = (
 Its change was either made before, since every master of a cluster replicates it, or concerns an index that
 was not copied.
 """
-_WITHOUT_SEARCH: Final = (KnownError.UNKNOWN_COMMAND, KnownError.NEEDS_DOCUMENTS)  # such a server can have no index
+_TARGET_PROBLEMS: Final = (KnownError.NEEDS_DOCUMENTS, KnownError.NEEDS_VERSION_4, KnownError.CORRUPT_VALUE)
 
 
 def declarations_at(node: Address, warn: Callable[[str], None] = lambda _text: None) -> list[Command]:
     """The declarations of a running server. `warn` reports the indexes whose declarations cannot be read."""
-    indexes: list[Command] = []
-    aliases: list[Command] = []
-    foreign = Conversion()
-    with ReadingPipeline(node) as server:
-        names = server.ask([("FT._LIST",)])[0]
-        if not isinstance(names, list):
-            if KnownError.of(names) not in _WITHOUT_SEARCH:
-                warn(f"search indexes are not copied, if the source has any: {printable(names)}")
-            return []
-        for name in names:
-            reply = server.ask([("FT.INFO", name)])[0]
-            if not isinstance(reply, list):
-                warn(not_imported(name, str(reply)))
-            elif b"create_command" in (info := foreign_info.pairs(reply)):
-                indexes.append(tuple(info[b"create_command"]))
-                aliases += [(ALIAS_ADD, alias, name) for alias in info[b"aliases"]]
-            else:
-                foreign_info.convert(name, info, foreign)
-    for text in foreign.warnings + ([foreign_info.NOT_REVEALED] if foreign.declarations else []):
-        warn(text)
-    return [*indexes, *foreign.declarations, *aliases]
+    try:
+        with ReadingPipeline(node) as server:
+            indexes = read_indexes(server.ask)
+    except ClientError as error:
+        if is_server_failure(error):
+            raise
+        warn(f"search indexes are not copied, if the source has any: {printable(error)}")
+        return []
+    for name, reason in indexes.unknown.items():
+        warn(not_imported(name, reason))
+    if any(isinstance(command, Converted) for command in indexes.commands.values()):
+        warn(foreign_info.NOT_REVEALED)
+    return indexes.declarations()
+
+
+def is_skippable(reply: object) -> bool:
+    """Whether an import may continue after this reply to a search command of Redis.
+
+    It may if respkv cannot have the index, but not if the target only lacks a permission, a resource or an upgrade.
+    """
+    if not isinstance(reply, hiredis.ReplyError):
+        return True
+    if known := KnownError.of(reply):
+        return known not in _TARGET_PROBLEMS
+    return error_code(reply) == "ERR"
 
 
 def changes_indexes(command: Sequence[bytes]) -> bool:
@@ -61,8 +65,8 @@ def changes_indexes(command: Sequence[bytes]) -> bool:
 
 
 def replay_index_change(target: Target[T | None], command: Sequence[bytes], warn: Callable[[str], None]) -> None:
-    """Executes a replicated search command. Its failure loses no data, so the import continues with a warning."""
-    reply = target.repeating(lambda: target.call(0, command, None))
+    """Executes a replicated search command. If respkv does not support it, the import continues with a warning."""
+    reply = target.repeating(lambda: target.call(0, command, None, is_skippable))
     if not isinstance(reply, hiredis.ReplyError) or KnownError.of(reply) in WITHOUT_EFFECT:
         return
     if command[0] == CREATE:

@@ -19,6 +19,7 @@ from respkv.admin.client import error_code
 from respkv.admin.transfer.declarations import CREATE, Command, Converted, not_imported
 from respkv.admin.transfer.files import Declaration, Item, Key, Library, Position
 from respkv.admin.transfer.target.connection import Target, TargetError
+from respkv.admin.transfer.target.indexes import is_skippable
 from respkv.admin.transfer.target.pieces import is_large, restoring, string_in
 from respkv.admin.transfer.target.tally import Tally
 from respkv.errors import KnownError, busy_key
@@ -111,7 +112,7 @@ class Restorer:
 
         def accepts(reply: Any) -> bool:
             if is_converted or not isinstance(reply, hiredis.ReplyError):
-                return True
+                return is_skippable(reply)
             error = KnownError.of(reply)
             if self._on_existing == "fail":
                 exists = error in (KnownError.INDEX_EXISTS, KnownError.ALIAS_EXISTS)
