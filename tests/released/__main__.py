@@ -1,5 +1,7 @@
 """Generates the fixture folder of a released version: python -m tests.released COMMIT
 
+First add the commit to `_CLUSTER_VERSIONS` in `version.py`.
+
 All its data directories get one workload. Files are small so that some are full, have hint files and are merged.
 
 | name | contents |

@@ -4,7 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import Program, Version
+from tests.released.version import HERE, LATEST, Program, Version
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Marks the tests that run the program of a release before the latest, so that CI does not grow with each one."""
+    for item in items:
+        if item.path.parent == HERE and "released" in item.fixturenames and item.callspec.params["version"] != LATEST:
+            item.add_marker(pytest.mark.campaign)
 
 
 @pytest.fixture

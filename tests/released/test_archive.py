@@ -10,7 +10,7 @@ from respkv.admin.backup.archiver import Schedule
 from respkv.admin.backup.directory import DirectoryDestination
 from tests.released import datatypes
 from tests.released.checks import assert_holds, change
-from tests.released.version import CURRENT, VERSIONS, Version, cluster, single
+from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, single
 from tests.sim.corruption import value_of
 from tests.support.archiving import archiving, backup_field
 from tests.support.cluster import NodeProcess, wait_until
@@ -52,9 +52,9 @@ def test_the_current_archiver_continues_the_archive_after_the_upgrade(version: V
 
 
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
-def test_the_corrupt_files_of_a_released_node_are_not_archived(version: Version, engine: str, tmp_path: Path) -> None:
+def test_the_corrupt_files_of_a_released_node_are_not_archived(released: Program, engine: str, tmp_path: Path) -> None:
     """The released version also restores what the current archiver has written."""
-    released, data, value = version.program(tmp_path / "program"), tmp_path / "data", value_of("key")
+    data, value = tmp_path / "data", value_of("key")
     destination = DirectoryDestination(tmp_path / "archive", creates=True)
     with single(data, released, ENGINE=engine) as node:
         node.call("SET", "key", value)

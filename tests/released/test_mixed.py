@@ -11,14 +11,15 @@ import redis
 
 from respkv.admin.client import Address
 from respkv.admin.transfer.export.exporting import write_export
+from respkv.cluster.map import NEWEST_VERSION
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
 from tests.released.checks import assert_holds, change
 from tests.released.load import wait_for_round, writing_collections
-from tests.released.version import CURRENT, VERSION_3_PEERS, VERSIONS, Program, Version, cluster, single
+from tests.released.version import CURRENT, Program, Version, cluster, peers_since, single
 from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, TestCluster, wait_until
 
-pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.interoperates], ids=str)
+pytestmark = pytest.mark.parametrize("version", peers_since(1), ids=str)
 
 
 def test_rolling_upgrade_and_rollback_under_load_lose_no_acknowledged_write(released: Program, tmp_path: Path) -> None:
@@ -229,7 +230,7 @@ def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
     options = STABLE_LEADERS | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
     with cluster(version.unpack("cluster", tmp_path), sending, start=False, **options) as nodes:
         first, second, lagging = nodes.nodes
-        if version in VERSION_3_PEERS:  # n2 leads shard 1, so snapshots of both engines are sent
+        if version.cluster_version >= 3:  # n2 leads shard 1, so snapshots of both engines are sent
             sending.python("-m", "respkv", "convert", str(second.directory), "--to", "rocksdb")
             second.options["ENGINE"] = "rocksdb"
         first.start()
@@ -262,7 +263,9 @@ def test_the_release_opens_a_single_node_that_the_current_version_modified(
         assert_holds(node, expected)
 
 
-def test_the_release_refuses_the_directories_of_a_new_cluster(released: Program, tmp_path: Path) -> None:
+def test_the_release_opens_a_new_cluster_only_if_it_supports_its_version(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
     """A cluster that the current version founds starts at the newest cluster version."""
     with cluster(tmp_path / "data", CURRENT, **STABLE_LEADERS) as nodes:
         datatypes.write(nodes.nodes[0])
@@ -270,10 +273,11 @@ def test_the_release_refuses_the_directories_of_a_new_cluster(released: Program,
         nodes.stop()
         for node in nodes.nodes:
             released.run(node)
-            node.start()
-            assert node.process is not None
-            assert node.process.wait(START_S) != 0
-            CURRENT.run(node)
+            if version.cluster_version < NEWEST_VERSION:
+                node.start()
+                assert node.process is not None
+                assert node.process.wait(START_S) != 0
+                CURRENT.run(node)
         nodes.start()
         assert datatypes.contents(nodes.nodes[1]) == expected
         assert not any("replica_damaged" in node.log() for node in nodes.nodes)

@@ -8,10 +8,10 @@ import pytest
 
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes
-from tests.released.version import CURRENT, VERSION_2_AND_3_PEERS, Program, Version, cluster
+from tests.released.version import CURRENT, Program, Version, cluster, peers_since
 from tests.support.cluster import STABLE_LEADERS, START_S, wait_until
 
-pytestmark = pytest.mark.parametrize("version", VERSION_2_AND_3_PEERS, ids=str)
+pytestmark = pytest.mark.parametrize("version", peers_since(2), ids=str)
 
 
 @pytest.mark.parametrize("upgraded", [("n1",), ("n2", "n3")], ids=" ".join)

@@ -12,10 +12,8 @@ from random import Random
 import pytest
 import redis
 
-from tests.released.version import VERSION_3_PEERS, Program, cluster, single
+from tests.released.version import VERSION_3_PEERS, Program, Version, cluster, peers_since, single
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, wait_until
-
-pytestmark = pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
 
 WORDS = ["run", "runs", "running", "red", "green", "tea", "teas", "stone"]
 CREATE = "FT.CREATE docs SCHEMA title TEXT WEIGHT 1.7 body TEXT kind TAG n NUMERIC"
@@ -29,7 +27,7 @@ QUERIES = [
     "FT.TAGVALS docs kind",
 ]
 RESCORED = ["@title:red", "red|~@kind:{tea}", "@kind:{tea|red}", "red|tea SCORER BM25"]
-"""The release scores these differently, so their order is exact only once all nodes are upgraded."""
+"""0.3.0 scores these differently, so their order is exact only once all nodes are upgraded."""
 NEW_COMMANDS = [
     "FT.DROP docs",
     "FT.EXPLAIN docs red",
@@ -60,23 +58,25 @@ def replies(node: NodeProcess) -> list[object]:
 
 
 @contextmanager
-def mixed(directory: Path, released: Program, old: str) -> Iterator[TestCluster]:
+def mixed(directory: Path, version: Version, released: Program, old: str) -> Iterator[TestCluster]:
     with cluster(directory, start=False, **STABLE_LEADERS) as nodes:
         released.run(nodes[old])
         nodes.start()
         nodes.wait_preferred_leaders()
-        wait_until(lambda: {node.info()["cluster_version"] for node in nodes.nodes} == {"3"}, "the version is raised")
+        raised = {str(version.cluster_version)}
+        wait_until(lambda: {node.info()["cluster_version"] for node in nodes.nodes} == raised, "the version is raised")
         yield nodes
 
 
-def test_every_node_gives_the_results_of_the_release(released: Program, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", peers_since(3), ids=str)
+def test_every_node_gives_the_results_of_the_release(version: Version, released: Program, tmp_path: Path) -> None:
     with single(tmp_path / "alone", released) as alone:
         fill(alone)
         expected, matches = replies(alone), {}
         for query in RESCORED:
             total, *keys = alone.call("FT.SEARCH", "docs", *query.split(), "NOCONTENT", "LIMIT", "0", "400")
             matches[query] = total, set(keys)
-    with mixed(tmp_path / "mixed", released, "n3") as nodes:
+    with mixed(tmp_path / "mixed", version, released, "n3") as nodes:
         fill(nodes["n1"])
         assert [replies(node) for node in nodes.nodes] == [expected] * 3
         for node, query in product(nodes.nodes, RESCORED):
@@ -103,9 +103,12 @@ def outcomes(node: NodeProcess, words: list[str]) -> Iterator[object]:
                 yield error
 
 
+@pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
 @pytest.mark.parametrize("old", ["n1", "n3"])  # n1 leads the shard that coordinates
-def test_new_commands_are_refused_and_change_nothing(released: Program, tmp_path: Path, old: str) -> None:
-    with mixed(tmp_path, released, old) as nodes:
+def test_new_commands_are_refused_and_change_nothing(
+    version: Version, released: Program, tmp_path: Path, old: str
+) -> None:
+    with mixed(tmp_path, version, released, old) as nodes:
         nodes["n2"].call(*f"{CREATE} v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2".split())
         for number in range(20):
             nodes["n2"].call("HSET", f"doc:{number}", "title", "red", "v", "abcd")

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released import datatypes
 from tests.released.checks import assert_holds
 from tests.released.version import CURRENT, VERSION_3_PEERS, Program, Version, cluster, restart, single
-from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, wait_until
+from tests.support.cluster import STABLE_LEADERS, wait_until
 
 pytestmark = pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
 
@@ -66,36 +65,3 @@ def test_a_new_cluster_with_a_released_node_starts_at_version_3(released: Progra
         released.run(nodes["n3"])
         nodes.start()
         wait_until(lambda: {node.info()["cluster_version"] for node in nodes.nodes} == {"3"}, "the version is raised")
-
-
-def corrupt(node: NodeProcess, value: bytes) -> None:
-    """Changes one byte of `value` in the data files of a stopped node."""
-    [file] = [file for file in node.directory.glob("shard-?/*.data") if value in file.read_bytes()]
-    with file.open("r+b") as opened:
-        opened.seek(opened.read().index(value))
-        opened.write(b"X")
-
-
-@pytest.mark.parametrize("corrupt_on", ["released", "current"])
-def test_a_corrupt_replica_is_repaired_by_the_other_version(
-    version: Version, released: Program, corrupt_on: str, tmp_path: Path
-) -> None:
-    intact, other = (CURRENT, released) if corrupt_on == "released" else (released, CURRENT)
-    value = b"a value that one replica loses"
-    with cluster(version.unpack("cluster", tmp_path), intact, start=False, **STABLE_LEADERS) as nodes:
-        first, _, damaged = nodes.nodes
-        other.run(damaged)
-        nodes.start()
-        nodes.wait_preferred_leaders()
-        [key] = nodes.keys_of_shard(0, 1)
-        first.call("SET", key, value, timeout_s=START_S)
-        datatypes.modify(first, 1)  # so that the record is not the last of its file
-        nodes.wait_settled()
-        assert damaged.stop() == 0
-        corrupt(damaged, value)
-        nodes.start()
-        wait_until(lambda: nodes.operate("verify").returncode == 0, "the replicas match")
-        assert "replica_damaged" in damaged.log()
-        nodes.transfer_leadership(damaged)
-        assert damaged.call("GET", key, timeout_s=START_S) == value
-        assert not any("unknown kind" in node.log() for node in nodes.nodes)

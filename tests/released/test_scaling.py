@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.released import datatypes, workload
-from tests.released.version import VERSIONS, Version, check_data, single
+from tests.released.version import VERSIONS, Program, Version, check_data, single
 from tests.support.cluster import NodeProcess
 
 
@@ -18,9 +18,9 @@ def contents(node: NodeProcess, version: Version) -> Any:
 
 
 @pytest.mark.parametrize("version", VERSIONS, ids=str)
-def test_a_released_directory_with_one_shard_grows(version: Version, tmp_path: Path) -> None:
+def test_a_released_directory_with_one_shard_grows(version: Version, released: Program, tmp_path: Path) -> None:
     data = tmp_path / "data"
-    with single(data, version.program(tmp_path / "program"), CLUSTER_SHARDS="1") as node, node.client() as client:
+    with single(data, released, CLUSTER_SHARDS="1") as node, node.client() as client:
         workload.begin(client)
         workload.resume(client)
         if not version.strings_only:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.version import CURRENT, VERSION_1_PEERS, VERSION_2_AND_3_PEERS, Program, Version, cluster
+from tests.released.version import CURRENT, VERSION_1_PEERS, Program, Version, cluster, peers_since
 from tests.support.cluster import wait_until
 from tests.support.sentinel import agreed_master, enable_sentinel
 
@@ -30,7 +30,7 @@ def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(releas
         assert "unknown kind" not in old.log()
 
 
-@pytest.mark.parametrize("version", VERSION_2_AND_3_PEERS, ids=str)
+@pytest.mark.parametrize("version", peers_since(2), ids=str)
 def test_sentinels_of_both_versions_agree_on_the_master_after_each_failover(
     released: Program, version: Version, tmp_path: Path
 ) -> None:

@@ -1,9 +1,12 @@
-"""A standby follows the archive of a released version."""
+"""A standby follows the archive of a released version, and continues from the position that one has stored."""
 
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,7 +21,9 @@ from respkv.admin.standby.position import StandbyPosition
 from respkv.admin.transfer.pipeline import Pipeline
 from tests.released import datatypes
 from tests.released.checks import assert_holds
-from tests.released.version import VERSIONS, Version, single
+from tests.released.version import CURRENT, VERSIONS, Program, Version, single
+from tests.support.archiving import ArchiverProcess, now_us, wait_restorable
+from tests.support.cluster import STOP_S, NodeProcess, environment, wait_until
 
 
 @pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_documents], ids=str)
@@ -46,3 +51,46 @@ def test_updates_take_a_standby_through_a_released_archive(version: Version, tmp
         assert done.returncode == 0, done.stderr
         node.call("SCRIPT", "LOAD", datatypes.SCRIPT)
         assert_holds(node, contents["resharded"])
+
+
+def position(standby: NodeProcess) -> dict[str, Any]:
+    return json.loads(standby.call("GET", POSITION_KEY) or "{}")
+
+
+def follow(program: Program, archive: Path, standby: NodeProcess, time_us: int) -> None:
+    """Runs the archive follower of `program` until the standby has all writes before `time_us`."""
+    url = f"{standby.host}:{standby.port}"
+    command = [sys.executable, "-m", "respkv", "restore", str(archive), "--follow", "--url", url]
+    with subprocess.Popen(command, cwd=program.root, env=environment({}) | program.variables) as process:
+        try:
+            wait_until(
+                lambda: process.poll() is not None or position(standby).get("time_us", 0) >= time_us,
+                "the standby has caught up",
+            )
+            process.terminate()
+            assert process.wait(STOP_S) == 0
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_standby], ids=str)
+def test_each_version_continues_from_the_position_of_the_other(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    archive = tmp_path / "archive"
+    destination = DirectoryDestination(archive, creates=True)
+    with (
+        single(version.unpack("stopped", tmp_path / "source"), released) as source,
+        single(tmp_path / "standby") as standby,
+        ArchiverProcess(str(archive), tmp_path / "archiver.log", root=released.root) as archiver,
+    ):
+        archiver.start(source)
+        standby.call("SCRIPT", "LOAD", datatypes.SCRIPT)
+        for number, program in enumerate((released, CURRENT, released), 1):
+            datatypes.modify(source, number)
+            time_us = now_us()
+            wait_restorable(destination, archiver.check_running)
+            follow(program, archive, standby, time_us)
+            assert (position(standby)["state"], position(standby)["is_consistent"]) == ("stopped", True)
+            assert datatypes.contents(standby) == datatypes.contents(source)
+            assert standby.call("INCR", "kept:0") == number  # a new first copy would reset it to the source's 0

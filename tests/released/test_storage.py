@@ -10,7 +10,7 @@ import pytest
 from respkv.keyspace.system import LAYOUT
 from respkv.storage import Bitcask, check
 from respkv.storage.opening import open_engine
-from tests.released.version import VERSIONS, Version
+from tests.released.version import VERSIONS, Program, Version
 from tests.released.workload import text, value_text
 
 pytestmark = pytest.mark.parametrize("version", VERSIONS, ids=str)
@@ -45,7 +45,9 @@ def test_the_shards_of_a_node_hold_all_its_keys(version: Version, tmp_path: Path
     assert {key: found.get(key) for key in keys} == {key: [value, max(0, at)] for key, (value, at) in keys.items()}
 
 
-def test_a_released_bitcask_refuses_the_directory_and_the_snapshot_of_rocksdb(version: Version, tmp_path: Path) -> None:
+def test_a_released_bitcask_refuses_the_directory_and_the_snapshot_of_rocksdb(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
     with open_engine(tmp_path / "data", "rocksdb", **LAYOUT) as engine, engine.snapshot() as snapshot:
         (tmp_path / "snapshot").mkdir()
         for file in snapshot.files:
@@ -56,6 +58,6 @@ def test_a_released_bitcask_refuses_the_directory_and_the_snapshot_of_rocksdb(ve
         "    try: respkv.storage.Bitcask(path)\n"
         "    except Exception as error: print(type(error).__name__)"
     )
-    output = version.program(tmp_path / "program").python("-c", script, f"{tmp_path}/data", f"{tmp_path}/snapshot")
+    output = released.python("-c", script, f"{tmp_path}/data", f"{tmp_path}/snapshot")
     # A node would quarantine a `Damaged` directory.
     assert output.split() == (["IsADirectoryError", "Damaged"] if version.cluster_version == 1 else ["WrongEngine"] * 2)

@@ -8,15 +8,14 @@ import pytest
 
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import workload
-from tests.released.version import CURRENT, VERSIONS, Version, cluster
+from tests.released.version import CURRENT, VERSIONS, Program, cluster
 from tests.support.cluster import NodeProcess
 
 
 @pytest.mark.parametrize("version", [version for version in VERSIONS if not version.interoperates], ids=str)
-def test_nodes_replaced_one_by_one_lose_nothing_and_converge(version: Version, tmp_path: Path) -> None:
-    program = version.program(tmp_path / "program")
-    program.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only")
-    with cluster(tmp_path / "data", program, CLUSTER_FOLLOW_CLIENTS="no") as nodes:
+def test_nodes_replaced_one_by_one_lose_nothing_and_converge(released: Program, tmp_path: Path) -> None:
+    released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only")
+    with cluster(tmp_path / "data", released, CLUSTER_FOLLOW_CLIENTS="no") as nodes:
         with writing(nodes.nodes, 1) as writers:
             first, second, third = writers
             replace(first.node)

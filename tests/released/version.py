@@ -7,7 +7,8 @@
 | `interface.json` | its interface, as discovered by `interface` |
 | `settings.toml` | all its options, as its own conf/respkv.toml shows them |
 
-The program itself is in git's history and runs with today's Python and packages.
+The program itself is in git's history and runs with today's Python and packages. CI checks the data and interface of
+every release, but runs only the program of the latest; see `conftest`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 import atexit
 import compileall
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -24,14 +26,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 
+from respkv import cli
 from tests.support.cluster import DEFAULT_OPTIONS, ROOT, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 HERE = Path(__file__).parent
-_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3}
+_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3, "47b943e": 4}  # oldest first
 
 
 @dataclass(frozen=True)
@@ -67,6 +70,11 @@ class Version:
         """Whether the version has JSON documents, search and the continuous backup."""
         return self.cluster_version >= 3
 
+    @property
+    def has_standby(self) -> bool:
+        """Whether the version has the archive follower and the change feed."""
+        return self.cluster_version >= 4
+
     def json(self, name: str) -> dict[str, Any]:
         found: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())
         return found
@@ -77,9 +85,16 @@ class Version:
         return directory / name
 
     def program(self, directory: Path) -> Program:
-        """Unpacks the version's source from git history into `directory`. Skips the test if the history is missing."""
+        """Unpacks the version's source from git history into `directory`."""
         shutil.copytree(_compiled_source(self.commit), directory, dirs_exist_ok=True)
         return Program(directory)
+
+
+def _skip_or_fail(reason: str) -> NoReturn:
+    """A source archive or a shallow clone cannot run released programs, but CI must not pass without them."""
+    if os.environ.get("CI") == "true":
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)
 
 
 @cache
@@ -88,10 +103,10 @@ def _compiled_source(commit: str) -> Path:
     try:
         done = subprocess.run(["git", "-C", str(ROOT), "archive", commit, "respkv", "conf"], capture_output=True)
     except FileNotFoundError:
-        pytest.skip("git is not installed: the released program is taken from the history")
+        _skip_or_fail("git is not installed: the released program is taken from the history")
     if done.returncode:
         reason = done.stderr.decode(errors="replace").strip().partition("\n")[0]
-        pytest.skip(f"the history does not reach back to {commit} (git fetch --unshallow): {reason}")
+        _skip_or_fail(f"the history does not reach back to {commit} (git fetch --unshallow): {reason}")
     directory = Path(tempfile.mkdtemp(prefix=f"respkv-{commit}-"))
     atexit.register(shutil.rmtree, directory, ignore_errors=True)
     subprocess.run(["tar", "-x", "-C", directory], input=done.stdout, check=True)
@@ -99,12 +114,16 @@ def _compiled_source(commit: str) -> Path:
     return directory
 
 
-VERSIONS = [Version(path.parent.name) for path in sorted(HERE.glob("*/contents.json"))]
+VERSIONS = [Version(commit) for commit in _CLUSTER_VERSIONS]
+LATEST = VERSIONS[-1]
 VERSION_1_PEERS = [version for version in VERSIONS if version.interoperates and version.cluster_version == 1]
 VERSION_2_PEERS = [version for version in VERSIONS if version.cluster_version == 2]
 VERSION_3_PEERS = [version for version in VERSIONS if version.cluster_version == 3]
-# For expensive tests: CI runs the newer release, and `make test-all` both.
-VERSION_2_AND_3_PEERS = [pytest.param(each, marks=pytest.mark.campaign) for each in VERSION_2_PEERS] + VERSION_3_PEERS
+
+
+def peers_since(cluster_version: int) -> list[Version]:
+    """The releases that can run in one cluster with current nodes, and support at least `cluster_version`."""
+    return [version for version in VERSIONS if version.interoperates and version.cluster_version >= cluster_version]
 
 
 @dataclass(frozen=True)
@@ -185,4 +204,4 @@ def is_serving(node: NodeProcess) -> bool:
 
 def check_data(directory: Path) -> None:
     """Asserts that the current `respkv check` finds no corruption."""
-    CURRENT.python("-m", "respkv", "check", str(directory))
+    assert cli.main(["check", str(directory)]) == 0

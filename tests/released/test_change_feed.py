@@ -1,0 +1,35 @@
+"""A consumer of the change feed keeps its cursor through an upgrade and a rollback."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.released.version import CURRENT, VERSIONS, Program, Version
+
+
+def changes(program: Program, archive: Path, *flags: str) -> tuple[list[str], list[dict[str, Any]]]:
+    """Returns the cursors and the rest of the lines. Two runs may print different cursors for one line."""
+    output = program.python("-m", "respkv", "backup", "changes", str(archive), *flags)
+    lines = [json.loads(line) for line in output.splitlines()]
+    return [line.pop("cursor") for line in lines], lines
+
+
+@pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_standby], ids=str)
+def test_each_version_continues_after_the_cursor_of_the_other(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    """The archive has equally many writes before and after its shard changes."""
+    archive = version.unpack("archive", tmp_path)
+    cursors, expected = changes(released, archive)
+    assert changes(CURRENT, archive, "--after", cursors[-1]) == ([], [])
+
+    within_a_moment = next(i for i, line in enumerate(expected) if line["time"] == expected[i + 1]["time"])
+    cursors, lines = changes(CURRENT, archive, "--after", cursors[within_a_moment])
+    assert lines == expected[within_a_moment + 1 :]
+
+    after_resharding = len(lines) * 3 // 4
+    assert changes(released, archive, "--after", cursors[after_resharding])[1] == lines[after_resharding + 1 :]
