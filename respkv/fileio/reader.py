@@ -6,14 +6,35 @@ corruption, and are rejected or repaired like any other.
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 AHEAD_BYTES = 256 << 10
+_BLOCK_BYTES: Final = 4096
 
 Read = Callable[[int, int, int], bytes]
 """The signature of `os.pread`: descriptor, number of bytes, offset."""
+
+
+def is_unreadable(error: OSError) -> bool:
+    """Whether the error of a read means a bad sector, or a checksum mismatch that the file system has found."""
+    return error.errno in (errno.EIO, errno.EBADMSG)
+
+
+def read_or_zeros(fd: int, size_bytes: int, offset: int) -> bytes:
+    """Works like `os.pread`, but returns zeros for unreadable blocks. `offset` must be the start of a block."""
+    try:
+        return os.pread(fd, size_bytes, offset)
+    except OSError as error:
+        if not is_unreadable(error):
+            raise
+    end = min(offset + size_bytes, os.fstat(fd).st_size)
+    if size_bytes <= _BLOCK_BYTES:
+        return bytes(max(0, end - offset))
+    return b"".join(read_or_zeros(fd, min(_BLOCK_BYTES, end - at), at) for at in range(offset, end, _BLOCK_BYTES))
 
 
 class Contents:
@@ -55,7 +76,11 @@ class Contents:
         if at < 0 or stop - self._ahead_at > len(self._ahead):
             if stop - start >= self._ahead_bytes:
                 return self._fetch(start, stop)
-            self._ahead = self._fetch(start, min(start + self._ahead_bytes, self._size))
+            try:
+                self._ahead = self._fetch(start, min(start + self._ahead_bytes, self._size))
+            except Exception:  # noqa: BLE001 - of `make_error`; the fault may lie beyond the slice
+                self._ahead_bytes = 0  # each read of a bad sector can take seconds
+                return self._fetch(start, stop)
             self._ahead_at, at = start, 0
         return self._ahead[at : at + stop - start]
 
