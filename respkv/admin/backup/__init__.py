@@ -12,7 +12,7 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 - A *restorable period* is a span of time for which the objects of a base copy and all later log objects are intact. A
   *restorable point* is a time in such a period.
 - A *moment* holds the writes of all shards with one archive time. A cross-shard transaction is whole in one moment.
-- The *change feed* lists the keys that each moment changes. A *feed cursor* identifies one of its events.
+- The *change feed* lists the keys that each moment changes. A *feed cursor* identifies a place in it.
 - The *archiver's report* tells the nodes what is stored. It is unrelated to the report of a node.
 
 | Part | Modules |
@@ -20,6 +20,7 @@ immutable objects at a *destination*: a directory, or a prefix in an S3 bucket.
 | The format | `objects`, `listing`, and `destination` with `directory`, `opening`, `s3` and `s3_*` |
 | Writing | `archiver`, `run`, `following`, `claiming`, `sequencer`, `bases`, `upkeep`, `reporting`, `nodes` |
 | Reading | `catalog`, `timelines`, `points`, `flushes`, `fetching`, `replay`, `restoring`, `verifying`, `times` |
+| Replaying a handover | `lost_keys` |
 | Reading a growing log | `tail`, `moments`, `feed`, and the package `respkv.admin.standby` |
 | Restoring into a cluster | `target`, `unfinished` |
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -11,16 +11,18 @@ from pathlib import Path
 from respkv.admin.backup.catalog import Base, Period
 from respkv.admin.backup.destination import Missing
 from respkv.admin.backup.listing import Listing, LogObject
+from respkv.admin.backup.lost_keys import LostKeys
 from respkv.admin.backup.moments import ShardState
-from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry, LogHeader
+from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry, LogHeader, inflate
 from respkv.admin.backup.points import Point
 from respkv.admin.transfer.export.verification import open_copy, unpack, verify_files, verify_stream
 from respkv.keyspace.slots import load_slot_record
-from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, decision_key
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY, decision_key
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, Intent, decode_intent
 from respkv.shard.protocol.entry import columns_of
 from respkv.storage.engine import Engine
 from respkv.storage.errors import Damaged
+from respkv.storage.record import MARKER_VALUE
 
 _LENGTH_BYTES = 8
 
@@ -60,7 +62,7 @@ class Replay:
     """Restores the time `time_us` of `period` in the empty `directory`.
 
     `advance` is called with amounts of work, which add up to about `total`. `states` has that of each shard that has
-    been yielded, for a reader of the later log.
+    been yielded. A reader of the later log continues with it and with `lost_keys`.
     """
 
     def __init__(
@@ -75,6 +77,9 @@ class Replay:
         self._archive = archive
         self.point = Point(period, time_us)
         self.states: dict[int, ShardState] = {}
+        self.lost_keys = LostKeys()
+        self._has_markers = False  # whether the fetched log may have any
+        self._decisions: dict[int, bytes] = {}  # by shard, as far as shard 0 has been replayed
         self._directory = directory
         self._advance = advance
         self._base = base = period.base_for(time_us)
@@ -99,6 +104,7 @@ class Replay:
         for log in self._logs:
             for block in self._blocks_of(log):
                 self._shards.add(block.shard)
+                self._has_markers |= len(self._shards) > 1 and MARKER_VALUE in inflate(block.data)
                 with self._log_path(block.shard).open("ab") as file:
                     file.writelines((len(block.data).to_bytes(_LENGTH_BYTES), block.data))
             self._advance(log.size)
@@ -140,32 +146,74 @@ class Replay:
 
         The caller closes the engines. Keys in their hidden slots belong to another shard.
         """
-        decisions: dict[int, bytes] = {}
-        for shard in sorted(self._shards):
-            path, copy = self._directory / str(shard), self._base.contents.shards.get(shard)
-            with ExitStack() as on_failure:
-                engine = on_failure.enter_context(closing(open_copy(path, None if copy is None else copy.position)))
-                if copy is not None and engine.applied < (needed := self._needed.get(shard, 0)):
-                    raise Damaged(path, 0, f"it ends at index {engine.applied}, but the log begins after {needed}")
-                self._apply(engine, shard)
-                self._log_path(shard).unlink()
-                index, intent = engine.applied, None
-                if shard == COORDINATOR_SHARD:
-                    records = {each: engine.get(decision_key(each), RECORDS_BUCKET) for each in self._shards}
-                    decisions = {each: record.value for each, record in records.items() if record is not None}
-                else:
-                    intent = self._settle(engine, decisions.get(shard))
-                self.states[shard] = ShardState(index, intent, load_slot_record(engine))
-                on_failure.pop_all()
-            yield shard, engine
+        shards = sorted(self._shards)
+        # One shard at a time needs the least memory, but a lost key's value comes from another shard.
+        for group in [shards] if self._has_markers else [[shard] for shard in shards]:
+            engines: dict[int, Engine] = {}
+            try:
+                for shard in group:
+                    copy = self._base.contents.shards.get(shard)
+                    engines[shard] = open_copy(self._directory / str(shard), None if copy is None else copy.position)
+                self._replay_together(engines)
+                for shard in group:
+                    yield shard, engines.pop(shard)
+            finally:
+                for engine in engines.values():
+                    engine.close()
 
-    def _apply(self, engine: Engine, shard: int) -> None:
-        term = engine.applied_term
+    def _replay_together(self, engines: dict[int, Engine]) -> None:
+        """Replays the shards so that the two of each handover pause directly after it, in the order of slot epochs."""
+        with ExitStack() as cleanup:
+            runs = {shard: cleanup.enter_context(closing(self._replay(each, shard))) for shard, each in engines.items()}
+            paused: dict[int, int] = {}
+            while True:
+                for shard, run in runs.items():
+                    if shard not in paused and (epoch := next(run, None)) is not None:
+                        paused[shard] = epoch
+                if not paused:
+                    return
+                first = min(paused.values())
+                self.lost_keys.hand_over({shard: engines[shard] for shard in paused if paused[shard] == first})
+                paused = {shard: epoch for shard, epoch in paused.items() if epoch != first}
+
+    def _replay(self, engine: Engine, shard: int) -> Generator[int | None]:
+        """Replays a shard. Yields its slot epoch after a handover, and None while it waits for shard 0's decision."""
+        if shard in self._base.contents.shards and engine.applied < (needed := self._needed.get(shard, 0)):
+            raise Damaged(engine.path, 0, f"it ends at index {engine.applied}, but the log begins after {needed}")
+        for epoch in self._apply(engine, shard):
+            self._note_decisions(engine, shard)
+            yield epoch
+        self._note_decisions(engine, shard)
+        self._log_path(shard).unlink()
+        index, intent, epoch = engine.applied, None, load_slot_record(engine).epoch
+        while shard != COORDINATOR_SHARD:
+            intent = self._settle(engine, self._decisions.get(shard))
+            if intent is None or COORDINATOR_SHARD in self.states:
+                break
+            yield None
+        state = self.states[shard] = ShardState(index, intent, load_slot_record(engine))
+        if state.slots.epoch != epoch:
+            yield state.slots.epoch
+
+    def _note_decisions(self, engine: Engine, shard: int) -> None:
+        if shard == COORDINATOR_SHARD:
+            records = {each: engine.get(decision_key(each), RECORDS_BUCKET) for each in self._shards}
+            self._decisions = {each: record.value for each, record in records.items() if record is not None}
+
+    def _apply(self, engine: Engine, shard: int) -> Iterator[int]:
+        """Applies a shard's entries. If the log has markers, yields the slot epoch after each handover."""
+        term, epoch = engine.applied_term, load_slot_record(engine).epoch
         for entry in self._entries_of(shard):
             if entry.time_us >= self.point.time_us:
                 break
-            if entry.index > engine.applied:  # otherwise it is in the base copy, or was fetched twice
-                engine.append(entry.index, term, max(engine.clock_ms, entry.clock_ms), columns_of([entry.writes]))
+            if entry.index <= engine.applied:  # it is in the base copy, or was fetched twice
+                continue
+            columns = columns_of([entry.writes])
+            engine.append(entry.index, term, max(engine.clock_ms, entry.clock_ms), columns)
+            if self._has_markers:
+                self.lost_keys.note(shard, columns)
+                if SLOT_RECORD_KEY in columns.keys and (current := load_slot_record(engine).epoch) != epoch:
+                    yield (epoch := current)
 
     def _entries_of(self, shard: int) -> Iterator[LogEntry]:
         """Inflating a block releases the GIL, so a thread reads the next one while the caller applies the entries."""
