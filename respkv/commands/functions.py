@@ -44,7 +44,7 @@ def _keys(access: str) -> tuple[KeySpec, ...]:
 
 
 def _call(db: Db, args: list[bytes], ctx: Context, *, reads: bool) -> Reply:
-    if args[1].lower() not in ctx.scripts.libraries.functions:
+    if ctx.scripts.libraries.find(args[1]) is None:
         raise errors.generic("Function not found")
     count = integer_or_error(args[2], "Bad number of keys provided")
     if count > len(args) - 3:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import SLICE_S, Suspender
-from respkv.keyspace.system import PAGES_BUCKET, buckets_of, client_key
+from respkv.keyspace.system import PAGES_BUCKET, buckets_of, client_key, index_key
 from respkv.keyspace.values import TREE_FLAG, ReadNeedsLog
 from respkv.reply import RespError
 from respkv.search import catalog
@@ -69,7 +69,7 @@ class Indexes:
         `may_skip_scan` says that commands changed them. As in Redis, only then does SKIPINITIALSCAN apply.
         """
         with suppress(Damaged):  # the engine has reported it to the replica
-            stored = catalog.definitions(self._db)
+            stored = list(self._readable_definitions())
             self._unscanned = {each: keys for each, keys in self._unscanned.items() if each in stored}
             if may_skip_scan:
                 self._skip_scans(stored)
@@ -79,6 +79,14 @@ class Indexes:
             self.indexers = indexers
             for indexer in self.started:  # an alias may have pointed elsewhere between two views
                 indexer.version += 1
+
+    def _readable_definitions(self) -> Iterator[Definition]:
+        """An unreadable definition stays as it was last read, and does not keep the others from loading."""
+        for key in sorted(self._db.system_keys(index_key(b""))):
+            try:
+                yield catalog.decode(self._db.system_value(key) or b"")
+            except Damaged:
+                yield from (each for each in self.indexers if index_key(each.name) == key)
 
     def _skip_scans(self, stored: list[Definition]) -> None:
         by_name = {definition.name: indexer for definition, indexer in self.indexers.items()}

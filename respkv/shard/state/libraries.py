@@ -4,6 +4,8 @@ Their code is stored as records in the shard's storage engine, and compiled on f
 
 A library keeps its local variables between calls while its shard has the same leader, unless those variables exhaust
 Lua's memory.
+
+An unreadable library fails only the commands that need its code, so a lost one can be replaced or deleted.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from respkv.keyspace.rdb import BadChecksum, BadFormat, dump_libraries, load_lib
 from respkv.keyspace.system import TYPE, library_key
 from respkv.reply import RespError
 from respkv.scripting.header import require_name, split_header
+from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
 
 if TYPE_CHECKING:
@@ -65,15 +68,28 @@ class Libraries:
         self._compiled: dict[bytes, Library] = {}  # by code; survives a reload from the records
         self._by_name: dict[bytes, Library] | None = None  # None: reload from the records
         self._functions: dict[bytes, Function] = {}  # of all libraries
+        self._unreadable: set[bytes] = set()  # the stored libraries that `_by_name` lacks
 
     @property
     def by_name(self) -> dict[bytes, Library]:
+        """All libraries. Raises `Damaged` if one is unreadable."""
+        self._readable()
+        for name in sorted(self._unreadable):
+            self._db.system_value(library_key(name))
+            self.invalidate()  # it has been repaired
+        return self._readable()
+
+    def _readable(self) -> dict[bytes, Library]:
         if self._engine is not None and self._engine.is_exhausted:  # resets the local variables that exhausted it
             self._engine, self._by_name, self._compiled = None, None, {}
         if self._by_name is None:
-            keys = self._db.system_keys(library_key(b""))
-            libraries = [self._compile(self._db.system_value(key) or b"") for key in sorted(keys)]
-            self._cache({library.name: library for library in libraries})
+            libraries, self._unreadable = {}, set()
+            for key in sorted(self._db.system_keys(prefix := library_key(b""))):
+                try:
+                    libraries[key.removeprefix(prefix)] = self._compile(self._db.system_value(key) or b"")
+                except Damaged:  # the engine has reported it to the replica
+                    self._unreadable.add(key.removeprefix(prefix))
+            self._cache(libraries)
         return self._by_name or {}
 
     @property
@@ -81,6 +97,11 @@ class Libraries:
         """The functions of all libraries, by lower-case name."""
         _ = self.by_name
         return self._functions
+
+    def find(self, name: bytes) -> Function | None:
+        """Returns the function `name`. Raises `Damaged` if only an unreadable library can have it."""
+        self._readable()
+        return self._functions.get(name.lower()) or self.functions.get(name.lower())
 
     @property
     def function_count(self) -> int:
@@ -116,19 +137,19 @@ class Libraries:
     def load(self, code: bytes, *, replace: bool) -> bytes:
         """Implements FUNCTION LOAD, and returns the library's name. Raises RespError."""
         name = _name_of(code)
-        if name in self.by_name and not replace:
+        if not replace and name in self.by_name:
             raise errors.KnownError.LIBRARY_EXISTS.error(f"'{name.decode()}'")
-        self._add([code], {other: library for other, library in self.by_name.items() if other != name})
+        self._add([code], self._without({name}))
         return name
 
     def delete(self, name: bytes) -> None:
         """Implements FUNCTION DELETE. Raises RespError if the library does not exist."""
-        if name not in self.by_name:
+        if name not in self._readable() and name not in self._unreadable:
             raise errors.generic("Library not found")
-        self._store({other: library for other, library in self.by_name.items() if other != name})
+        self._delete({name})
 
     def flush(self) -> None:
-        self._store({})
+        self._delete({*self._readable(), *self._unreadable})
         self._engine = None
 
     def dump(self) -> bytes:
@@ -143,15 +164,21 @@ class Libraries:
         except BadFormat:
             raise errors.generic("failed loading the given functions payload") from None
         names = [_name_of(code) for code in codes]
-        kept = {} if policy == b"flush" else dict(self.by_name)
-        for name in names:
-            if name in kept and policy == b"append":
+        for name in names if policy == b"append" else ():
+            if name in self.by_name:
                 raise errors.KnownError.LIBRARY_EXISTS.error(name.decode())
-            kept.pop(name, None)
-        self._add(codes, kept)
+        unwanted = {*self._readable(), *self._unreadable}.difference(names) if policy == b"flush" else set()
+        self._add(codes, {} if policy == b"flush" else self._without(set(names)))
+        self._delete(unwanted)
+
+    def _without(self, replaced: set[bytes]) -> dict[bytes, Library]:
+        """The libraries with which new ones must not conflict. One lost library must not block replacing another."""
+        readable = self._readable()
+        libraries = readable if replaced <= {*readable, *self._unreadable} else self.by_name
+        return {name: library for name, library in libraries.items() if name not in replaced}
 
     def _add(self, codes: Iterable[bytes], kept: dict[bytes, Library]) -> None:
-        """Replaces the shard's libraries with those in `kept` and the new ones whose source is in `codes`.
+        """Stores the libraries whose source is in `codes`, beside those in `kept`.
 
         Raises RespError for a duplicate function or too much code.
         """
@@ -166,14 +193,13 @@ class Libraries:
             found[library.name] = library
         if sum(len(library.code) for library in found.values()) > BYTES_MAX:
             raise RespError(f"ERR all libraries together may have at most {BYTES_MAX} bytes; delete unused ones")
-        self._store(found)
+        for name in sorted(found.keys() - kept.keys()):  # even if the cached code is equal: the record may be corrupt
+            self._db.written.put(library_key(name), found[name].code, TYPE)
+        self._unreadable -= found.keys()
+        self._cache(found)
 
-    def _store(self, libraries: dict[bytes, Library]) -> None:
-        """Replaces the shard's libraries with `libraries`, writing only the records that change."""
-        before = self.by_name
-        for name in before.keys() - libraries.keys():
+    def _delete(self, names: set[bytes]) -> None:
+        for name in sorted(names):
             self._db.written.delete(library_key(name))
-        for name, library in libraries.items():
-            if name not in before or before[name].code != library.code:
-                self._db.written.put(library_key(name), library.code, TYPE)
-        self._cache(libraries)
+        self._cache({name: library for name, library in self._readable().items() if name not in names})
+        self._unreadable -= names

@@ -26,6 +26,7 @@ from respkv.shard.state.libraries import Libraries
 from respkv.shard.state.script_calls import Running, Script, ScriptHost
 from respkv.shard.state.settings import MachineSettings
 from respkv.storage.errors import Damaged
+from respkv.storage.unreadable import is_readable
 from respkv.system.clock import Clock
 
 if TYPE_CHECKING:
@@ -155,9 +156,13 @@ class Scripts:
         return sha
 
     def add(self, body: bytes, *, broadcast: bool = False) -> bytes:
-        """Compiles and stores a script, and returns its SHA-1. `broadcast` also loads a new one on other shards."""
+        """Compiles and stores a script, and returns its SHA-1. `broadcast` also loads a new one on other shards.
+
+        Without it, as for SCRIPT LOAD, an unreadable record is replaced. That check would cost EVAL a disk read.
+        """
         sha = self.compile(body)
-        if not self.is_loaded(sha) and len(body) < TEXTS_BYTES_MAX:
+        is_stored = self.is_loaded(sha) and (broadcast or is_readable(self._db.engine, script_key(sha)))
+        if not is_stored and len(body) < TEXTS_BYTES_MAX:
             if self._bytes > TEXTS_BYTES_MAX:
                 self._evict(sha)
             self._db.written.put(script_key(sha), body, TYPE)
@@ -193,16 +198,18 @@ class Scripts:
     def declares_no_writes(self, args: Sequence[bytes]) -> bool | None:
         """Whether a command runs a script or function with the `no-writes` flag.
 
-        None if this replica does not have that script or function.
+        None if this replica does not have that script or function, or cannot read it.
         """
         name, flags = args[0].upper(), None
         if name == b"FCALL" and len(args) > 1:
-            function = self.libraries.functions.get(args[1].lower())
+            function = None
+            with suppress(Damaged):
+                function = self.libraries.find(args[1])
             if function is None:
                 return None
             flags = function.flags
         elif name in (b"EVAL", b"EVALSHA") and len(args) > 1:
-            body = args[1] if name == b"EVAL" else self._db.system_value(script_key(args[1].lower()))
+            body = args[1] if name == b"EVAL" else self._readable_body(script_key(args[1].lower()))
             if body is None:
                 return None
             with suppress(RespError):
@@ -218,7 +225,7 @@ class Scripts:
         if name in (b"EVAL", b"EVAL_RO"):
             body = args[1]
         elif name in (b"EVALSHA", b"EVALSHA_RO"):
-            body = self._db.system_value(script_key(args[1].lower()))
+            body = self._readable_body(script_key(args[1].lower()))
         called = [] if body is None else _CALLS.findall(body)
         specs = [COMMANDS.get(word.upper()) for word in called]
         return not specs or any(spec is None or spec.is_readonly for spec in specs)
@@ -241,10 +248,16 @@ class Scripts:
         self._texts = None
         self.libraries.invalidate()
 
+    def _readable_body(self, key: bytes) -> bytes | None:
+        """An unreadable script must fail only the commands that run it."""
+        with suppress(Damaged):  # the engine has reported it to the replica
+            return self._db.system_value(key)
+        return None
+
     def _cache(self) -> dict[bytes, CachedScript]:
         if self._texts is None:
             prefix = script_key(b"")
-            sizes = {key: len(self._db.system_value(key) or b"") for key in self._db.system_keys(prefix)}
+            sizes = {key: len(self._readable_body(key) or b"") for key in self._db.system_keys(prefix)}
             self._texts = {key.removeprefix(prefix): CachedScript(TEXT_BYTES + size) for key, size in sizes.items()}
             self._bytes = sum(text.bytes for text in self._texts.values())
         return self._texts
@@ -270,7 +283,8 @@ class Scripts:
 
     def call(self, db: Db, name: bytes, keys: Sequence[bytes], args: Sequence[bytes], *, reads: bool) -> Reply:
         """Runs a library function in `db`. `reads` forbids writes. Raises RespError."""
-        function = self.libraries.functions[name.lower()]
+        function = self.libraries.find(name)
+        assert function is not None
         running = Running(function.name, keys, args, self._now, self._now(), is_function=True)
         return self._run(db, self.libraries.engine, function, running, reads=reads)
 

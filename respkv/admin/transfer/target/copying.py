@@ -66,7 +66,9 @@ def copy_file(
         if isinstance(item, Declaration):
             may_be_dropped = replaces and item.command[0] != CREATE  # replacing an index deletes its aliases
             return not only_database and (may_be_dropped or item.command not in existing_declarations())
-        return is_copied(item) if isinstance(item, Key) else item.payload not in existing_libraries()
+        if isinstance(item, Key):
+            return is_copied(item)
+        return replaces or item.payload not in existing_libraries()  # the target may list a lost one from its cache
 
     def inspect(key: Key) -> None:
         nonlocal checked
