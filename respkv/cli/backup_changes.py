@@ -6,19 +6,21 @@ import json
 import sys
 import time
 from base64 import b64encode
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from math import inf
 from typing import Final
 
 from respkv.admin.backup import points
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.feed import Event, Feed, FeedCursor
-from respkv.admin.backup.objects import Archive, ArchiveError
+from respkv.admin.backup.objects import Archive, ArchiveError, Block, LogHeader
 from respkv.admin.backup.points import NotRestorable, Point
 from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.tail import POLL_S, Discontinued, archive_id
-from respkv.admin.backup.times import format_time, parse_time_us
+from respkv.admin.backup.times import format_time, format_with_age, parse_time_us
 from respkv.cli.backup import destination_of
 from respkv.cli.output import exit_on_signals, warn
 from respkv.cli.restore import FAILURES, failed_with_periods
@@ -27,6 +29,8 @@ from respkv.system.clock import SYSTEM_CLOCK
 
 _NEVER_US: Final = 1 << 62
 _RETRY_S: Final = 5.0
+_PROGRESS_EVERY_US: Final = 60_000_000  # of archive time
+_OVERDUE_S: Final = 30.0  # beyond the archiver's heartbeat
 _GAP_REMEDY: Final = "the changes in the gap are unknown; continue with --since, at a time in a later restorable period"
 _format_time: Final = lru_cache(maxsize=1)(format_time)
 
@@ -40,10 +44,18 @@ class Request:
     after: FeedCursor | None
     timeline: int | None
     follows: bool
+    with_progress: bool
 
     @classmethod
     def parse(
-        cls, since: str | None, until: str | None, after: str | None, timeline: int | None, *, follows: bool
+        cls,
+        since: str | None,
+        until: str | None,
+        after: str | None,
+        timeline: int | None,
+        *,
+        follows: bool,
+        with_progress: bool,
     ) -> Request:
         """Raises ConfigError."""
         now_us = SYSTEM_CLOCK.unix_us()
@@ -59,7 +71,7 @@ class Request:
             raise ConfigError("--after", f"is a cursor of timeline {cursor.timeline}")
         if since_us is not None and since_us >= until_us:
             raise ConfigError("--since", "must be before --until")
-        return cls(since_us, until_us, cursor, timeline, follows)
+        return cls(since_us, until_us, cursor, timeline, follows, with_progress)
 
 
 def run(destination: str, request: Request, scope: RestoreScope) -> int:
@@ -88,7 +100,8 @@ def _start_of(catalog: Catalog, request: Request) -> Point:
         try:
             return points.point_at(catalog, after.time_us, after.timeline)
         except NotRestorable as error:
-            raise NotRestorable(f"the cursor cannot be continued: {error}; {_GAP_REMEDY}", error.periods) from None
+            remedy = f"{_GAP_REMEDY} (--progress keeps a cursor current while no change matches)"
+            raise NotRestorable(f"the cursor cannot be continued: {error}; {remedy}", error.periods) from None
     since_us, timeline = request.since_us, request.timeline
     periods = [each for each in catalog.periods() if timeline in (None, each.timeline)]
     later = [each.from_us for each in periods if since_us is not None and each.until_us >= since_us]
@@ -103,28 +116,57 @@ def _start_of(catalog: Catalog, request: Request) -> Point:
 
 
 def _print_feed(feed: Feed, request: Request, end_us: int) -> None:
-    """Returns when the log has reached `end_us` or, unless the request follows it, its end."""
-    since_us, until_us = request.since_us or 0, 0
+    since_us, progress_at_us = request.since_us or 0, 0
+    unprinted: FeedCursor | None = None
+    for header, blocks in _log_objects(feed, end_us, follows=request.follows):
+        for cursor, event in feed.events(header, blocks):
+            if since_us <= cursor.time_us < request.until_us:
+                sys.stdout.write(_line_of(cursor, event))
+                unprinted = None  # it would lead back before this line
+        if request.with_progress and since_us < header.until_us <= request.until_us:
+            unprinted = feed.cursor_after(header)
+        if unprinted is not None and unprinted.time_us >= progress_at_us:
+            _print_progress(unprinted)
+            progress_at_us, unprinted = unprinted.time_us + _PROGRESS_EVERY_US, None
+        sys.stdout.flush()
+    if unprinted is not None:
+        _print_progress(unprinted)
+
+
+def _log_objects(feed: Feed, end_us: int, *, follows: bool) -> Iterator[tuple[LogHeader, list[Block]]]:
+    """Yields the log up to `end_us` or, unless it `follows` it, to its end. Warns if that ends or stalls earlier."""
+    until_us, patience_s = 0, _OVERDUE_S
     while until_us < end_us:
         try:
             found = feed.tail.read()
-            if found is None and not (request.follows or feed.tail.has_more()):
-                if until_us < since_us or request.until_us < _NEVER_US:
-                    warn(f"the archive ends at {format_time(until_us)}")
+            if found is None and not (follows or feed.tail.has_more()):
+                _warn_of_end(until_us)
                 return
         except DestinationError as error:
-            if not request.follows:
+            if not follows:
                 raise
             warn(f"{error}; trying again")
             time.sleep(_RETRY_S)
             continue
         if found is None:
             time.sleep(POLL_S)
-            continue
-        events = (each for each in feed.events(*found) if since_us <= each[0].time_us < request.until_us)
-        sys.stdout.writelines(_line_of(cursor, event) for cursor, event in events)
-        sys.stdout.flush()
-        until_us = found[0].until_us
+            patience_s -= POLL_S
+        else:
+            yield found
+            if found[0].until_us > until_us:
+                until_us, patience_s = found[0].until_us, _OVERDUE_S + (found[0].heartbeat_us or 0) / 1e6
+        if patience_s <= 0:
+            _warn_of_end(until_us)
+            patience_s = inf
+
+
+def _warn_of_end(until_us: int) -> None:
+    when = format_with_age(until_us, SYSTEM_CLOCK.unix_us())
+    warn(f"the archive ends at {when}, so later changes are not listed; check that the archiver is running")
+
+
+def _print_progress(cursor: FeedCursor) -> None:
+    print(json.dumps({"cursor": str(cursor), "time": format_time(cursor.time_us), "event": "progress"}), flush=True)
 
 
 def _line_of(cursor: FeedCursor, event: Event) -> str:

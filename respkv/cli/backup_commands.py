@@ -51,7 +51,7 @@ CHANGES = """Prints a line of JSON for each key that was written or deleted, and
 For example:
 
     respkv backup changes /mnt/backup --since '1h ago' --match 'cart:17'
-    respkv backup changes /mnt/backup --after "$CURSOR" --follow
+    respkv backup changes /mnt/backup --after "$CURSOR" --follow --progress
 
 A line has these fields:
 
@@ -61,6 +61,9 @@ A line has these fields:
     database    null for a FLUSHALL
     key         absent for a flush; key_base64 replaces it unless it is UTF-8
     shard       present if a flush has deleted only the keys of that shard
+
+With --progress, a line with the event `progress` has only a cursor and a time.
+It keeps a consumer's cursor from expiring while no change matches.
 
 --since and --until take the times of `respkv restore --at`. The exit status is
 1 at a gap in the archive. Unless it continues after a cursor, the command first
@@ -161,6 +164,7 @@ def _changes(
     until: Annotated[str | None, Parameter(help="Stop before this time.")] = None,
     after: Annotated[str | None, Parameter(help="Continue after the line with this cursor.")] = None,
     follow: Annotated[bool, Parameter(help="Wait for further changes.")] = False,
+    progress: Annotated[bool, Parameter(help="Also print lines that only advance the cursor.")] = False,
     timeline: Timeline = None,
     database: Annotated[int | None, Parameter(help="Print only the changes of this database.")] = None,
     match: Annotated[str | None, Parameter(help="Print only flushes, and the keys that match this pattern.")] = None,
@@ -168,7 +172,7 @@ def _changes(
     from respkv.cli import backup_changes, restore
 
     scope = restore.selection_of(database, match, with_functions=False, with_users=False)
-    request = backup_changes.Request.parse(since, until, after, timeline, follows=follow)
+    request = backup_changes.Request.parse(since, until, after, timeline, follows=follow, with_progress=progress)
     return backup_changes.run(destination, request, scope)
 
 

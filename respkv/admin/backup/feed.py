@@ -24,6 +24,7 @@ from respkv.keyspace.system import client_key
 from respkv.storage.record import TOMBSTONE_FIELD
 
 _CURSOR: Final = re.compile(r"(\w+)-(\d{1,6})-(\d{1,17})-(\d{1,12})-(\d{1,17})", re.ASCII)
+_LAST_ORDINAL: Final = 10**12 - 1
 
 
 class FeedCursor(NamedTuple):
@@ -101,6 +102,15 @@ class Feed:
                 if (moment.time_us, ordinal) > self._after and self._is_selected(event):
                     cursor = self.tail.archive_id, self._timeline, moment.time_us, ordinal, moment.origin_us
                     yield FeedCursor(*cursor), event
+
+    def cursor_after(self, header: LogHeader) -> FeedCursor | None:
+        """Returns the cursor behind all `events` of the last log object, or None if that ends before the start."""
+        time_us = header.until_us - 1
+        if time_us < self._after[0]:
+            return None
+        return FeedCursor(
+            self.tail.archive_id, self._timeline, time_us, _LAST_ORDINAL, self._moments.origin_us(time_us)
+        )
 
     def _is_selected(self, event: Event) -> bool:
         is_in_database = event.database is None or self._database in (None, event.database)

@@ -96,12 +96,16 @@ class Moments:
             state.removed_us = inf if shard in header.cursors else min(state.removed_us, last_us)
         for time_us in sorted(each for each in self._waiting if each < header.until_us):
             states = [state for state in self._states.values() if time_us <= state.removed_us]
-            origin_us = min([time_us, *_origins_us(states)])
+            origin_us = self.origin_us(time_us)
             writes: list[ShardWrites] = []
             for shard, entry in self._waiting.pop(time_us):
                 self._add_writes(writes, shard, time_us, columns_of([entry.writes]))
             if writes:
                 yield Moment(time_us, origin_us, sorted(writes, key=lambda each: each.shard), len(states))
+
+    def origin_us(self, time_us: int) -> int:
+        """Returns `Moment.origin_us` for a time between the last moment that was yielded and the next."""
+        return min([time_us, *_origins_us([state for state in self._states.values() if time_us <= state.removed_us])])
 
     def _add_writes(
         self, writes: list[ShardWrites], shard: int, written_us: int, columns: Columns, *, is_intent: bool = False

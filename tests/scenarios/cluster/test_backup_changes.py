@@ -13,7 +13,7 @@ import pytest
 from respkv import cli
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.directory import DirectoryDestination
-from respkv.admin.backup.objects import log_name
+from respkv.admin.backup.objects import ArchiveError, log_name
 from respkv.cli import backup_changes
 from tests.sim.archiver import SimArchiver
 from tests.sim.cluster import Sim
@@ -79,7 +79,7 @@ def changes(source, monkeypatch, capsys) -> Command:
 
 
 def test_the_lines_name_keys_and_flushes(changes):
-    assert (changes(), changes.errors) == (FIRST + MIDDLE + LAST, "")
+    assert changes() == FIRST + MIDDLE + LAST
     assert changes.lines[2]["key_base64"] == "/wA="
     assert changes.lines[6]["time"] == changes.lines[7]["time"]
     assert changes("--database", "1", "--timeline", "1") == [each for each in changes() if each.split()[1] not in "02"]
@@ -133,7 +133,7 @@ def test_the_remedy_for_a_gap_works(changes, source, is_missing):
     assert changes("--after", lines[0]["cursor"], status=1) == FIRST[1:]
     assert "continue with --since" in changes.errors
     start = changes.errors.rpartition("timeline 1: ")[2].partition(" UTC")[0]
-    assert (changes("--since", f"{start} UTC"), changes.errors) == (LAST, "")
+    assert (changes("--since", f"{start} UTC"), "are not in the archive" in changes.errors) == (LAST, False)
     if is_missing:
         assert changes("--since", lines[6]["time"]) == LAST
         assert "are not in the archive" in changes.errors
@@ -154,6 +154,31 @@ def test_follow_waits_for_new_objects_and_for_the_destination(changes, source, m
     monkeypatch.setattr(backup_changes, "time", Mock(sleep=Mock(side_effect=pauses())))
     assert changes("--follow", "--until", until) == events[:-1]
     assert "it is down; trying again" in changes.errors
+
+
+def test_an_archive_that_ends_early_is_reported_once(changes, monkeypatch):
+    assert changes("--database", "3", "--until", FUTURE) == changes("--database", "3")
+    assert changes.errors.count("the archive ends at") == 1
+    monkeypatch.setattr(backup_changes, "time", Mock(sleep=Mock(side_effect=[*range(1000), ArchiveError("stop")])))
+    changes("--follow", status=1)
+    assert changes.errors.count("the archive ends at") == 1
+
+
+def test_progress_lines_keep_the_cursor_of_a_filtered_consumer_from_expiring(changes, source):
+    changes("--match", "{a}")
+    last_match = changes.lines[-1]["cursor"]
+    assert changes("--after", last_match, "--match", "{a}", "--progress") == ["progress"] * 2
+    current, objects = changes.lines[-1]["cursor"], changes.destination.objects
+    for name in list(objects)[1 : list(objects).index(source[1]) + 1]:  # as the retention does; the label stays
+        del objects[name]
+    assert changes("--after", last_match, status=1) == changes("--after", current) == []
+
+
+def test_a_progress_line_neither_skips_nor_repeats_a_change(changes):
+    events, lines = changes(), changes.lines
+    for at in (2, len(FIRST), len(events) - 1):
+        changes("--after", lines[0]["cursor"], "--until", lines[at]["time"], "--progress")
+        assert changes("--after", changes.lines[-1]["cursor"]) == events[at:]
 
 
 def test_a_closed_pipe_ends_the_command_silently(source, tmp_path):
