@@ -244,7 +244,9 @@ For example:
 
     respkv compare redis://10.0.0.1:6379 --url localhost:7001
 
-The exit status is 0 if they are equal, otherwise 1.
+It also compares function libraries, search indexes and their aliases, and warns
+if a server does not let it read them. The exit status is 0 if it has found no
+difference, otherwise 1.
 """
 
 EXAMPLE = """Prints a configuration or deployment file.

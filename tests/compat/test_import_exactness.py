@@ -48,7 +48,9 @@ def renew_while_paused(source: Connection, *, key: str = "session") -> None:
 
 def documented_user(server: Connection) -> str:
     """Creates the user that the manual describes and returns its URL."""
-    found = re.search(r"^ACL SETUSER importer on >secret (.*)$", (ROOT / "docs/moving.md").read_text(), re.MULTILINE)
+    found = re.search(
+        r"^ACL SETUSER importer on >secret (.*)$", (ROOT / "docs/reference/transfer.md").read_text(), re.MULTILINE
+    )
     assert found is not None
     assert found[1] == RIGHTS
     server("ACL", "SETUSER", "importer", "on", ">secret", *found[1].split())
@@ -109,6 +111,26 @@ def test_a_write_that_is_delayed_at_the_target_is_repaired(sources: Sources, tar
     )
     importer.finish()
     assert [target("LRANGE", key, 0, -1) for key in ("list", "other")] == [[b"b"], [b"a"]]
+
+
+def test_writes_keep_their_order_while_a_script_makes_the_target_busy(sources: Sources, target: Connection) -> None:
+    source = sources.server()
+    importer = sources.importer(source.url, target.url).following()
+    source("RPUSH", "list", "first")
+    wait_until(lambda: target("EXISTS", "list"), "the first write", WAIT_S)
+    with Connection(int(target.url.rpartition(":")[2])) as script:
+        script.send_all([("EVAL", "while true do end", 0)])
+
+        def write_until_refused() -> bool:
+            source("RPUSH", "list", source("INCR", "count"))
+            return b"errorstat_BUSY:" in target("INFO", "errorstats")
+
+        wait_until(write_until_refused, "a BUSY reply", WAIT_S)
+        wait_until(lambda: write_until_refused() and b"cmd=dbsize" in target("CLIENT", "LIST"), "a retry", WAIT_S)
+        target("SCRIPT", "KILL")
+    source("RPUSH", "list", "last")
+    importer.finish()
+    assert target("LRANGE", "list", 0, -1) == source("LRANGE", "list", 0, -1)
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGKILL, -9)])
@@ -260,7 +282,8 @@ def test_compare_ignores_what_a_master_does_not_replicate(sources: Sources, targ
     atomically(source, "XREADGROUP GROUP z alice STREAMS s 0", "XGROUP CREATECONSUMER s z idle", "PFCOUNT hll")
     atomically(target, "XGROUP CREATE s z 0", "XGROUP CREATE s a 0", "XCLAIM s z alice 0 1-0 2-0 FORCE LASTID 2-0")
     source("ACL", "SETUSER", "reader", "on", ">secret", "+@read", "+info", "+select", "+cluster|slots", "%R~*")
-    assert compare(f"redis://reader:secret@{source.url}", target.url) == "no difference\n"
+    output = compare(f"redis://reader:secret@{source.url}", target.url)
+    assert output.startswith("no difference\nrespkv: warning: function libraries were not compared: NOPERM")
 
     atomically(target, "XCLAIM s z bob 0 2-0", "PFADD hll c")
     assert "2 keys differ" in compare(source.url, target.url)

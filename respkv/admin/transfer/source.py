@@ -19,7 +19,7 @@ from respkv.errors import is_unknown_command
 RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"
 )
-"""The ACL rules that an import needs at the source to replicate its writes. docs/moving.md lists the same rules."""
+"""The ACL rules that an import needs at the source to replicate its writes. The manual lists the same rules."""
 START_AGAIN: Final = "start again with an empty target, without keys or functions"
 _UNUSABLE: Final = frozenset(("fail", "noaddr", "handshake"))
 
