@@ -165,6 +165,22 @@ print(len(os.listdir("/proc/self/task")), "OPENBLAS_NUM_THREADS" in os.environ)
     assert run_python(code) == "True False\n1 False\n"
 
 
+def test_growing_and_restored_graphs_keep_the_heap_intact() -> None:
+    """With usearch 2.26.0, which `make lowest` installs, the process aborts unless the graphs enable key lookups."""
+    code = """
+vectors, check = open_vectors(field), lambda: None
+for end in (1500, 1800):
+    for number in range(len(vectors), end):
+        vectors.put(number, [vectors.parse([number % 100 + 1, number // 100])])
+    while vectors.has_upkeep:
+        vectors.keep_up()
+    parts, vectors = vectors.export(check), open_vectors(field)
+    vectors.restore(parts, BitMap(range(end)), check)
+    print(*vectors.nearest(bytes([1, 17]), 1, BitMap(range(end)), check, 10))
+"""
+    assert run_python(code).split() == ["1400", "1700"]
+
+
 def test_without_the_extra_writes_succeed_and_queries_name_the_remedy() -> None:
     code = """
 sys.modules["usearch"] = None

@@ -14,6 +14,7 @@ from array import array
 from collections.abc import Iterator
 from typing import Any, Final
 
+import usearch
 from pyroaring import BitMap
 from usearch.index import Index, MetricKind, ScalarKind  # type: ignore[attr-defined]  # documented, but re-exported
 
@@ -34,6 +35,9 @@ _SCALARS: Final = {
     "UINT8": ScalarKind.U8,
 }
 _COPY_SEARCH_WIDTH: Final = 8
+# Without key lookups, a search in usearch 2.26.0 shrinks the array of row pointers and copies past its new end. Nothing
+# else needs them, and they cost about 60 bytes per node. An upgrade of respkv keeps the installed usearch.
+_NEEDS_KEY_LOOKUPS: Final = usearch.__version__ == "2.26.0"
 
 
 class Graph:
@@ -62,7 +66,7 @@ class Graph:
             dtype=self._scalar,
             connectivity=field.m,
             expansion_add=ef_construction,
-            enable_key_lookups=False,
+            enable_key_lookups=_NEEDS_KEY_LOOKUPS,
         )
 
     @property
