@@ -10,12 +10,12 @@ from respkv.admin.backup.archiver import Schedule
 from respkv.admin.backup.directory import DirectoryDestination
 from tests.released import datatypes
 from tests.released.checks import assert_holds, change
-from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, single
+from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, latest_in_ci, single, variant
 from tests.sim.corruption import value_of
 from tests.support.archiving import archiving, backup_field
 from tests.support.cluster import NodeProcess, wait_until
 
-pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_documents], ids=str)
+WITH_ARCHIVE = [version for version in VERSIONS if version.has_documents]
 
 
 def restore(archive: Path, node: NodeProcess, *flags: str) -> None:
@@ -24,6 +24,7 @@ def restore(archive: Path, node: NodeProcess, *flags: str) -> None:
     node.call("SCRIPT", "LOAD", datatypes.SCRIPT)  # a backup does not include the script cache
 
 
+@pytest.mark.parametrize("version", WITH_ARCHIVE, ids=str)
 def test_the_newest_and_an_earlier_point_are_restored(version: Version, tmp_path: Path) -> None:
     archive, contents = version.unpack("archive", tmp_path), version.json("contents")
     CURRENT.python("-m", "respkv", "backup", "verify", str(archive))
@@ -35,6 +36,7 @@ def test_the_newest_and_an_earlier_point_are_restored(version: Version, tmp_path
         assert_holds(node, contents["cluster"])
 
 
+@latest_in_ci(WITH_ARCHIVE)
 def test_the_current_archiver_continues_the_archive_after_the_upgrade(version: Version, tmp_path: Path) -> None:
     archive = version.unpack("archive", tmp_path)
     with cluster(version.unpack("resharded", tmp_path), start=False) as nodes:
@@ -51,7 +53,8 @@ def test_the_current_archiver_continues_the_archive_after_the_upgrade(version: V
         assert_holds(node, expected)
 
 
-@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+@pytest.mark.parametrize("version", WITH_ARCHIVE, ids=str)
+@pytest.mark.parametrize("engine", ["bitcask", variant("rocksdb")])
 def test_the_corrupt_files_of_a_released_node_are_not_archived(released: Program, engine: str, tmp_path: Path) -> None:
     """The released version also restores what the current archiver has written."""
     data, value = tmp_path / "data", value_of("key")

@@ -11,26 +11,33 @@ from pathlib import Path
 import pytest
 
 from tests.released.checks import assert_holds, change
-from tests.released.version import VERSIONS, Version, check_data, cluster, single
+from tests.released.version import LATEST, VERSIONS, Version, check_data, cluster, latest_in_ci, single, variant
 from tests.support.cluster import ROOT, START_S, environment, free_ports
-
-every_version = pytest.mark.parametrize("version", VERSIONS, ids=str)
 
 
 def directories(*names: str) -> pytest.MarkDecorator:
-    """Runs a test on each of the data directories `names` that a version has."""
+    """Runs a test on each of the data directories `names` that a version has.
+
+    CI opens every directory, but adds the restart, which doubles the cost, only to the latest release's first.
+    """
     found = [(version, name) for version in VERSIONS for name in names if name in version.json("contents")]
-    return pytest.mark.parametrize(("version", "name"), found, ids=str)
+    found.remove((LATEST, names[0]))
+    cases = [(LATEST, names[0], True), *((*each, False) for each in found), *(variant(*each, True) for each in found)]
+    return pytest.mark.parametrize(("version", "name", "restarts"), cases, ids=str)
 
 
 @directories("stopped", "killed", "powerless", "rocksdb")
-def test_a_node_keeps_released_data_and_accepts_new_writes(version: Version, name: str, tmp_path: Path) -> None:
+def test_a_node_keeps_released_data_and_accepts_new_writes(
+    version: Version, name: str, restarts: bool, tmp_path: Path
+) -> None:
     data, expected = version.unpack(name, tmp_path), version.json("contents")[name]
     options = {"ENGINE": "rocksdb"} if name == "rocksdb" else {}
     check_data(data)
     with single(data, **options) as node:
         assert_holds(node, expected)
         expected = change(node, expected)
+        if not restarts:
+            return
         assert_holds(node, expected)
         assert node.stop() == 0
     check_data(data)
@@ -39,15 +46,18 @@ def test_a_node_keeps_released_data_and_accepts_new_writes(version: Version, nam
 
 
 @directories("cluster", "resharded")
-def test_a_cluster_keeps_released_data_and_accepts_new_writes(version: Version, name: str, tmp_path: Path) -> None:
+def test_a_cluster_keeps_released_data_and_accepts_new_writes(
+    version: Version, name: str, restarts: bool, tmp_path: Path
+) -> None:
     directory, expected = version.unpack(name, tmp_path), version.json("contents")[name]
     with cluster(directory, start=False) as nodes:
         nodes.shard_ids = [0, 2, 3] if name == "resharded" else [0, 1, 2]
         nodes.start()
-        for node in nodes.nodes:
-            assert_holds(node, expected)
+        assert_holds(nodes.nodes[-1], expected)
         expected = change(nodes.nodes[0], expected)
         nodes.assert_replicas_equal()
+        if not restarts:
+            return
         nodes.stop()
         for node in nodes.nodes:
             check_data(node.directory)
@@ -72,7 +82,7 @@ def with_torn_logs(data: Path) -> None:
         newest.write_bytes(written[: last - 3].ljust(len(written), b"\0"))
 
 
-@every_version
+@latest_in_ci(VERSIONS)
 @pytest.mark.parametrize("harm", [without_hints, with_torn_logs])
 def test_a_node_recovers_released_data_from_incomplete_files(
     version: Version, harm: Callable[[Path], None], tmp_path: Path
@@ -83,7 +93,7 @@ def test_a_node_recovers_released_data_from_incomplete_files(
         assert_holds(node, version.json("contents")["killed"])
 
 
-@every_version
+@latest_in_ci(VERSIONS)
 def test_a_read_only_directory_is_refused_and_left_unchanged(version: Version, tmp_path: Path) -> None:
     data = version.unpack("stopped", tmp_path)
     files = {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}

@@ -263,6 +263,7 @@ def test_the_release_opens_a_single_node_that_the_current_version_modified(
         assert_holds(node, expected)
 
 
+@pytest.mark.campaign
 def test_the_release_opens_a_new_cluster_only_if_it_supports_its_version(
     version: Version, released: Program, tmp_path: Path
 ) -> None:

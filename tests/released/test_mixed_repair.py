@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.released import datatypes
-from tests.released.version import CURRENT, Program, Version, cluster, peers_since
+from tests.released.version import CURRENT, Program, Version, cluster, peers_since, variant
 from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, wait_until
 
 pytestmark = pytest.mark.parametrize("version", peers_since(3), ids=str)
@@ -21,7 +21,7 @@ def corrupt(node: NodeProcess, value: bytes) -> None:
         opened.write(b"X")
 
 
-@pytest.mark.parametrize("corrupt_on", ["released", "current"])
+@pytest.mark.parametrize("corrupt_on", [variant("released"), "current"])
 def test_a_corrupt_replica_is_repaired_by_the_other_version(
     version: Version, released: Program, corrupt_on: str, tmp_path: Path
 ) -> None:

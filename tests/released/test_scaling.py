@@ -17,6 +17,7 @@ def contents(node: NodeProcess, version: Version) -> Any:
         return workload.contents(client), None if version.strings_only else datatypes.contents(node)
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("version", VERSIONS, ids=str)
 def test_a_released_directory_with_one_shard_grows(version: Version, released: Program, tmp_path: Path) -> None:
     data = tmp_path / "data"

@@ -126,6 +126,16 @@ def peers_since(cluster_version: int) -> list[Version]:
     return [version for version in VERSIONS if version.interoperates and version.cluster_version >= cluster_version]
 
 
+def variant(*values: object) -> Any:
+    """A case of a parametrized test that only `make test-all` runs."""
+    return pytest.param(*values, marks=pytest.mark.campaign)
+
+
+def latest_in_ci(versions: list[Version]) -> pytest.MarkDecorator:
+    """Runs a test with each of `versions`, but in CI only with the latest release."""
+    return pytest.mark.parametrize("version", [each if each == LATEST else variant(each) for each in versions], ids=str)
+
+
 @dataclass(frozen=True)
 class Program:
     """The respkv source tree in `root`."""
