@@ -22,7 +22,9 @@ WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY respkv ./respkv
 COPY conf ./conf
-RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir '.[rocksdb,s3,search]'
+# The lock file pins the dependencies to the tested versions. As a constraint, it installs no test tools.
+COPY tests/requirements.txt ./tests/
+RUN python -m venv /opt/respkv && /opt/respkv/bin/pip install --no-cache-dir -c tests/requirements.txt '.[rocksdb,s3,search]'
 
 FROM python:3.13-slim
 # /data belongs to group root, because `--user 1000` and platforms that assign a user id run with that group.

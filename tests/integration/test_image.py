@@ -22,6 +22,7 @@ from tests.support.cluster import free_ports
 
 ROOT = Path(__file__).parents[2]
 DOCKERFILE = (ROOT / "conf" / "Dockerfile").read_text()
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
 def image_config(**variables: str) -> Config:
@@ -41,8 +42,24 @@ def test_the_image_accepts_remote_clients_and_warns_if_there_is_no_password() ->
 
 def test_the_image_has_the_extras_for_rocksdb_s3_and_vector_search() -> None:
     [extras] = re.findall(r"pip install .* '\.\[(.*)\]'", DOCKERFILE)
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    declared = PROJECT["optional-dependencies"]
     assert {"rocksdb", "s3", "search"} <= set(extras.split(",")) <= declared.keys()  # pip ignores an unknown extra
+
+
+def test_the_image_installs_the_versions_of_the_lock_file() -> None:
+    [(lock, extras)] = re.findall(r"pip install .* -c (\S+) '\.\[(.*)\]'", DOCKERFILE)
+    assert f"\nCOPY {lock} ./{Path(lock).parent}/\n" in DOCKERFILE
+    assert f"!{lock}" in (ROOT / "conf/Dockerfile.dockerignore").read_text().splitlines()
+    pinned = re.findall(r"^([\w-]+)==", (ROOT / lock).read_text(), re.M)
+    optional = [each for extra in extras.split(",") for each in PROJECT["optional-dependencies"][extra]]
+    assert {re.split(r"[^\w-]", each)[0] for each in PROJECT["dependencies"] + optional} <= set(pinned)
+
+
+def test_the_workflow_tests_the_lowest_python_version_and_that_of_the_image() -> None:
+    [shipped] = set(re.findall(r"^FROM python:([\d.]+)", DOCKERFILE, re.M))
+    tested = re.findall(r'python-version: "(.*?)"', (ROOT / ".github/workflows/ci.yml").read_text())
+    assert tested == [PROJECT["requires-python"].removeprefix(">="), shipped]
+    assert {f"Programming Language :: Python :: {version}" for version in tested} <= set(PROJECT["classifiers"])
 
 
 def test_a_node_warns_when_protected_mode_will_reject_remote_clients() -> None:
