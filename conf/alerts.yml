@@ -161,7 +161,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The archive follower at {{ $labels.instance }} is down, or its standby is over a minute behind.
+          summary: The archive follower at {{ $labels.instance }} is down, or its standby lags or differs.
           runbook_url: docs/standby.md#watch-the-lag
 
       - alert: RespkvUpgradeUnfinished

@@ -110,7 +110,12 @@ With --follow, the target is a standby: a respkv cluster, or a standalone Redis
 or Valkey, that has none of the selected keys at first. The command keeps it
 current until SIGTERM or Ctrl-C, and can be killed at any moment. It resumes
 from the position in the target's key respkv:standby. The exit status is 0 if
-the target has all that the archive had at the signal.
+the target has all that the archive had at the signal, and passes a last check.
+
+After a gap, a new timeline or a difference, add --resync once. It overwrites
+the standby with the newest point, deletes the selected keys, functions and
+indexes that this point lacks, and then follows. A server without a position
+is refused.
 """
 
 Dest = Annotated[str, Parameter(name="DEST", help="The archive: a directory, or s3://BUCKET/PREFIX.")]
@@ -203,6 +208,7 @@ def restore(
     functions: Annotated[bool | None, Parameter(negative="--no-functions", help=_FUNCTIONS)] = None,
     users: Annotated[bool, Parameter(help="Include the ACL users and their password hashes.")] = False,
     follow: Annotated[bool, Parameter(help="Keep the target of --url current.")] = False,
+    resync: Annotated[bool, Parameter(help="With --follow, first copy everything again, in place.")] = False,
     metrics_port: Annotated[int | None, Parameter(help="With --follow, serve Prometheus metrics on this port.")] = None,
     metrics_bind: Annotated[str, Parameter(help="The address of --metrics-port.")] = "127.0.0.1",
     log_format: LogFormat = "console",
@@ -216,8 +222,8 @@ def restore(
         return refuse("--keep-existing cannot be combined with --replace")
     if url is None and (keep_existing or tls != NO_TLS):
         return refuse(f"{'--keep-existing needs' if keep_existing else 'the TLS options need'} --url")
-    if not follow and (metrics_port is not None or log_format != "console"):
-        return refuse("--metrics-port and --log-format need --follow")
+    if not follow and (resync or metrics_port is not None or log_format != "console"):
+        return refuse("--resync, --metrics-port and --log-format need --follow")
     if follow and (url is None or at is not None or before_flush or keep_existing or replace or users):
         return refuse(
             "--follow needs --url, and takes none of --at, --before-flush, --keep-existing, --replace and --users"
@@ -232,7 +238,7 @@ def restore(
     if url is not None and follow:
         from respkv.cli import standby
 
-        return standby.run(request, tls.url(url), metrics_bind, metrics_port, log_format)
+        return standby.run(request, tls.url(url), metrics_bind, metrics_port, log_format, resyncs=resync)
     if url is not None:
         return restore.run_to_cluster(request, tls.url(url), replaces=replace, keeps_existing=keep_existing)
     return restore.run_to_file(request, resolve_path_argument("--to", to or ""), replaces=replace)

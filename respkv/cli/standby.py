@@ -10,6 +10,8 @@ from respkv import log
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.target import check_empty, check_standby
+from respkv.admin.client import Address
+from respkv.admin.overview import NodeStatus, gather
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.standby.position import StandbyError
 from respkv.admin.transfer.pipeline import Pipeline
@@ -22,7 +24,9 @@ from respkv.config import ConfigError
 from respkv.server.metrics.prometheus import Metrics
 
 
-def run(request: Request, url: str, metrics_bind: str, metrics_port: int | None, log_format: str) -> int:
+def run(
+    request: Request, url: str, metrics_bind: str, metrics_port: int | None, log_format: str, *, resyncs: bool
+) -> int:
     if metrics_port is not None and metrics_port not in range(1, 65536):
         raise ConfigError("--metrics-port", "must be between 1 and 65535")
     scope, signals = request.scope, list[int]()
@@ -32,7 +36,8 @@ def run(request: Request, url: str, metrics_bind: str, metrics_port: int | None,
     try:
         catalog = Catalog(Archive(destination_of(request.destination)))
         check_standby(address, scope, {each.history for each in catalog.periods()})
-        nodes = cycle(nodes_of(address))
+        addresses = nodes_of(address)
+        nodes = cycle(addresses)
         follower = ArchiveFollower(
             catalog,
             request.timeline,
@@ -40,6 +45,8 @@ def run(request: Request, url: str, metrics_bind: str, metrics_port: int | None,
             connect=lambda: Pipeline(next(nodes)),
             check_empty=lambda: check_empty(address, scope),
             is_stopping=lambda: bool(signals),
+            query_nodes=lambda: _query_nodes(addresses),
+            resyncs=resyncs,
         )
         if metrics_port is not None:
             metrics = Metrics()
@@ -51,3 +58,8 @@ def run(request: Request, url: str, metrics_bind: str, metrics_port: int | None,
     except (StandbyError, *FAILURES) as error:
         return failed_with_periods(error)
     return 0
+
+
+def _query_nodes(addresses: list[Address]) -> list[NodeStatus]:
+    """Queries the current members, through the first of `addresses` that responds."""
+    return next((nodes for nodes in map(gather, addresses) if not nodes[0].error), [])

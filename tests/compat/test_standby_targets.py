@@ -125,7 +125,7 @@ def test_flags_that_contradict_following_are_refused(flag, tmp_path, capsys):
     assert "takes none of" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("flag", ["--metrics-port=9122", "--log-format=json"])
+@pytest.mark.parametrize("flag", ["--metrics-port=9122", "--log-format=json", "--resync"])
 def test_flags_of_the_follower_are_refused_without_it(flag, tmp_path, capsys):
     assert cli.main(["restore", str(tmp_path), "--to", str(tmp_path / "file"), flag]) == 2
     assert "need --follow" in capsys.readouterr().err
@@ -149,7 +149,19 @@ def test_a_new_timeline_stops_the_follower_and_the_remedy_works(tmp_path, monkey
                 archiver.wait()
             assert "timeline 2 has begun" in output_of(process, 1)
         assert (client.get("key"), json.loads(client.get("respkv:standby"))["state"]) == (b"1", "failed")
-        client.flushall()
+        client.set("surplus", 1)
         store.fail_randomly(0.1, seed=1)
-        with client, following(url, f"{HOST}:{port}", variables=store.variables) as process:
+        with client, following(url, f"{HOST}:{port}", "--resync", variables=store.variables) as process:
             wait_for(process, client, b"2")
+            assert not client.exists("surplus")
+
+
+def test_evictions_are_a_difference_even_if_the_policy_is_reset(archiver, tmp_path):
+    with running_redis(tmp_path) as port, redis.Redis(HOST, port) as client:
+        with following(archiver.destination, f"{HOST}:{port}", "--match", "key") as process:
+            wait_for(process, client, b"1")
+            evicting = client.pipeline(transaction=False).set("unselected", 1, ex=9999)
+            evicting.config_set("maxmemory-policy", "volatile-lru", "maxmemory", 1).config_set("maxmemory", 0).execute()
+            process.terminate()
+            assert "it has evicted 1 key" in output_of(process, 1)
+        assert not json.loads(client.get("respkv:standby"))["is_consistent"]

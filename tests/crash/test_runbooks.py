@@ -264,6 +264,8 @@ def fail_over(directory: Path) -> None:
 
 def move_back_to_redis(directory: Path) -> None:
     site = start_standby(directory, 'redis-server --bind $HOST --requirepass "$PASSWORD" > redis.log &')
+    site["n4"].call("SET", "surplus", "1")
+    site.follow("Resynchronize a standby")
     site["n1"].call("SET", "last", "write")
 
     def fail_over_after_the_printed_time() -> None:

@@ -32,7 +32,7 @@ WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"
 # This runbook needs the tutorial's CA. `replace_and_regain_access` follows it on that cluster, with TLS and users.
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
 # These need redis-cli. The plain scenarios follow them.
-WITH_REDIS_CLI = {"Lost keys", "Set up a standby", "Fail over", "Move back to Redis"}
+WITH_REDIS_CLI = {"Lost keys", "Set up a standby", "Resynchronize a standby", "Fail over", "Move back to Redis"}
 # This one connects as "Undo a FLUSHALL" does.
 REDUNDANT = {"Undo one write"}
 LEFT_OUT = WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_REDIS_CLI | REDUNDANT

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from respkv.admin.standby.writes import update_writes
+from respkv.admin.standby.writes import all_writes, update_writes
 from respkv.keyspace.system import PAGES_BUCKET, parse_page_key
 from respkv.storage.record import MARKER, MARKER_VALUE, Record
 from respkv.storage.unreadable import columns_of
@@ -141,7 +141,10 @@ def test_a_lost_page_does_not_stop_updates(run):
     lose(run, [sorted(pages, key=parse_page_key)[1]])  # that of the first entries
     run.check()
     run("XADD k * f v")
-    assert not list(update_writes(run.mirror, None)), "it cannot be written whole, so it must not be deleted"
+    differences = []
+    assert not list(update_writes(run.mirror, None, 0, differences.append)), "it must not be deleted"
+    assert not list(all_writes(run.mirror, 0, differences.append))
+    assert len(differences) == 2
     run.check()
     run("XTRIM k MAXLEN 3")
     run.check()

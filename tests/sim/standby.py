@@ -11,6 +11,7 @@ import hiredis
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.objects import Archive
 from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
+from respkv.admin.overview import NodeStatus
 from respkv.admin.standby.follower import ArchiveFollower
 from respkv.admin.standby.position import StandbyPosition
 from respkv.admin.transfer.pipeline import Pipeline
@@ -48,7 +49,7 @@ class Link(Pipeline):
     def __init__(self, standby: Standby) -> None:
         self._socket = standby.sim.socket("a")
         self._standby, self._reader, self._failure, self._hint = standby, hiredis.Reader(), "", ""
-        self.call("PING")  # in place of AUTH, which gets the refusal of a full server
+        self.call(*standby.login)  # gets the refusal of a full server
 
     def send(self, data: bytes) -> None:
         self.deliver(self._standby.intercept(self, data) or data)
@@ -67,8 +68,14 @@ class Standby:
         self.intercept: Callable[[Link, bytes], bytes | None] = lambda _link, _data: None
         self.on_wait: Callable[[], object] = lambda: None
         self.is_stopping = lambda: not self.stages and self.follower._is_loaded
+        self.login = ["PING"]
 
-    def follow(self, timeline: int | None = None, **scope: Any) -> None:
+    def restrict(self, rules: str) -> None:
+        """Gives the follower a user of its own, and adds ACL `rules` to it."""
+        self.call(f"ACL SETUSER follower on >secret {rules}")
+        self.login = ["AUTH", "follower", "secret"]
+
+    def follow(self, timeline: int | None = None, *, resyncs: bool = False, **scope: Any) -> None:
         world, deadline = self.sim.world, self.sim.world.now + 60
 
         def sleep(seconds: float) -> None:
@@ -87,6 +94,8 @@ class Standby:
             is_stopping=self.is_stopping,
             clock=Clock(lambda: world.now, lambda: UNIX_S + world.now),
             sleep=sleep,
+            query_nodes=lambda: [NodeStatus(name, name, info=self.sim.info(name)) for name in self.sim.running[1:]],
+            resyncs=resyncs,
         )
         self.follower.run()
 

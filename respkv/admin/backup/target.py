@@ -13,7 +13,6 @@ from respkv.admin.transfer.definitions import by_name
 from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.source import is_cluster
 from respkv.admin.transfer.target.copying import libraries_at
-from respkv.admin.transfer.target.evictions import may_evict
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.printable import printable
@@ -82,8 +81,6 @@ def check_standby(target: Address, scope: RestoreScope, histories: Container[str
     for node in nodes:
         if node.info.get("history_id") in histories:
             raise ClientError(f"{target} belongs to the cluster that is archived; give --url another server")
-        if may_evict(node):
-            raise ClientError("the target may evict keys; set its maxmemory-policy to noeviction")
 
 
 def check_empty(target: Address, scope: RestoreScope) -> None:

@@ -9,11 +9,15 @@ or Valkey. `respkv.admin.backup` defines the terms of archives. In this package,
 - An *edit* is the commands that turn a large value at the start of an update into the value at its end. Other values
   are written whole.
 - The *standby's position* is a key that each transaction checks and replaces. It says which point the standby has.
+- A *check* compares the standby's settings, key names and *definitions* (function libraries, search indexes and
+  aliases) with the mirror. A *difference* is something that the standby is known to lack or to have in excess.
+- A *resynchronization* is a first copy into a standby that has data. It also deletes what the mirror lacks.
 
 | Module | Job |
 | --- | --- |
 | `follower` | Decides where to start, and where updates and transactions end |
 | `mirror` | Applies moments, and notes what an update changes |
 | `writes`, `edits`, `stream_edits` | Turn those changes into commands |
+| `check`, `nodes`, `keys`, `definitions` | Find differences |
 | `position`, `connection` | The position, and the transactions that store it |
 """

@@ -7,7 +7,7 @@ an interruption it is sent again with whole values, which is correct whatever pa
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from itertools import chain
 from typing import Final, NamedTuple
@@ -20,25 +20,35 @@ from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.fetching import fetched
 from respkv.admin.backup.moments import Moments
 from respkv.admin.backup.objects import ArchiveError
-from respkv.admin.backup.points import NotRestorable, newest_point, point_at
+from respkv.admin.backup.points import NotRestorable, Point, newest_point, point_at
 from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
 from respkv.admin.backup.tail import POLL_S, Discontinued, Tail, archive_id
 from respkv.admin.backup.times import format_time
-from respkv.admin.standby.connection import Displaced, Packed, PartlyApplied, SendAgain, StandbyConnection
+from respkv.admin.overview import NodeStatus
+from respkv.admin.standby.check import StandbyCheck
+from respkv.admin.standby.connection import (
+    CONSENT_REMEDY,
+    Displaced,
+    Packed,
+    PartlyApplied,
+    SendAgain,
+    StandbyConnection,
+)
+from respkv.admin.standby.definitions import indexes_to_drop, may_have_indexes, removals
+from respkv.admin.standby.keys import StandbyKeys
 from respkv.admin.standby.mirror import Mirror, Update
+from respkv.admin.standby.nodes import StandbyNodes
 from respkv.admin.standby.position import StandbyError, StandbyPosition
-from respkv.admin.standby.writes import Unedited, Write, all_writes, update_writes
+from respkv.admin.standby.writes import Unedited, Write, all_writes, deletions, flushdb, update_writes
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 
 log = structlog.get_logger()
 
-START_OVER: Final = (
-    f"to start over, delete the selected keys and {POSITION_KEY.decode()} from the target (or run FLUSHALL and "
-    "FUNCTION FLUSH), and run the command again"
-)
+_RESYNC_REMEDY: Final = "start the archive follower once with --resync"
 _GAP_REMEDY: Final = (
-    "the target keeps its data; wait until `respkv backup list` shows a base copy after that time; then, " + START_OVER
+    "the target keeps its data; wait until `respkv backup list` shows a base copy after that time, and then "
+    + _RESYNC_REMEDY
 )
 _HEARTBEAT_S: Final = 1.0  # the position is written at least this often, which shows a second follower that one runs
 _SILENCE_S: Final = 5.0
@@ -63,11 +73,13 @@ class ArchiveFollower:
     """Keeps the `scope` of a standby current with the archive of `catalog`, until `is_stopping` returns True.
 
     `connect` opens a connection to the standby. `check_empty` raises if it cannot take a first copy. `timeline` is the
-    one that the operator has chosen, if any.
+    one that the operator has chosen, if any. `query_nodes` returns the status of the standby's nodes. `resyncs` begins
+    a resynchronization.
     """
 
     _position: StandbyPosition
     _mirror: Mirror
+    _check: StandbyCheck
     _until_us: int  # the mirror has all moments before this time
 
     def __init__(
@@ -80,11 +92,16 @@ class ArchiveFollower:
         is_stopping: Callable[[], bool],
         clock: Clock = SYSTEM_CLOCK,
         sleep: Callable[[float], None] = time.sleep,
+        *,
+        query_nodes: Callable[[], list[NodeStatus]] = list,
+        resyncs: bool = False,
     ) -> None:
         self._catalog = catalog
         self._timeline = timeline
         self._scope = scope
         self._standby = StandbyConnection(connect, self._pause_after)
+        self._nodes = StandbyNodes(self._standby, query_nodes, clock)
+        self._resyncs = resyncs
         self._check_empty = check_empty
         self._is_stopping = is_stopping
         self._sleep = sleep
@@ -93,12 +110,16 @@ class ArchiveFollower:
         self._committed_at = self._logged_at = float("-inf")
         self._stop_at = float("inf")
         self._failure = ""  # the last one that was retried, until the position advances
+        self._difference = ""  # each stored position has it
         self._is_loaded = self._has_failed = False
 
     @property
     def lag_s(self) -> float:
-        """The age of the standby's point; infinite until the first copy is complete."""
-        return max(0.0, (self._clock.unix_us() - self._time_us) / 1e6) if self._time_us else float("inf")
+        """The age of the standby's point; infinite until a copy is complete, and once there is a difference."""
+        return self._age_s() if self._time_us and not self._difference else float("inf")
+
+    def _age_s(self) -> float:
+        return max(0.0, (self._clock.unix_us() - self._time_us) / 1e6)
 
     def run(self) -> None:
         """Returns once it is stopping and the standby has all that is archived. Until then it retries what may pass.
@@ -106,7 +127,8 @@ class ArchiveFollower:
         Raises `StandbyError`, `ArchiveError`, the error of `check_empty`, and at the start `DestinationError`.
         """
         with closing(self._standby):
-            self._claim()
+            self._position = found = self._read_position()
+            self._difference, self._standby.is_checked = found.difference, found.is_checked
             try:
                 self._follow()
             except Displaced:
@@ -118,31 +140,49 @@ class ArchiveFollower:
                 with suppress(StandbyError):
                     self._commit([], replace(self._position, state="failed", problem=problem))
                 raise StandbyError(problem) from None
-            self._commit([], replace(self._position, state="stopped"))
             log.info("standby_stopped", time=format_time(self._position.time_us))
 
     # -- the start
 
-    def _claim(self) -> None:
+    def _read_position(self) -> StandbyPosition:
+        """Returns the position to start from. Raises if this follower may not write to the target."""
         own_id, found = archive_id(self._catalog.archive), self._standby.read_position()
         if found is None:
-            self._check_empty()
-            period, time_us = newest_point(self._catalog, self._timeline, _warn)
-            found = StandbyPosition(
-                time_us=0, partial_us=time_us, archive_id=own_id, timeline=period.timeline, scope=self._scope
-            )
-        elif found.archive_id != own_id or self._timeline not in (None, found.timeline):
-            raise StandbyError(
-                f"the target is the standby of another archive or timeline; check --url, or {START_OVER}"
-            )
-        elif found.scope != self._scope:
+            return self._first_position(own_id)
+        if found.archive_id != own_id:
+            raise StandbyError(f"the target is the standby of another archive; check --url, or, {CONSENT_REMEDY}")
+        if found.scope != self._scope:
             raise StandbyError(
                 "the target is a standby with another selection; give the same --database, --match and --functions as "
-                f"before, or {START_OVER}"
+                f"before, or, {CONSENT_REMEDY}"
             )
-        elif found.state == "following":
+        self._resyncs |= found.is_resyncing
+        if self._timeline not in (None, found.timeline) and not self._resyncs:
+            raise StandbyError(f"the target is the standby of another timeline; check --timeline, or {_RESYNC_REMEDY}")
+        if found.state == "following":
             self._check_silence(found)
-        self._commit([], replace(found, state="following", problem=""))
+        return found
+
+    def _first_position(self, own_id: str) -> StandbyPosition:
+        if self._resyncs and not self._standby.has_resync_consent:
+            raise StandbyError(
+                f"the target is not a standby or has been promoted, as it lacks the key {POSITION_KEY.decode()}; "
+                f"check --url, or, {CONSENT_REMEDY}"
+            )
+        if self._standby.has_resync_consent and not self._resyncs:
+            raise StandbyError(f"the target awaits a resynchronization; {_RESYNC_REMEDY}")
+        self._nodes.check(lambda _text: None, with_peers=True)
+        if not self._resyncs:
+            self._check_empty()
+        period, time_us = newest_point(self._catalog, self._timeline, _warn)
+        return StandbyPosition(
+            time_us=0,
+            partial_us=time_us,
+            archive_id=own_id,
+            timeline=period.timeline,
+            scope=self._scope,
+            is_resyncing=self._resyncs,
+        )
 
     def _check_silence(self, found: StandbyPosition) -> None:
         deadline = self._clock.now() + _SILENCE_S
@@ -153,22 +193,94 @@ class ArchiveFollower:
                 raise StandbyError(f"another follower ({follower}) is writing to the target; stop that one first")
 
     def _follow(self) -> None:
+        self._nodes.check(self._note_difference, with_peers=True)
+        point, tail = self._open_archive()
+        if self._resyncs:
+            indexes_to_drop(self._standby, self._scope)  # fails before anything is changed
+        self._standby.is_checked = False
+        self._commit([], replace(self._position, state="following", problem="", is_resyncing=self._resyncs))
+        copies = self._resyncs or not self._position.time_us
+        log.info("standby_copying" if copies else "standby_resuming", time=format_time(point.time_us))
+        if self._difference and not copies:
+            log.error("standby_differs", problem=self._difference)
+        with fetched(self._catalog, point, _warn, lambda _amount: self._beat()) as replay, ExitStack() as cleanup:
+            self._mirror = Mirror(replay, self._scope, cleanup)
+            self._check = StandbyCheck(
+                self._standby,
+                self._nodes,
+                self._mirror,
+                self._clock,
+                on_difference=self._note_difference,
+                beat=self._beat,
+                commit=lambda writes: self._commit(list(map(Packed.of, writes)), self._position),
+                is_stopping=self._is_stopping,
+            )
+            self._until_us = point.time_us
+            if copies:
+                self._copy(point)
+            self._is_loaded = True
+            self._check_if_due()
+            self._send_updates(tail, Moments(replay.states))
+            self._stop()
+
+    def _open_archive(self) -> tuple[Point, Tail]:
+        """Returns the point at which to build the mirror, and the log from there on."""
         catalog, position = self._catalog, self._position
         catalog.refresh()  # the previous follower may have advanced since the listing
-        point = point_at(catalog, position.time_us or position.partial_us, position.timeline)
-        tail = Tail(
-            catalog, position.timeline, point.time_us, is_timeline_chosen=self._timeline is not None, clock=self._clock
-        )
+        own_us = position.time_us or position.partial_us
+        if self._resyncs:
+            point = newest_point(catalog, self._timeline, _warn)
+            if point.time_us < own_us and self._timeline in (None, position.timeline):
+                reason = f"the newest restorable point is older than the standby's data of {format_time(own_us)}"
+                raise NotRestorable(reason, catalog.periods())
+        else:
+            point = point_at(catalog, own_us, position.timeline)
+        is_chosen = self._timeline is not None
+        tail = Tail(catalog, point.period.timeline, point.time_us, is_timeline_chosen=is_chosen, clock=self._clock)
         if position.time_us == point.period.until_us:
             tail.check_successors(catalog)  # before the mirror is built in vain
-        log.info("standby_resuming" if position.time_us else "standby_copying", time=format_time(point.time_us))
-        with fetched(catalog, point, _warn, lambda _amount: self._beat()) as replay, ExitStack() as cleanup:
-            self._mirror = Mirror(replay, self._scope, cleanup)
-            self._until_us = point.time_us
-            if not position.time_us:
-                self._send(lambda _unedited: all_writes(self._mirror))
-            self._is_loaded = True
-            self._send_updates(tail, Moments(replay.states))
+        return point, tail
+
+    def _copy(self, point: Point) -> None:
+        """Sends the first copy, or that of a resynchronization, which is correct whatever the standby has."""
+
+        def writes(_unedited: Unedited) -> Iterator[Write]:
+            if self._resyncs:  # first, to make room
+                yield from removals(self._standby, self._scope)
+                yield from self._surplus_deletions(self._mirror.databases)
+            yield from all_writes(self._mirror, self._nodes.now_ms(), self._note_difference)
+
+        self._difference = ""
+        self._position = replace(
+            self._position, difference="", time_us=0, partial_us=point.time_us, timeline=point.period.timeline
+        )
+        self._send(writes)
+
+    def _surplus_deletions(self, databases: Iterable[int]) -> Iterator[Write]:
+        for database, names in StandbyKeys(self._standby, self._nodes, self._mirror).surplus(databases):
+            yield from deletions(database, names)
+            self._beat()
+
+    # -- checks
+
+    def _check_if_due(self) -> None:
+        if self._check.is_due and not self._position.is_partial:
+            self._check.run(has_difference=bool(self._difference))
+            self._commit([], self._position)
+
+    def _note_difference(self, text: str) -> None:
+        if not self._difference:
+            self._difference = f"the standby differs from the archive: {text}; to repair it, {_RESYNC_REMEDY}"
+
+    def _stop(self) -> None:
+        if self._position.is_partial:
+            raise StandbyError(f"the archive ends within an update that the standby has begun; {_GAP_REMEDY}")
+        self._standby.is_checked = False
+        while not self._standby.is_checked:
+            self._check.run(has_difference=bool(self._difference))
+            if self._difference:
+                raise StandbyError(self._difference)
+            self._commit([], replace(self._position, state="stopped"))
 
     # -- updates
 
@@ -202,9 +314,19 @@ class ArchiveFollower:
         if self._until_us == self._position.time_us and not self._mirror.update.record_bytes:
             self._beat()
         else:
-            self._send(lambda unedited: update_writes(self._mirror, unedited, self._clock.unix_ms()))
+            self._send(self._update_writes)
             self._mirror.update = Update()
+        self._check_if_due()
         self._mirror.maintain()
+
+    def _update_writes(self, unedited: Unedited) -> Iterator[Write]:
+        return update_writes(self._mirror, unedited, self._nodes.now_ms(), self._note_difference, self._flush)
+
+    def _flush(self, database: int) -> Iterator[Write]:
+        """In Redis, FLUSHDB of any database drops the search indexes of database 0."""
+        if self._standby.has_flushdb and not (database and may_have_indexes(self._standby)):
+            return flushdb(database)
+        return self._surplus_deletions([database])
 
     def _send(self, writes: Callable[[Unedited], Iterator[Write]]) -> None:
         """Takes the standby to `_until_us`."""
@@ -216,7 +338,7 @@ class ArchiveFollower:
                 unedited |= error.keys
 
     def _try_sending(self, writes: Iterator[Write]) -> None:
-        complete = replace(self._position, time_us=self._until_us)
+        complete = replace(self._position, time_us=self._until_us, is_resyncing=False)
         partial = replace(self._position, partial_us=max(self._until_us, self._position.partial_us))
         rest: Iterator[Packed] = map(Packed.of, writes)
         first, fits = _take(rest, ATOMIC if self._position.time_us else PART)
@@ -240,7 +362,10 @@ class ArchiveFollower:
             self._pause(0)
 
     def _commit(self, writes: list[Packed], position: StandbyPosition) -> bool:
+        position = replace(position, difference=self._difference)
         has_replies = self._standby.commit(writes, position)
+        if self._difference and not self._position.difference:  # only now is it clear that the position was current
+            log.error("standby_differs", problem=self._difference)
         if self._failure and position.time_us > self._time_us:
             self._failure = ""
             log.info("standby_recovered")
@@ -267,12 +392,14 @@ class ArchiveFollower:
         now = self._clock.now()
         if now >= self._logged_at + _PROGRESS_EVERY_S and self._time_us:
             self._logged_at, problem = now, {"problem": self._failure} if self._failure else {}
-            log.info("standby_progress", time=format_time(self._time_us), lag_s=round(self.lag_s, 1), **problem)
+            log.info("standby_progress", time=format_time(self._time_us), lag_s=round(self._age_s(), 1), **problem)
         if self._is_stopping():
             self._stop_at = min(self._stop_at, now + (_STOP_S if self._is_loaded else 0))
             if now >= self._stop_at:
                 cause = f" ({self._failure})" if self._failure else ""
-                raise StandbyError(f"the follower was stopped before the end of the archive{cause}; start it again")
+                raise StandbyError(
+                    f"the archive follower was stopped before the end of the archive{cause}; start it again"
+                )
         self._sleep(seconds)
 
 

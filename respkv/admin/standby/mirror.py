@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -126,7 +126,7 @@ class Mirror:
         self.engines: dict[int, Engine] = {}
         self.update = Update()
         self.databases = range(DATABASES_MAX) if scope.database is None else (scope.database,)
-        self._scope = scope
+        self.scope = scope
         self._matches = key_matcher(scope.pattern or b"*")
         self._definition_prefixes = (
             *([library_key(b"")] if scope.with_functions else []),
@@ -148,6 +148,12 @@ class Mirror:
         hidden = slot_set(load_slot_record(engine).hidden)
         keys = filter(self._is_selected, engine.in_disk_order(buckets_of(database)))
         return (key for key in keys if not (hidden and hidden.covers(key)))
+
+    def owned(self, shard: int, keys: Iterable[bytes]) -> list[bytes]:
+        """Returns those of the stored `keys` that are selected, and that a shard has and owns."""
+        engine = self.engines[shard]
+        hidden = slot_set(load_slot_record(engine).hidden)
+        return hidden.exclude([key for key in keys if key in engine and self._is_selected(key)])
 
     def definitions(self) -> list[bytes]:
         """Returns the stored keys of the selected libraries, indexes and aliases: shard 0's, as in a restore."""
@@ -183,7 +189,7 @@ class Mirror:
                 for shard in holders
                 if any(not key or client_key(key)[0] == database for key in cleared.get(shard, ()))
             }
-            if emptied and emptied == holders and self._scope.pattern is None:
+            if emptied and emptied == holders and self.scope.pattern is None:
                 self.update.flushed.add(database)
             else:
                 for shard in emptied:

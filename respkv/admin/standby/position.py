@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import secrets
 import socket
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from respkv.admin.backup.restoring import POSITION_KEY, RestoreScope
 from respkv.admin.backup.times import format_time
+
+RESYNC_CONSENT: Final = b"resync"
+"""The value that an operator stores in place of a position, to let a resynchronization overwrite a server."""
 
 
 class StandbyError(Exception):
@@ -25,6 +28,10 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
         state: whether its follower was last running, has stopped at the end of the archive, or has met `problem`.
         time_us: the standby has all writes before this time; 0 until the first copy is complete.
         partial_us: if it is later than `time_us`, the standby also has some of the writes before it.
+        difference: the first one that was found. Only a resynchronization clears it, because a later edit can recreate
+            a part of a missing value, which no check notices.
+        is_checked: see `StandbyConnection`.
+        is_resyncing: a resynchronization has begun, and the next follower must complete it.
         nonce: makes each stored position unique, so that a follower can tell whether its transaction was applied.
     """
 
@@ -32,6 +39,9 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
     is_consistent: bool = False
     time: str = ""
     problem: str = ""
+    difference: str = ""
+    is_checked: bool = True
+    is_resyncing: bool = False
     follower: str = ""
     time_us: int
     partial_us: int
@@ -47,8 +57,9 @@ class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
     def encode(self) -> bytes:
         time = format_time(self.time_us) if self.time_us else ""
         follower, nonce = f"{socket.gethostname()}, process {os.getpid()}", secrets.token_hex(8)
+        is_consistent = self.is_checked and not (self.is_partial or self.is_resyncing or self.difference)
         return msgspec.json.encode(
-            replace(self, is_consistent=not self.is_partial, time=time, follower=follower, nonce=nonce)
+            replace(self, is_consistent=is_consistent, time=time, follower=follower, nonce=nonce)
         )
 
     @classmethod

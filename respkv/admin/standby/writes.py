@@ -6,7 +6,7 @@ with its own commands, which they refuse when they queue them, and not with REST
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import chain
 from typing import Any, Final, NamedTuple, cast
 
@@ -17,6 +17,7 @@ from respkv.admin.standby.mirror import EarlierValue, Mirror, ShardUpdate, is_lo
 from respkv.admin.standby.stream_edits import StreamEdit
 from respkv.admin.transfer.declarations import CREATE, declarations_of
 from respkv.admin.transfer.target.pieces import Command, in_batches, restoring
+from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.documents import DocumentValue
@@ -44,6 +45,7 @@ _REMOVALS: Final = {
 
 Unedited = Container[tuple[int, bytes]] | None
 """The keys that must be written whole, by database and name. None stands for all, so that commands can be repeated."""
+OnDifference = Callable[[str], None]
 
 
 class Write(NamedTuple):
@@ -53,6 +55,7 @@ class Write(NamedTuple):
         needs: the key that it edits, if that can expire at the standby before the update arrives.
         may_fail: it removes something that may be absent.
         may_be_rejected: the standby may reject it during the execution of the transaction.
+        may_exist: it creates an index that the standby should have already.
     """
 
     database: int
@@ -60,24 +63,49 @@ class Write(NamedTuple):
     needs: bytes | None = None
     may_fail: bool = False
     may_be_rejected: bool = False
+    may_exist: bool = False
+
+    def tolerates(self, error: Exception) -> bool:
+        return self.may_fail or (self.may_exist and KnownError.of(error) is KnownError.INDEX_EXISTS)
 
 
-def all_writes(mirror: Mirror) -> Iterator[Write]:
-    """Yields the commands that write all selected data. Raises StorageError and OSError."""
+def describe_key(database: int, name: bytes) -> str:
+    return f"the key '{printable(name[:100])}' of database {database}"
+
+
+def deletions(database: int, names: Iterable[bytes]) -> Iterator[Write]:
+    return (Write(database, command) for command in in_batches(("UNLINK",), zip(names)))
+
+
+def flushdb(database: int) -> Iterator[Write]:
+    yield Write(database, ("FLUSHDB", "ASYNC"))
+
+
+def all_writes(mirror: Mirror, now_ms: int = 0, on_difference: OnDifference = lambda _text: None) -> Iterator[Write]:
+    """Yields the commands that write all selected data, and reports lost keys. Raises StorageError and OSError."""
     yield from _definition_writes(mirror, set(mirror.definitions()))
     for shard, engine in mirror.engines.items():
         for database in mirror.databases:
-            yield from _ShardWriter(engine, ShardUpdate()).writes(database, mirror.keys(shard, database), ())
+            writer = _ShardWriter(engine, ShardUpdate(), now_ms, on_difference)
+            yield from writer.writes(database, mirror.keys(shard, database), ())
 
 
-def update_writes(mirror: Mirror, unedited: Unedited, now_ms: int = 0) -> Iterator[Write]:
-    """Yields the commands of the mirror's update. Raises StorageError and OSError."""
+def update_writes(
+    mirror: Mirror,
+    unedited: Unedited,
+    now_ms: int = 0,
+    on_difference: OnDifference = lambda _text: None,
+    flush: Callable[[int], Iterator[Write]] = flushdb,
+) -> Iterator[Write]:
+    """Yields the commands of the mirror's update, and reports lost keys. Raises StorageError and OSError."""
     update = mirror.update
-    yield from (Write(database, ("FLUSHDB", "ASYNC")) for database in sorted(update.flushed))
+    for database in sorted(update.flushed):
+        yield from flush(database)
     if update.definitions:
         yield from _definition_writes(mirror, update.definitions)
     for shard, changed in update.shards.items():
-        writer, by_database = _ShardWriter(mirror.engines[shard], changed, now_ms), dict[int, list[bytes]]()
+        writer = _ShardWriter(mirror.engines[shard], changed, now_ms, on_difference)
+        by_database: dict[int, list[bytes]] = {}
         edited = set() if unedited is None else {key for key in changed.earlier if client_key(key) not in unedited}
         for key in changed.keys:
             by_database.setdefault(client_key(key)[0], []).append(key)
@@ -128,10 +156,11 @@ class _EarlierReader:
 class _ShardWriter:
     """Writes keys of one shard, also expired ones, except for the large values that have expired by `now_ms`."""
 
-    def __init__(self, engine: Engine, update: ShardUpdate, now_ms: int = 0) -> None:
+    def __init__(self, engine: Engine, update: ShardUpdate, now_ms: int, on_difference: OnDifference) -> None:
         self._engine = engine
         self._update = update
         self._now_ms = now_ms
+        self._on_difference = on_difference
         self._compared = {key for key in update.pages if not is_lost(engine, key)}  # the standby keeps a lost page
         self._reader = Applied(engine)
         self._earlier_reader = Applied(cast("Reader", _EarlierReader(engine, update)))
@@ -153,13 +182,23 @@ class _ShardWriter:
             except Damaged as error:
                 if not is_marker_error(self._engine, error):
                     raise
-                log.warning("standby_key_kept", database=database, key=printable(name), reason="the source has lost it")
+                if 0 < (self._engine.stored_expiry(key) or 0) <= self._now_ms:
+                    deleted.append(name)
+                else:
+                    self._report_lost(database, name)
             if len(strings) >= 2 * _BATCH_KEYS:
                 yield Write(database, ("MSET", *strings))
                 strings = []
         if strings:
             yield Write(database, ("MSET", *strings))
-        yield from (Write(database, command) for command in in_batches(("UNLINK",), zip(deleted)))
+        yield from deletions(database, deleted)
+
+    def _report_lost(self, database: int, name: bytes) -> None:
+        log.warning("standby_key_kept", database=database, key=printable(name), reason="the source has lost it")
+        self._on_difference(
+            f"it lacks the current value of {describe_key(database, name)}, which the source has lost (restore, "
+            "overwrite or delete it there first)"
+        )
 
     def _value_writes(self, database: int, name: bytes, key: bytes, *, may_edit: bool) -> Iterator[Write]:
         expire_ms, earlier = self._engine.expiry(key) or 0, self._update.earlier.get(key)

@@ -13,8 +13,6 @@ from respkv.errors import KnownError
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 TIMEOUT_S: Final = 60.0
-TRANSIENT_CODES: Final = frozenset(("TIMEOUT", "CLUSTERDOWN", "LOADING"))
-"""The error codes that a cluster returns during a failover."""
 
 
 def checked(reply: Any) -> Any:

@@ -61,7 +61,7 @@ def test_a_fault_at_any_transaction_and_a_second_one_change_nothing(standby, mon
     if is_split:
         monkeypatch.setattr(follower, "ATOMIC", follower.ATOMIC._replace(commands=4))
         monkeypatch.setattr(follower, "PART", follower.PART._replace(commands=3))
-    for first in range(11 if is_split else 6):  # noqa: B007
+    for first in range(12 if is_split else 7):  # noqa: B007
         standby, transactions, late = Standby(standby.sim, standby.recording), count(), []
         standby.call.pipeline("FLUSHALL", "FUNCTION FLUSH")
         standby.intercept = intercept
@@ -88,7 +88,7 @@ def test_a_stalled_follower_that_was_replaced_writes_nothing(standby, has_read_p
 def test_another_selection_follower_or_archive_is_refused(standby):
     standby.follow()
     for arguments in ({"timeline": 2}, {"database": 0}, {"pattern": b"a*"}, {"with_functions": False}):
-        with pytest.raises(StandbyError, match=r"another (selection|archive or timeline)"):
+        with pytest.raises(StandbyError, match=r"another (selection|timeline)"):
             standby.follow(**arguments)
     position, standby.is_stopping = replace(standby.position(), state="following"), lambda: False
     standby.on_wait = lambda: standby.call(["SET", "respkv:standby", position.encode()])  # a heartbeat
@@ -125,7 +125,7 @@ def test_a_stop_abandons_the_first_copy_but_otherwise_waits_for_the_end_of_the_a
     standby.assert_current()
 
 
-@pytest.mark.parametrize("delayed", [b"EXISTS", b"LPUSH"], ids=["before WATCH", "after WATCH"])
+@pytest.mark.parametrize("delayed", [b"WATCH\r\n$4\r\nlist", b"LPUSH"], ids=["before WATCH", "after WATCH"])
 def test_keys_and_fields_that_expire_before_their_renewal_arrives_are_restored(delayed):
     expiring = ["EXPIRE list 9", "HEXPIRE hash 9 FIELDS 1 f", "HEXPIRE emptied 9 FIELDS 1 f"]
     recording = Recording(
@@ -156,7 +156,7 @@ def test_it_stops_at_a_gap_and_resumes_once_that_is_closed(standby, is_missing):
     standby.stages = [broken := intact | {name: intact[name][:-1] + bytes([intact[name][-1] ^ 1])}]
     if is_missing:
         del broken[name]
-    with pytest.raises(StandbyError, match=r"has a gap.*to start over"):
+    with pytest.raises(StandbyError, match=r"has a gap.*--resync"):
         standby.follow()
     assert (standby.position().state, standby.call("LLEN list")) == ("failed", 61)
     standby.destination.objects = intact
