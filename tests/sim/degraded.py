@@ -71,8 +71,8 @@ def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
     if not topology.slot_count(shard) or name not in world.nodes:
         return True
     voters = set(world.cluster_map.placement[shard] if leader is None else leader.group.configuration.voters)
-    healthy = {replica.node for replica in world.replicas_of(shard) if replica.node != victim.name}
-    if 2 * len(voters & healthy) <= len(voters):  # a small shard, or one with a lost machine
+    healthy = {replica.node for replica in world.replicas_of(shard) if replica.group.votes} - {victim.name}
+    if 2 * len(voters & healthy) <= len(voters):  # a small shard, or one with a lost machine or disk
         return True
     if leader is None or leader.node == victim.name or not is_written(world, name, b"SET", [shard]):
         return False
