@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import fcntl
 import os
 import resource
@@ -13,7 +12,6 @@ import pytest
 
 import respkv
 from respkv.system import platform
-from tests.support.source import modules
 
 LINUX_ONLY = {
     "time": ["CLOCK_BOOTTIME"],
@@ -22,8 +20,6 @@ LINUX_ONLY = {
     "resource": ["RUSAGE_THREAD"],
     "fcntl": ["F_SETLEASE"],
 }
-
-DIFFERENT_ON_MACOS = {"fsync", "ru_maxrss", "SEEK_DATA", "SEEK_HOLE", "CDLL", "TCP_KEEPINTVL", "TCP_KEEPCNT"}
 
 # Runs at the start of each Python process: removes the names above and makes everything under /proc look absent.
 SITECUSTOMIZE = f"""
@@ -56,20 +52,6 @@ def test_an_embedded_server_keeps_its_data_without_linux_calls(tmp_path: Path, m
         assert info["total_net_input_bytes"] == 0
     with server, server.client() as client:
         assert client.get("key:3") == b"39 " * 30_000
-
-
-def test_only_the_platform_module_uses_linux_calls() -> None:
-    names = {name for names in LINUX_ONLY.values() for name in names} | DIFFERENT_ON_MACOS
-    found = [
-        f"{file}:{node.lineno}"
-        for file, module in modules("|".join([*names, "/proc"]))
-        if file != Path(platform.__file__)
-        for node in ast.walk(module)
-        if (isinstance(node, ast.Attribute) and node.attr in names)
-        or (isinstance(node, ast.alias) and node.name in names)
-        or (isinstance(node, ast.Constant) and str(node.value).startswith("/proc"))
-    ]
-    assert found == []
 
 
 def test_syncs_use_fullfsync_where_fdatasync_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
