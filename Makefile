@@ -4,13 +4,16 @@
 #   make lint       run ruff, the format check, mypy and the import contracts
 #   make test       lint, and the quick unit, contract, scenario and integration tests; installs only into .venv
 #   make test-ci    `make test`, then the slow tests, released versions, comparisons with Redis, the seeded simulation,
-#                   RocksDB and real crashes; as root, installs Redis with apt
-#   make test-all   `make test-ci`, then the long campaigns, third-party tools and `make lowest`; as root, installs
+#                   RocksDB, real crashes and `make lowest`; as root, installs Redis with apt
+#   make test-all   `make test-ci`, then further variants, the long campaigns and third-party tools; as root, installs
 #                   the tools with apt
+#   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
+#   make test-SUITE run what CI runs of tests/SUITE, as in: make test-released
 #   make lowest     run a subset of the tests with the lowest dependency versions that pyproject.toml allows
 #   make lock       update tests/requirements.txt after a dependency change; UPGRADE=1 selects the newest versions
 #   make libraries  run Celery, BullMQ, Sidekiq and other libraries while nodes are killed
-#   make sim        simulate clusters under faults: make sim SEED=1 SECONDS=300 (see docs/internals/simulation.md)
+#   make sim        simulate clusters under faults, with new seeds: make sim SECONDS=300
+#                   (see docs/internals/simulation.md)
 #   make crash      inject faults into real nodes: make crash SEED=1 SECONDS=300
 #   make fuzz       fuzz with malformed input: make fuzz SECONDS=600;
 #                   ENGINE=atheris is coverage-guided and needs: pip install '.[fuzz]'
@@ -27,9 +30,15 @@ LOCK := tests/requirements.txt
 WORKERS ?= 3
 PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=50
 
+# Each target records its own failures, so that `make retest` repeats them with the same engine and dependencies.
+SELECT := --cache-clear
+PYTEST = pytest -o cache_dir=.pytest_cache/$@ $(SELECT)
+FAILED_TARGETS = $(shell grep -ls true .pytest_cache/*/v/cache/lastfailed | cut -d/ -f2)
+
 # tests/conftest.py marks every test outside CORE as slow.
 CORE := tests/integration tests/scenarios tests/contract tests/unit
 EXTENDED := tests/sim tests/released tests/crash tests/compat tests/fuzz tests/property tests/models
+SUITES := $(patsubst tests/%,test-%,$(CORE) $(EXTENDED))
 
 # The tests start thousands of Python processes, which should not each compile what they import.
 unexport PYTHONDONTWRITEBYTECODE
@@ -51,12 +60,13 @@ ROCKSDB := $(addprefix tests/compat/test_, \
 	tests/property/test_migration.py tests/property/test_search.py \
 	tests/scenarios/cluster/test_changes_under_load.py::test_a_cluster_grows_and_shrinks_under_load
 
+# For `make sim` and `make fuzz`, 0 takes new seeds from the clock.
 SEED ?= 0
 SECONDS ?= 60
 ENGINE ?= seeds
 
 .PHONY: run test test-ci test-all test-quick test-slow test-campaigns test-rocksdb test-redis-8 tools lint libraries
-.PHONY: lowest lock sim bench crash fuzz clean
+.PHONY: retest test-image-python $(SUITES) lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
@@ -66,12 +76,20 @@ test: .venv/.stamp-dev
 	@$(MAKE) --no-print-directory -j2 -k lint test-quick
 
 # The installations run first and not beside tests, which their disk writes would stall.
-test-ci: .venv/.stamp-dev
+test-ci:
+	@$(MAKE) --no-print-directory -j2 .venv/.stamp-dev .venv-lowest/.stamp
 	@.ci/redis
-	@.ci/suites test test-slow test-rocksdb
+	@.ci/suites test test-slow test-rocksdb lowest
 
-test-all: tools .venv-lowest/.stamp
-	@.ci/suites test test-slow test-rocksdb test-campaigns test-redis-8 lowest
+test-all: tools .venv-lowest/.stamp .venv-image/.stamp
+	@.ci/suites test test-slow test-rocksdb test-campaigns test-redis-8 test-image-python lowest
+
+retest: lint
+	@$(if $(FAILED_TARGETS),$(MAKE) --no-print-directory -k SELECT=--last-failed $(FAILED_TARGETS))
+	@$(MAKE) --no-print-directory test-quick
+
+$(SUITES): test-%: .venv/.stamp-dev
+	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' tests/$*
 
 tools:
 	@.ci/redis
@@ -83,22 +101,25 @@ tools:
 	@.ci/deploy $(PYTHON)
 
 test-quick: .venv/.stamp-dev
-	$(BIN)/pytest $(PARALLEL) -m 'not slow and not campaign' $(CORE)
+	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not slow and not campaign' $(CORE)
 
 test-slow: .venv/.stamp-dev
-	$(BIN)/pytest $(PARALLEL) -m 'slow and not campaign' $(EXTENDED) $(CORE)
+	$(BIN)/$(PYTEST) $(PARALLEL) -m 'slow and not campaign' $(EXTENDED) $(CORE)
 
 test-campaigns: .venv/.stamp-dev
-	$(BIN)/pytest $(PARALLEL) -m campaign $(EXTENDED) $(CORE)
+	$(BIN)/$(PYTEST) $(PARALLEL) -m campaign $(EXTENDED) $(CORE)
 
 test-rocksdb: .venv/.stamp-dev
-	RESPKV_TEST_ENGINE=rocksdb $(BIN)/pytest $(PARALLEL) -m 'not campaign' $(ROCKSDB)
+	RESPKV_TEST_ENGINE=rocksdb $(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' $(ROCKSDB)
 
 test-redis-8: .venv/.stamp-dev
 	[ ! -x .redis-8/bin/redis-server ] || PATH="$(CURDIR)/.redis-8/bin:$$PATH" \
-		$(BIN)/pytest -q -n $(WORKERS) $(NEWER:%=tests/compat/test_%.py) \
+		$(BIN)/$(PYTEST) -q -n $(WORKERS) $(NEWER:%=tests/compat/test_%.py) \
 		tests/compat/test_multi_key_commands.py::test_redis_8_commands \
 		tests/compat/test_hashes_and_sets.py::test_fields_expire_as_in_redis_8
+
+test-image-python: .venv-image/.stamp
+	.venv-image/bin/$(PYTEST) $(PARALLEL) -m 'not slow and not campaign' $(CORE)
 
 lint: .venv/.stamp-dev
 	$(BIN)/ruff check $(SOURCES)
@@ -109,10 +130,10 @@ lint: .venv/.stamp-dev
 libraries: .venv/.stamp-dev
 	@.ci/libraries $(PYTHON)
 	@.ci/haproxy
-	$(BIN)/pytest -q -s tests/libraries
+	$(BIN)/$(PYTEST) -q -s tests/libraries
 
 lowest: .venv-lowest/.stamp
-	.venv-lowest/bin/pytest -q -n $(WORKERS) $(LOWEST:%=tests/%.py)
+	.venv-lowest/bin/$(PYTEST) -q -n $(WORKERS) -m 'not campaign' $(LOWEST:%=tests/%.py)
 
 # The lock file covers every platform and every supported Python version. uv is needed only to write it.
 lock:
@@ -137,7 +158,7 @@ fuzz: .venv/.stamp-dev
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED) --engine $(ENGINE)
 
 clean:
-	rm -rf .venv .venv-lowest .redis-8 .valkey .seaweedfs .deploy-tools .venv-libraries .venv-documents build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
+	rm -rf .venv .venv-lowest .venv-image .python-image .redis-8 .valkey .seaweedfs .deploy-tools .venv-libraries .venv-documents build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis .import_linter_cache tests/compat/go/go-redis tests/libraries/jobs
 	find respkv tests \( -name __pycache__ -o -name node_modules \) -type d -prune -exec rm -rf {} +
 
 .venv/.stamp: pyproject.toml
@@ -150,4 +171,8 @@ clean:
 
 .venv-lowest/.stamp: pyproject.toml
 	.ci/lowest $(PYTHON)
+	@touch $@
+
+.venv-image/.stamp: pyproject.toml $(LOCK) conf/Dockerfile
+	.ci/image-python
 	@touch $@

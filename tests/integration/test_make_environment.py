@@ -1,10 +1,13 @@
-"""Tests which interpreter `make` uses to create the virtual environment."""
+"""Tests the Makefile and the scripts in `.ci`: the choice of the interpreter, `make retest` and a missing Redis."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parents[2]
 
@@ -28,3 +31,25 @@ def test_make_prefers_the_system_python_if_it_is_suitable() -> None:
 
 def test_the_python_variable_overrides_the_interpreter() -> None:
     assert output("make", "-nB", "PYTHON=mine", ".venv/.stamp").startswith(".ci/venv mine .")
+
+
+def test_retest_repeats_the_failures_of_each_target_before_the_quick_tests(tmp_path: Path) -> None:
+    for name in ("Makefile", "pyproject.toml", "tests", ".ci"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    for target, failures in {"test-rocksdb": '{"tests/test_a.py::test_a": true}', "test-slow": "{}"}.items():
+        (cache := tmp_path / ".pytest_cache" / target / "v/cache").mkdir(parents=True)
+        (cache / "lastfailed").write_text(failures)
+    commands = output("make", "-nC", str(tmp_path), "PYTHON=mine", "retest")
+    failed, quick = (line for line in commands.partition("mypy")[2].splitlines() if "bin/pytest" in line)
+    assert failed.startswith("RESPKV_TEST_ENGINE=rocksdb")
+    assert "test-rocksdb --last-failed" in failed
+    assert "test-quick --cache-clear" in quick
+
+
+@pytest.mark.parametrize(("ci", "status"), [("", 0), ("true", 1)])
+def test_a_missing_redis_fails_only_ci(tmp_path: Path, ci: str, status: int) -> None:
+    for tool in ("id", "dirname"):
+        (tmp_path / tool).symlink_to(shutil.which(tool))
+    result = subprocess.run([ROOT / ".ci/redis"], env={"PATH": str(tmp_path), "CI": ci}, capture_output=True, text=True)
+    assert result.returncode == status
+    assert "missing: redis-server" in result.stderr
