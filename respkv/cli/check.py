@@ -1,4 +1,4 @@
-"""`respkv check`: verifies the data files and the journal of a stopped node."""
+"""`respkv check`: verifies the files of a stopped node, and that it can start with them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from respkv.cli.process import require_stopped_node
 from respkv.config import ConfigError
 from respkv.fileio.finding import Finding
 from respkv.keyspace.system import LAYOUT
+from respkv.node import small_files
 from respkv.node.engines import describe_mixed_engines, replica_directories
 from respkv.node.identity import manifest
+from respkv.node.recovery.start import refuse_unusable
 from respkv.printable import counted, printable
 from respkv.raft import journal_reader
 from respkv.storage import opening
@@ -34,18 +36,27 @@ def run(directory: Path) -> int:
     findings += in_journal
     if not any(finding.is_damage for finding in findings):
         findings += _gaps(directory, base_indexes)
+    findings += small_files.check(directory)
     for finding in findings:
         kind = "corruption" if finding.is_damage else finding.kind
         print(printable(f"{finding.file} at {finding.offset}: {kind}: {finding.detail}"))
-    if mixture := describe_mixed_engines(directory, shards):
-        print(printable(f"{directory}: {mixture}"))
+    if refusal := describe_mixed_engines(directory, shards) or _refusal(directory):
+        print(printable(f"{directory}: {refusal}"))
     scope = f"{counted(len(shards), 'shard')}{' and the journal' if journal.is_dir() else ''}"
     files = [path for part in (*shards, journal) for path in part.rglob("*") if path.is_file()]
     size_mb = sum(path.stat().st_size for path in files) / (1 << 20)
     corruption = [finding for finding in findings if finding.is_damage]
     verdict = counted(len(corruption), "corrupt location") if corruption else "no corruption"
     print(f"{printable(directory)}: {verdict} in {scope} ({counted(len(files), 'file')}, {size_mb:.1f} MB)")
-    return 1 if corruption else 0
+    return 1 if corruption or refusal else 0
+
+
+def _refusal(directory: Path) -> str | None:
+    try:
+        refuse_unusable(directory)
+    except manifest.WrongDirectory as error:
+        return f"the node cannot start: {error}"
+    return None
 
 
 def _check_shards(directory: Path, shards: list[Path]) -> list[Finding]:

@@ -171,7 +171,9 @@ def _refuse_lost_slots(plan: RecoveryPlan) -> None:
 def _is_repeated(local: dict[Path, Survivor], plan: RecoveryPlan) -> bool:
     """Whether an earlier `respkv recover` rebuilt exactly these directories, and no node has run in them since."""
     return all(
-        each.map.node_ids == plan.map.node_ids and rewrite.is_unused_since_recovery(directory)
+        each.map.node_ids == plan.map.node_ids
+        and not each.contents.problems
+        and rewrite.is_unused_since_recovery(directory)
         for directory, each in local.items()
     )
 

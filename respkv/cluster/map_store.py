@@ -48,7 +48,7 @@ def read(directory: Path) -> StoredMap | None:
 
 def write(directory: Path, stored: StoredMap, disk: Disk) -> None:
     """Stores the file durably. Raises OSError."""
-    checkedfile.write(path_in(directory), stored, disk, mode=0o644)
+    checkedfile.write(path_in(directory), stored, disk, mode=0o644, twice=True)
 
 
 def effective(cluster_map: ClusterMap, configured: Topology) -> ClusterMap:

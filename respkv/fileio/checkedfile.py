@@ -10,8 +10,6 @@ only if an older content is safe to use.
 
 from __future__ import annotations
 
-import errno
-import os
 import stat
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -22,6 +20,7 @@ import structlog
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk, is_out_of_space, replace_file
 from respkv.fileio.finding import Finding
+from respkv.fileio.reader import is_unreadable
 
 log = structlog.get_logger()
 
@@ -38,11 +37,6 @@ def copy_of(path: Path) -> Path:
 def exists(path: Path) -> bool:
     """Whether the file or its second copy exists, intact or not."""
     return path.exists() or copy_of(path).exists()
-
-
-def encode(content: Any) -> bytes:
-    data = msgspec.json.encode(content)
-    return b"%08x %s" % (crc32(data), data)
 
 
 def read(path: Path, content_type: type[T]) -> T | None:
@@ -63,7 +57,8 @@ def write(path: Path, content: Any, disk: Disk, mode: int = 0o600, *, twice: boo
 
     If the disk has room only for the file, it has no second copy until the next `write` or `repair`.
     """
-    data = encode(content)
+    text = msgspec.json.encode(content)
+    data = b"%08x %s" % (crc32(text), text)
     replace_file(path, data, mode=mode, disk=disk)
     if twice:
         _write_copy(path, data, disk)
@@ -103,14 +98,11 @@ def check(path: Path) -> list[Finding]:
 def _load(path: Path) -> tuple[bytes, str]:
     """Returns the bytes of an intact file, or no bytes and what is wrong with it."""
     try:
-        with path.open("rb", buffering=0) as file:
-            data = b""
-            while piece := os.pread(file.fileno(), 1 << 16, len(data)):
-                data += piece
+        data = path.read_bytes()
     except FileNotFoundError:
         return b"", "it is missing"
     except OSError as error:
-        if error.errno not in (errno.EIO, errno.EBADMSG, errno.EUCLEAN):
+        if not is_unreadable(error):
             raise
         return b"", f"it cannot be read: {error.strerror}"
     crc, _, content = data.partition(b" ")

@@ -24,13 +24,13 @@ from respkv.config.example import may_bootstrap
 from respkv.config.live import Live
 from respkv.fileio.disk import Disk, make_directory
 from respkv.net.schema import BadMessage
-from respkv.node import engines, standalone, startup
+from respkv.node import engines, small_files, standalone, startup
 from respkv.node.alerts import MajorityLog, PreparedLog
 from respkv.node.gossip import MapGossip
 from respkv.node.identity import manifest
 from respkv.node.identity.vetting import Vetting
 from respkv.node.idle_journal import IdleJournal
-from respkv.node.journal_protection import JournalScrubber, OutlineWriter
+from respkv.node.journal_protection import JournalScrubber, OutlineWriter, ReceiptSyncer
 from respkv.node.journal_sync import JournalSync, SyncDone, Syncer
 from respkv.node.replica_set import ReplicaSet
 from respkv.node.scheduler import Scheduler
@@ -142,6 +142,8 @@ class DataDirectory:
             config, held, disk, clock=clock, tunables=tunables, on_failure=fatal, has_changed=stored.map.has_changed
         )
         try:
+            small_files.repair(config.dir, disk)
+            small_files.remove_corrupt(config.dir, disk)
             mark = partial(shard_count.mark, config.dir, len(topology.live_shards), disk)
             maps = MapStore(config.dir, stored, configured, disk, mark, config.node)
             return cls(found, journal, Identity(config.dir / "journal", disk), maps)
@@ -194,6 +196,7 @@ class NodeCore:
             self.journal, environment.worker.submit, self._persist, environment.clock, environment.tunables
         )
         self._outlines = OutlineWriter(live, self.journal, self.scheduler.schedule, self._sync_journal)
+        self._receipt_syncer = ReceiptSyncer(self.journal, environment.worker, environment.fatal)
         self._scrubber = self._make_scrubber()
         self.vetting = Vetting(
             config.dir,
@@ -259,6 +262,7 @@ class NodeCore:
             environment.worker,
             environment.clock,
             request=lambda: verifier.latest_request,
+            repair_small_files=partial(small_files.repair, self.config.dir, environment.disk),
             sync=self._sync_journal,
         )
 
@@ -473,6 +477,7 @@ class NodeCore:
         self.journal_sync.retry()
         self._idle_journal.poll()
         self._outlines.maintain()
+        self._receipt_syncer.maintain()
         self._scrubber.maintain()
         copying = self.maps.current.copying
         for shard, replica in self.replicas.items():

@@ -2,6 +2,7 @@
 
 `OutlineWriter` keeps an outline at the end of the journal, without which a start could not salvage it
 (`respkv.raft.salvage`). `JournalScrubber` finds corruption before a start does, while the whole log is still in memory.
+`ReceiptSyncer` bounds how far a power failure sets the receipt back (`respkv.raft.receipt`).
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from typing import Final
 import structlog
 
 from respkv.config.live import Live
+from respkv.fileio.disk import is_out_of_space
 from respkv.raft import segment as segment_format
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import Segment
+from respkv.raft.receipt import read_receipt
 from respkv.raft.segment import JournalCorrupt
 from respkv.system.clock import Clock
 from respkv.system.threads import SLICE_PAUSE_S, Worker
@@ -28,8 +31,8 @@ RETRY_S: Final = 60.0  # after a rewrite that did not fit on the disk, or a segm
 class OutlineWriter:
     """Writes an outline after new frames, and another once they are synced.
 
-    The second one records that sync in its frame header, so that the last write cannot pass for a torn tail if it is
-    corrupted later. Neither is synced at once, which would delay the sync of the next write.
+    The second one records that sync in its frame header, so that a corrupt last write is noticed even without the
+    receipt. Neither is synced at once, which would delay the sync of the next write.
 
     Args:
         schedule: schedules a loop iteration, which writes the buffered records.
@@ -67,6 +70,30 @@ class OutlineWriter:
         self._sequence_before = self._journal.sequence
 
 
+class ReceiptSyncer:
+    """Syncs the journal's receipt in the worker thread, so that no write waits for it. `fatal` gets a disk error."""
+
+    def __init__(self, journal: Journal, worker: Worker, fatal: Callable[[BaseException], None]) -> None:
+        self._journal = journal
+        self._worker = worker
+        self._fatal = fatal
+        self._is_syncing = False
+
+    def maintain(self) -> None:
+        """Starts a sync if the receipt has changed. Call it about twice a second. Raises OSError."""
+        receipt = self._journal.receipt
+        if not receipt.is_open:
+            self._journal.replace_receipt()
+        elif receipt.needs_sync and not self._is_syncing:
+            receipt.needs_sync, self._is_syncing = False, True
+            self._worker.submit(receipt.sync, self._on_synced)
+
+    def _on_synced(self, error: BaseException | None) -> None:
+        self._is_syncing = False
+        if error is not None and not is_out_of_space(error):
+            self._fatal(error)
+
+
 class JournalScrubber:
     """Verifies the journal's segments in a worker thread, and rewrites the journal from memory if one is corrupt.
 
@@ -74,6 +101,7 @@ class JournalScrubber:
 
     Args:
         request: returns the id of the latest `respkv verify`.
+        repair_small_files: called with each verification. Raises OSError.
         sync: starts a sync of the journal.
     """
 
@@ -85,6 +113,7 @@ class JournalScrubber:
         clock: Clock,
         *,
         request: Callable[[], int],
+        repair_small_files: Callable[[], None],
         sync: Callable[[], None],
     ) -> None:
         self._live = live
@@ -92,6 +121,7 @@ class JournalScrubber:
         self._worker = worker
         self._now = clock.now
         self._request = request
+        self._repair_small_files = repair_small_files
         self._sync = sync
         self._served_request = request()
         self._started_at = clock.now()  # opening the journal has verified it
@@ -113,7 +143,18 @@ class JournalScrubber:
             self._verify_next()
         elif self._request() != self._served_request or 0 < interval_s <= now - self._started_at:
             self._served_request, self._started_at, self._remaining = self._request(), now, journal.segments
+            self._verify_small_files()
             self._verify_next()
+
+    def _verify_small_files(self) -> None:
+        try:
+            self._repair_small_files()
+            is_intact = bool(read_receipt(self._journal.directory).salt)
+        except OSError as error:
+            log.info("journal_verification_postponed", file=str(error.filename), reason=str(error))
+            return
+        if not is_intact:
+            self._journal.replace_receipt()
 
     def _verify_next(self) -> None:
         segment, pause = self._remaining[0], partial(self._worker.sleep, SLICE_PAUSE_S)
@@ -124,6 +165,10 @@ class JournalScrubber:
     def _on_verified(self, error: BaseException | None) -> None:
         self._is_reading = False
         segment = self._remaining[0]
+        try:  # on the event loop, because the size may change during the job
+            segment_format.check_size(segment.path, segment.size)
+        except (JournalCorrupt, OSError) as problem:
+            error = error or problem
         if isinstance(error, FileNotFoundError):
             error = JournalCorrupt(segment.path, 0, "the segment is missing")
         if error is None or segment not in self._journal.segments:  # the file of a freed segment may have been reused

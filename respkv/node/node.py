@@ -15,6 +15,7 @@ import itertools
 import os
 import signal
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,7 @@ from respkv.server.limits.maxclients import ConnectionLimit
 from respkv.server.metrics.histogram import Histogram
 from respkv.shard.protocol.entry import FORMAT
 from respkv.shard.replica.errors import CANNOT_REPAIR, StartError
+from respkv.shard.replica.journal_opening import JOURNAL_LOST
 from respkv.storage.errors import Damaged, Locked, StorageError
 from respkv.system import platform, signals
 from respkv.system.clock import SYSTEM_CLOCK, Clock
@@ -236,8 +238,9 @@ class Node:
 
     def _remove_pid(self) -> None:
         file = self.config.dir / "respkv.pid"
-        if file.exists() and file.read_text() == f"{os.getpid()}\n":
-            file.unlink()
+        with suppress(OSError):  # a stale file is harmless
+            if file.read_bytes() == b"%d\n" % os.getpid():
+                file.unlink()
 
     # -- certificates
 
@@ -466,7 +469,9 @@ def _with_remedy(error: BaseException) -> str:
     match error:
         case ForeignJournal():
             return f"{error}. Start the node with its own directory and configuration."
-        case JournalCorrupt() | Damaged():
+        case JournalCorrupt():
+            return f"{error}. {JOURNAL_LOST}"
+        case Damaged():
             return f"{error}. {CANNOT_REPAIR}"
         case JournalInUse() | Locked():
             return f"{error}. Stop that process, or give this node its own directory."

@@ -147,9 +147,15 @@ def stop_if_listed(config: Config, disk: Disk, cluster_map: ClusterMap) -> None:
 
 def refuse_if_forked(config: Config) -> None:
     """Raises WrongDirectory if `stop_if_listed` has stopped this node, so that a supervisor cannot restart it."""
-    fork = checkedfile.read(config.dir / MARKER, _Fork) if may_be_dialed(config) else None
-    if fork is not None:
-        raise WrongDirectory(_message(config.dir, config.node, fork))
+    if may_be_dialed(config):
+        refuse_marker(config.dir, config.node)
+
+
+def refuse_marker(directory: Path, node: str) -> None:
+    """Raises WrongDirectory if the directory has the marker file, even a corrupt one."""
+    if (directory / MARKER).exists():
+        fork = checkedfile.read(directory / MARKER, _Fork) or _Fork(("HOST:PORT",))
+        raise WrongDirectory(_message(directory, node, fork))
 
 
 def _message(directory: Path, node: str, fork: _Fork) -> str:

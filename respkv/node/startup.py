@@ -71,10 +71,16 @@ def resolve(config: Config, joined: ClusterMap | None = None) -> Config:
     cluster_map = joined or changed_map(config.dir)
     if cluster_map is None:
         standalone.refuse_if_forked(config)
-        return shard_count.resolve(config)
+        return resolve_founding(config)
     _check_member(config, cluster_map)
     _warn_about_addresses(config, cluster_map)
     return shard_count.with_shards(config, len(cluster_map.topology.live_shards), is_guess=False)
+
+
+def resolve_founding(config: Config) -> Config:
+    """Like `resolve`, for a cluster whose membership has never changed."""
+    stored = manifest.read(config.dir)
+    return shard_count.resolve(config, len(stored.placement) if stored is not None else 0)
 
 
 def load_map(directory: Path, configured: Topology, joined: ClusterMap | None = None) -> StoredMap:
@@ -134,15 +140,20 @@ def _check_member(config: Config, cluster_map: ClusterMap) -> None:
             f"{config.dir} holds the data of a single node, not of the configured cluster. Its data is unchanged. Start"
             " this node with its own directory, or start this directory without cluster.nodes."
         )
-    if config.node in cluster_map.removed:
+    refuse_non_member(config.dir, config.node, cluster_map)
+
+
+def refuse_non_member(directory: Path, node: str, cluster_map: ClusterMap) -> None:
+    """Raises WrongDirectory unless `node` is a member in the directory's `cluster_map`."""
+    if node in cluster_map.removed:
         raise WrongDirectory(
-            f"node {config.node} was removed from the cluster, and its id cannot be used again. To add this"
+            f"node {node} was removed from the cluster, and its id cannot be used again. To add this"
             " machine, start it with --join, a new --node id and an empty directory."
         )
-    if config.node not in nodes:
+    if node not in cluster_map.node_ids:
         raise WrongDirectory(
-            f"{config.dir} belongs to the cluster {names}, which has no node {config.node}. Its data is unchanged."
-            " Start it with its own --node id."
+            f"{directory} belongs to the cluster {', '.join(cluster_map.node_ids)}, which has no node {node}. Its data"
+            " is unchanged. Start it with its own --node id."
         )
 
 

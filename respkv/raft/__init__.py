@@ -15,6 +15,7 @@ to replicas that are too far behind. Links are in `respkv.peers`, and client req
 - Frames are appended to the *active segment*. A *rollover* starts the next one, in the file of the *spare segment*, an
   unused one, if there is one. A *fresh segment* is written at startup, and begins with all journal records that are
   still needed.
+- The *receipt* is a small file that records how far the journal has been synced, and which segments it has.
 - An *outline* is a journal record of the whole journal's state without the entries' commands. To *salvage* a corrupt
   journal is to rebuild it from an outline and the intact frames. A *missing entry* is one whose index and term were
   salvaged, but not its command.

@@ -7,8 +7,8 @@ node that presents a different incarnation than the stored one has lost its jour
 to keep such a node from voting.
 
 The file (`respkv.fileio.checkedfile`) is stored next to the journal's files, so that it is lost with them. It holds
-`{"life": incarnation, "met": {"<shard>/<node>": incarnation}}`. A corrupt file is treated as missing. The journal then
-starts a new incarnation, which is safe because a changed incarnation can only suspend a replica's right to vote.
+`{"life": incarnation, "met": {"<shard>/<node>": incarnation}}`. If neither it nor its second copy is intact, the
+journal starts a new incarnation, which is safe because that can only suspend a replica's right to vote.
 
 Under `configurations`, the file also keeps the newest committed members that each of the node's replicas knows. A
 replica needs them when its data has no configuration: before the shard's first configuration entry, before it has
@@ -112,7 +112,7 @@ class Identity:
     def _write(self) -> None:
         if self._file is not None:
             self._has_failed = True
-            checkedfile.write(self._file, self._content, self._disk, mode=0o644)
+            checkedfile.write(self._file, self._content, self._disk, mode=0o644, twice=True)
             self._has_failed = False
 
 
@@ -124,4 +124,4 @@ def _only_raises_epoch(before: Indexed, after: Indexed) -> bool:
 
 def journal_existed(directory: Path) -> bool:
     """Returns whether a journal was ever used in `directory`, even if its log files are gone."""
-    return (directory / NAME).exists()
+    return checkedfile.exists(directory / NAME)

@@ -20,7 +20,8 @@ The caller decides when to sync and on which thread: it syncs the descriptors fr
 `sync_done` on the event loop.
 
 `respkv.raft.journal_files` manages the segment files, `respkv.raft.journal_resizer` resizes them in the background, and
-`respkv.raft.journal_reader` reads them. `respkv.raft.salvage` explains how a corrupt journal is opened.
+`respkv.raft.journal_reader` reads them. `respkv.raft.salvage` explains how a corrupt journal is opened, and
+`respkv.raft.receipt` how the loss of its end is noticed.
 """
 
 from __future__ import annotations
@@ -34,11 +35,12 @@ import structlog
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.raft.journal_files import Segment, SegmentFiles
-from respkv.raft.journal_reader import read_frames, replay
+from respkv.raft.journal_reader import Reading, read_frames, refuse_gaps, replay
 from respkv.raft.journal_resizer import Resizer
 from respkv.raft.log import ShardLog, Tombstone, VoterStatus
 from respkv.raft.outline import outline_record
 from respkv.raft.segment import (
+    BLOCK_BYTES,
     FRAME,
     Frame,
     JournalCorrupt,
@@ -68,6 +70,7 @@ class Journal:
         frame_bytes: the size of the newest frame.
         written_bytes: the size of all frames appended since it was opened.
         is_idle: whether little has been written recently. The journal's owner sets it.
+        receipt: the file of the receipt, which the journal's owner syncs periodically.
         resizer: grows and shrinks the segment files.
         corruption: what opening has found, if it had to salvage the journal.
         has_missing_records: the files record missing entries, so earlier versions cannot read them until a `rewrite`.
@@ -103,6 +106,8 @@ class Journal:
         self._no_space: OSError | None = None  # the error that has made the journal full
         self._torn_parts = 0  # how many of the buffered parts are in a frame that may be partly written
         self._retried_to = 0  # the newest frame that `retry` has written
+        self._last_write = 0  # the newest frame that holds more than an outline
+        self.receipt = self._files.receipt
         self.resizer = Resizer(
             self._files, tunables.journal_idle_segment_bytes, self._roll_to_spare, lambda: self._failed
         )
@@ -121,6 +126,7 @@ class Journal:
         locked: Callable[[], None] = lambda: None,
         keep_corrupt: Callable[[list[Path]], None] = lambda _: None,
         on_failure: OnFailure = _raise,
+        read: Callable[[Path], Reading] = read_frames,
     ) -> Journal:
         """Reads and compacts the journal in `directory`, creating it if necessary, and returns it ready for appending.
 
@@ -128,7 +134,8 @@ class Journal:
         empty, with the voter status `status_if_new`, which says whether the replica may vote. If `shards` is None, the
         node holds whichever shards the journal contains. `locked` is called once the directory is locked, before any
         segment is read or created. `on_failure` gets the first disk error after this call has returned; by default it
-        is raised. After a salvage, `keep_corrupt` is called with the old segments before they are deleted.
+        is raised. After a salvage, `keep_corrupt` is called with the old segments before they are deleted. `read`
+        supplies the frames to replay.
 
         Raises:
             ForeignJournal: it contains a shard that is not among `shards`.
@@ -144,7 +151,7 @@ class Journal:
         journal._files.lock()
         try:
             locked()
-            journal._recover(None if shards is None else list(shards), status_if_new, keep_corrupt)
+            journal._recover(None if shards is None else list(shards), status_if_new, keep_corrupt, read)
         except BaseException:
             journal.close()
             raise
@@ -164,6 +171,7 @@ class Journal:
             return False
         self._records.clear()
         top, sequence = self._files.segments[-1].top, self.sequence
+        self._last_write = sequence
         for shard_log in self._dirty:
             shard_log.written(sequence)
             top[shard_log.shard] = max(top.get(shard_log.shard, 0), shard_log[-1][1])
@@ -192,8 +200,11 @@ class Journal:
                 self._fail(error)
             return []
         self.synced, self.synced_at = max(self.synced, sequence), self._unix_s()
-        while len(self._files.unsynced) > 1 and self._files.unsynced[0].last <= sequence:
-            del self._files.unsynced[0]
+        try:
+            self._files.note_sync(self.synced, self._last_write)
+        except OSError as failure:
+            self._fail(failure)
+            return []
         return [shard_log for shard_log in self.logs.values() if shard_log.synced(sequence)]
 
     def saved_at(self) -> float:
@@ -324,13 +335,20 @@ class Journal:
 
         Nothing waits for a frame that holds only an outline, so it needs no sync of its own.
         """
-        is_alone, written_bytes = not self._records, self.written_bytes
+        is_alone, written_bytes, last_write = not self._records, self.written_bytes, self._last_write
         if self.logs:
             self._records += outline_record(self.logs, self.tombstones)
         if not is_alone or not self.flush():
             return False
         self.written_bytes = written_bytes  # outlines do not make a journal busy
+        self._last_write = last_write
         return True
+
+    def replace_receipt(self) -> None:
+        """Writes the receipt to a new file, if the disk has room. Raises OSError."""
+        if not self._failed:
+            self.receipt.close()
+            self._files.commit_receipt()
 
     @property
     def segments(self) -> list[Segment]:
@@ -405,16 +423,21 @@ class Journal:
     def close(self, *, outline: bool = False) -> None:
         """Writes and syncs the buffered records and unlocks the directory. With `outline`, an outline follows them."""
         try:
-            if not self._failed and self._files.segments:
+            if not self._failed and self._is_recovered:
                 with contextlib.suppress(OSError):
                     self._complete_torn_frame()
                     if self._records:
                         self._write_frame(self._records)
                         self._records.clear()
+                        self._last_write = self.sequence
+                    if outline and self.logs:
+                        self._write_padding()
                 with contextlib.suppress(OSError):  # on a full disk, the earlier frames still need their sync
                     for segment in self._files.unsynced:
                         self._files.disk.sync(segment.fd)
-                    if outline and self.logs and not self._records:
+                    self._files.note_sync(self.sequence, self._last_write)
+                    self._files.commit_receipt()
+                    if outline and self.logs and not self._records and not self._torn_parts:
                         self._write_last_outline()
         finally:
             self._failed = True
@@ -423,24 +446,24 @@ class Journal:
     # -- internals
 
     def _recover(
-        self, shards: list[int] | None, status_if_new: VoterStatus, keep_corrupt: Callable[[list[Path]], None]
+        self,
+        shards: list[int] | None,
+        status_if_new: VoterStatus,
+        keep_corrupt: Callable[[list[Path]], None],
+        read: Callable[[Path], Reading],
     ) -> None:
         self._files.remove_leftovers()
-        frames, torn, self.corruption = read_frames(self.directory)
+        frames, torn, self.corruption = read(self.directory)
         if torn is not None:
             log.warning("torn_tail_cut", file=str(torn[0]), offset=torn[1])
         self.logs, self.tombstones = replay(frames, self._new_log, shards)
-        self.sequence = frames[-1].sequence if frames else 0
+        self._last_write = self.sequence = frames[-1].sequence if frames else 0
         for shard in shards or ():
             if shard not in self.logs and shard not in self.tombstones:
                 self.logs[shard] = self._new_log(shard)
                 self.logs[shard].voter_status = status_if_new
         self.logs = dict(sorted(self.logs.items()))
-        for shard, shard_log in self.logs.items():
-            if shard_log.has_gap:
-                raise JournalCorrupt(
-                    self.directory, 0, f"shard {shard}: entries up to {shard_log.base_index} are missing"
-                )
+        refuse_gaps(self.directory, self.logs)
         self.has_missing_records = any(shard_log.missing for shard_log in self.logs.values())
         if self.corruption is None:
             self._compact(frames, torn=torn is not None)
@@ -466,6 +489,7 @@ class Journal:
         if torn:  # a torn tail is never appended to, so the next frame starts a new segment
             self._files.segments[-1].size = self._files.offset
         self.flush_and_wait()
+        self._files.commit_receipt()
 
     def _write_frame(self, parts: list[bytes]) -> None:
         files, frame_bytes = self._files, FRAME.size + sum(map(len, parts))
@@ -480,6 +504,11 @@ class Journal:
     def _roll(self, frame_bytes: int) -> None:
         """Starts a new segment with the tombstones and each log's base, term and vote, and room for `frame_bytes`."""
         self._count_frame(self._files.roll(self.sequence + 1, self.synced, self._checkpoint(), frame_bytes))
+
+    def _write_padding(self) -> None:
+        """Fills a block with outlines, so that no bad block costs both the last write and the last outline."""
+        parts = outline_record(self.logs, self.tombstones)
+        self._write_frame(parts * (BLOCK_BYTES // sum(map(len, parts)) + 1))
 
     def _write_last_outline(self) -> None:
         """Writes and syncs an outline whose frame shows that all others are synced, which they must be."""

@@ -21,6 +21,7 @@ from typing import Final
 import structlog
 
 from respkv.fileio.disk import Disk, is_out_of_space
+from respkv.raft.receipt import FIELDS, ReceiptFile
 from respkv.raft.segment import (
     ENTRY,
     FRAME,
@@ -37,6 +38,8 @@ from respkv.raft.segment import (
 )
 
 log = structlog.get_logger()
+
+IDLE_SPARE: Final = "idle.spare"
 
 SMALL_SEGMENT_BYTES = 256 << 10
 """The space for frames in a segment whose full size does not fit on the disk. Client writes are refused in that state,
@@ -88,7 +91,8 @@ class SegmentFiles:
     Attributes:
         segment_bytes: the usual size of a segment.
         segments: the open segments, oldest first. The last one is the active segment.
-        unsynced: the segments that the next sync must cover. The active segment is always one of them.
+        unsynced: the segments that the next sync must cover. They reach from that of the newest synced frame to the
+            active segment.
         offset: where the next frame starts in the active segment.
         spare, spare_bytes: the path and size of the spare segment, if there is one.
     """
@@ -102,6 +106,8 @@ class SegmentFiles:
         self.offset = 0
         self.spare: Path | None = None
         self.spare_bytes = 0
+        self.receipt = ReceiptFile(directory, disk)
+        self._receipt_sequence = 0
         self._page_bytes = page_bytes
         self._salt = b""
         self._lock = -1
@@ -120,9 +126,10 @@ class SegmentFiles:
             raise JournalInUse(f"{self.directory}: in use by another process") from None
 
     def remove_leftovers(self) -> None:
-        """Deletes the temporary and spare files of an earlier process."""
-        for leftover in (*self.directory.glob("*.tmp"), *self.directory.glob("*.spare")):
-            self.disk.unlink(leftover)
+        """Deletes the temporary files and spare segments of an earlier process."""
+        for pattern in ("*.tmp", "[0-9]*.spare", IDLE_SPARE):
+            for leftover in list(self.directory.glob(pattern)):
+                self.disk.unlink(leftover)
 
     def compact(self, sequence: int, parts: list[bytes], top: dict[int, int], *, may_skip: bool) -> bool:
         """Writes `parts` as frame `sequence` of a fresh segment, syncs it, and deletes all other segments.
@@ -161,6 +168,8 @@ class SegmentFiles:
             self.disk.unlink(stale)
         if old:  # if they came back, a corrupt header of the fresh segment would make them current again
             self.disk.sync_dir(self.directory)
+        self._receipt_sequence = sequence
+        self.commit_receipt()
         return True
 
     def close_superseded(self, synced: int) -> None:
@@ -204,6 +213,7 @@ class SegmentFiles:
         for segment in (*self._superseded, *self.segments):
             with contextlib.suppress(OSError):
                 self.disk.close(segment.fd)
+        self.receipt.close()
         self._superseded.clear()
         self.segments.clear()
         if self._lock >= 0:
@@ -279,6 +289,24 @@ class SegmentFiles:
             self.disk.close(fd)
             raise
 
+    # -- the receipt
+
+    def note_sync(self, synced: int, last_write: int) -> None:
+        """Records that the frames up to `synced` are on the disk. Only outlines follow frame `last_write`."""
+        # A segment must outlast the sync of its successor's first frame, which repeats the terms and votes.
+        while len(self.unsynced) > 1 and self.unsynced[0].last < synced:
+            del self.unsynced[0]
+        self._receipt_sequence = min(synced, last_write)
+        self.receipt.update(self._receipt_fields())
+
+    def commit_receipt(self) -> None:
+        """Blocks until the receipt on the disk claims no more than the present segments and their sizes."""
+        self.receipt.commit(self._receipt_fields())
+
+    def _receipt_fields(self) -> bytes:
+        newest = self.unsynced[0]
+        return FIELDS.pack(self._salt, self._receipt_sequence, self.segments[0].number, newest.number, newest.size)
+
     # -- disk space
 
     def allowed_bytes(self, least: int) -> int:
@@ -316,6 +344,9 @@ class SegmentFiles:
         """Closes the oldest segment, and keeps its file as the spare or deletes it."""
         segment = self.segments.pop(0)
         self.disk.close(segment.fd)
+        self.commit_receipt()
+        if not segment.path.exists():  # lost, but no longer needed
+            return
         if self.spare is None and segment.size == self.segment_bytes:
             self.spare, self.spare_bytes = segment.path.with_suffix(".spare"), segment.size
             self.disk.rename(segment.path, self.spare)

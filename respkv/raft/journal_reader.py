@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from respkv.fileio.finding import Finding
-from respkv.raft.log import ShardLog, Tombstone
-from respkv.raft.salvage import salvage
+from respkv.raft import receipt
+from respkv.raft.log import ShardLog, Tombstone, VoterStatus
+from respkv.raft.salvage import intact_prefix, salvage
 from respkv.raft.segment import (
     TOMBSTONE,
     Frame,
@@ -43,6 +44,23 @@ def read_frames(directory: Path) -> Reading:
         return Reading(frames, None, corruption.with_traceback(None))
 
 
+def read_prefix(directory: Path) -> Reading:
+    """Reads what precedes the corruption in a journal that cannot be salvaged, for `respkv recover`.
+
+    The logs may lack acknowledged entries, so they are those of learners. Tombstones may be outdated, and are omitted.
+    """
+    try:
+        logs = replay(intact_prefix(directory), _read_only_log)[0]
+    except JournalCorrupt:
+        logs = {}
+    parts = []
+    for shard_log in logs.values():
+        if not shard_log.has_gap:
+            shard_log.voter_status = max(shard_log.voter_status, VoterStatus.LEARNER)
+            parts += shard_log.checkpoint() + shard_log.entries_as_records()
+    return Reading([Frame(directory, 0, 0, 0, b"".join(parts))], None, JournalCorrupt(directory, 0, "its end is lost"))
+
+
 def replay(
     frames: list[Frame], new_log: Callable[[int], ShardLog], shards: list[int] | None = None
 ) -> tuple[dict[int, ShardLog], dict[int, Tombstone]]:
@@ -71,16 +89,25 @@ def replay(
     return logs, tombstones
 
 
+def refuse_gaps(directory: Path, logs: dict[int, ShardLog]) -> None:
+    """Raises JournalCorrupt if one of the replayed `logs` lacks its oldest entries."""
+    for shard, shard_log in logs.items():
+        if shard_log.has_gap:
+            raise JournalCorrupt(directory, 0, f"shard {shard}: entries up to {shard_log.base_index} are missing")
+
+
 def _read_only_log(shard: int) -> ShardLog:
     return ShardLog(shard, [], lambda _: None)
 
 
-def read_logs(directory: Path) -> tuple[dict[int, ShardLog], tuple[Path, int] | None]:
+def read_logs(
+    directory: Path, read: Callable[[Path], Reading] = read_frames
+) -> tuple[dict[int, ShardLog], tuple[Path, int] | None]:
     """Returns a journal's logs by shard, and the file and offset of a torn tail. Read-only. Raises JournalCorrupt.
 
     The logs may have missing entries.
     """
-    frames, torn, _ = read_frames(directory)
+    frames, torn, _ = read(directory)
     return replay(frames, _read_only_log)[0], torn
 
 
@@ -101,15 +128,12 @@ def check(directory: Path, applied: Callable[[int], int] = lambda _: 0) -> tuple
     try:
         frames, torn, corruption = read_frames(directory)
         logs = replay(frames, _read_only_log)[0]
+        refuse_gaps(directory, logs)
     except JournalCorrupt as error:
         return [Finding(error.file, error.offset, "damage", error.detail)], {}
     findings = []
     for shard, shard_log in logs.items():
-        if shard_log.has_gap:
-            findings.append(
-                Finding(directory, 0, "damage", f"shard {shard}: entries up to {shard_log.base_index} are missing")
-            )
-        elif shard_log.missing and (lost := describe_missing(shard_log, applied(shard))):
+        if shard_log.missing and (lost := describe_missing(shard_log, applied(shard))):
             findings.append(Finding(directory, 0, "damage", f"{lost}; only another replica can supply them"))
     if corruption is not None:
         outcome = "keeps the intact entries" if findings else "repairs it, and nothing is lost"
@@ -117,6 +141,8 @@ def check(directory: Path, applied: Callable[[int], int] = lambda _: 0) -> tuple
         findings.insert(0, Finding(corruption.file, corruption.offset, "damage", detail))
     if torn is not None:
         findings.append(Finding(*torn, "torn", "an unfinished write at the end"))
+    if (directory / receipt.NAME).exists() and not receipt.read_receipt(directory).salt:
+        findings.append(Finding(directory / receipt.NAME, 0, "torn", "it is unusable; the next start replaces it"))
     return findings, {shard: shard_log.base_index for shard, shard_log in logs.items()}
 
 

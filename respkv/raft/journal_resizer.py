@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from respkv.raft.journal_files import Segment, SegmentFiles
+from respkv.raft.journal_files import IDLE_SPARE, Segment, SegmentFiles
 
 _GROWTH_FACTOR: Final = 4
 _ZERO_FILL_STEP_BYTES: Final = 1 << 20  # a sync of the journal may have to wait for this much
@@ -60,7 +60,8 @@ class Resizer:
         """Shrinks the journal towards one segment of `idle_bytes` and no spare, by one step per call.
 
         An active segment with few frames is truncated. Otherwise the journal rolls over to a small segment, and the
-        old one is freed once its Raft log entries are trimmed. Slow file operations run in a thread.
+        old one is freed once its Raft log entries are trimmed. Slow file operations run in a thread. Raises OSError
+        if the receipt cannot be written.
         """
         if self._is_resizing or self._has_failed():
             return
@@ -77,11 +78,12 @@ class Resizer:
             self._prepare_spare(size, submit)
         elif segment.size > size:
             segment.size, segment.may_grow = size, True
+            files.commit_receipt()
             self._resize(submit, partial(self._truncate, segment.path, size))
 
     def _prepare_spare(self, size: int, submit: Submit) -> None:
         """Creates a zero-filled spare segment of `size` bytes, unless the disk is nearly full."""
-        path = self._files.directory / "idle.spare"
+        path = self._files.directory / IDLE_SPARE
 
         def create() -> None:
             self._disk.close(self._disk.create(path))

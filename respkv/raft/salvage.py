@@ -3,7 +3,8 @@
 A corrupt frame may have held anything: entries, a truncation, a vote. The frames before it therefore prove nothing
 about the final state. That state is taken from an outline after the last corrupt frame, and from the journal records
 that follow the outline. This restores every term, vote, voter status and tombstone, and the index and term of every
-entry, exactly as an intact journal would. Without such an outline nothing can be salvaged.
+entry, exactly as an intact journal would. Without such an outline nothing can be salvaged. Nor can it if the frames
+end before the receipt does, or at a place that is cut off or unreadable.
 
 The earlier frames only supply commands. An index and a term identify one entry (Raft's Log Matching Property), so it
 does not matter which frame, or which replica, a command comes from. An entry whose command is in no intact frame is a
@@ -30,26 +31,46 @@ from dataclasses import replace
 from pathlib import Path
 
 from respkv.raft.outline import Outline
-from respkv.raft.segment import ENTRY, FRAME, HEAD_BYTES, RECORD, RESTORED, Frame, intact_frames
+from respkv.raft.receipt import read_receipt
+from respkv.raft.segment import (
+    ENTRY,
+    FRAME,
+    HEAD_BYTES,
+    RECORD,
+    RESTORED,
+    Frame,
+    current_salt,
+    intact_frames,
+    may_hide_frames,
+)
 
 
 def salvage(directory: Path) -> list[Frame] | None:
     """Returns frames whose replay gives the journal's state, or None if that state is unknown. Changes nothing.
 
-    The first frame is made up: it stands for everything up to the outline. Raises JournalCorrupt if a file cannot be
-    read.
+    The first frame is made up: it stands for everything up to the outline.
     """
-    frames = intact_frames(directory)
-    tail = _intact_tail(frames)
+    frames, salt = intact_frames(directory), current_salt(directory)
+    receipt = read_receipt(directory).for_salt(salt)
+    tail = _intact_tail(frames, receipt.sequence)
+    if not tail or may_hide_frames(tail[-1], salt, receipt):
+        return None
     for position in reversed(range(len(tail))):
         if (body := _expand_outline(tail[position], frames)) is not None:
             return [replace(tail[position], body=body), *tail[position + 1 :]]
     return None
 
 
-def _intact_tail(frames: list[Frame]) -> list[Frame]:
+def intact_prefix(directory: Path) -> list[Frame]:
+    """Returns the first consecutive frames, which give an earlier state of the journal."""
+    frames = intact_frames(directory)
+    gaps = (end for end in range(1, len(frames)) if not _follows(frames[end - 1], frames[end]))
+    return frames[: next(gaps, len(frames))]
+
+
+def _intact_tail(frames: list[Frame], synced: int) -> list[Frame]:
     """Returns the consecutive frames between the last corrupt frame and the end of the journal, or its torn tail."""
-    synced = max((frame.synced for frame in frames), default=0)
+    synced = max([synced, *(frame.synced for frame in frames)])
     end = len(frames)
     for start in reversed(range(len(frames))):
         if start and _follows(frames[start - 1], frames[start]):

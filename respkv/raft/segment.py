@@ -30,9 +30,9 @@ The segment mark and the CRC seed are a hash of the segment's number, keyed with
 only one offset of one segment, and a client cannot store a value that a scan would mistake for a frame.
 
 Segments are preallocated (the first one is filled with zeros) and recycled. The last frame may thus be followed by
-zeros or by frames of an earlier use, which fail validation and end the scan. Later frames decide what the first invalid
-frame means. If one of them has a `synced` at or beyond the missing frame, synced data is corrupt (`JournalCorrupt`).
-Otherwise the frame was torn before it was acknowledged, and the journal ends there.
+zeros or by frames of an earlier use, which fail validation and end the scan. If the receipt (`respkv.raft.receipt`)
+or the `synced` of a later frame is at or beyond the first invalid frame, synced data is corrupt (`JournalCorrupt`).
+Otherwise that frame was torn before it was acknowledged, and the journal ends there.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from respkv.fileio.checksum import crc32
-from respkv.fileio.reader import Contents
+from respkv.fileio.reader import AHEAD_BYTES, Contents, Read, read_or_zeros
+from respkv.raft.receipt import Receipt, read_receipt
 from respkv.system import platform
 
 MAGIC = b"RKVJRNL3"  # changes with the entry format, so that an earlier version cannot misread the entries
@@ -69,6 +70,7 @@ MISSING = 8  # like ENTRY, for a missing entry; it has no payload
 RESTORED = 9  # the command of a missing entry; the entries after it stay
 
 SUFFIX = ".journal"
+BLOCK_BYTES = 4096  # the unit in which a disk loses data
 
 _VERIFY_SLICE_BYTES = 256 << 10
 _VERIFY_SLICE_FRAMES = 200
@@ -167,9 +169,11 @@ def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
     """Returns all frames since the newest fresh segment, and the file and offset of a torn tail if there is one.
 
     Raises:
-        JournalCorrupt: a synced frame is corrupt, or frames are missing.
+        JournalCorrupt: a synced frame is corrupt, or a segment is missing, too short or unreadable.
     """
     segments, salt = _current(list_segments(directory))
+    receipt = read_receipt(directory).for_salt(salt)
+    _check_files(directory, receipt, receipt.oldest)
     frames: list[Frame] = []
     for position, (number, path) in enumerate(segments):
         missing = frames[-1].sequence + 1 if frames else None
@@ -179,8 +183,37 @@ def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
             raise JournalCorrupt(path, end, "the oldest segment's first frame is corrupt")
         missing = frames[-1].sequence + 1
         if position + 1 == len(segments) or not _continues(*segments[position + 1], salt, missing):
-            return frames, _classify_tail(segments[position:], salt, end, missing)
+            torn = _classify_tail(segments[position:], salt, end, missing)
+            if missing <= receipt.sequence:
+                detail = f"frame {missing} is corrupt, and the receipt shows that it was synced"
+                raise JournalCorrupt(*_locate(segments[position:], salt, end), detail)
+            return frames, torn
     return frames, None
+
+
+def _check_files(directory: Path, receipt: Receipt, first: int) -> None:
+    """Raises JournalCorrupt if one of the receipt's segments, from number `first` on, is missing or too short."""
+    for number in range(max(first, 1), receipt.newest + 1):
+        path = segment_path(directory, number)
+        if not path.exists():
+            raise JournalCorrupt(path, 0, "the segment is missing")
+        if number == receipt.newest:
+            check_size(path, receipt.newest_bytes)
+
+
+def check_size(path: Path, least_bytes: int) -> None:
+    """Raises JournalCorrupt if a segment is shorter than it was preallocated."""
+    if (size := path.stat().st_size) < least_bytes:
+        raise JournalCorrupt(path, size, f"the file ends here instead of at {least_bytes}")
+
+
+def _locate(segments: list[tuple[int, Path]], salt: bytes, end: int) -> tuple[Path, int]:
+    """Returns the location of the corruption that has ended a scan at offset `end` of the first of `segments`."""
+    for number, path in segments[1:2]:
+        with _opened(path) as data:
+            if head_of(number, path) is None or _read_frame(path, data, frame_key_of(salt, number), HEAD_BYTES) is None:
+                return path, 0
+    return segments[0][1], end
 
 
 def _current(segments: list[tuple[int, Path]]) -> tuple[list[tuple[int, Path]], bytes]:
@@ -238,7 +271,7 @@ def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, miss
                 frame = _read_frame(later, data, frame_key, at)
                 if frame is not None and frame.synced >= missing:
                     detail = f"frame {missing} is corrupt, and frame {frame.sequence} shows that it was synced"
-                    raise JournalCorrupt(path, end, detail)
+                    raise JournalCorrupt(*_locate(segments, salt, end), detail)
                 remnant = remnant or frame is not None or (later, at) == (path, end)
                 at += 1
         at = 0
@@ -246,22 +279,39 @@ def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, miss
 
 
 def intact_frames(directory: Path) -> list[Frame]:
-    """Returns every valid frame since the newest fresh segment, in the order of the files, whatever lies between them.
+    """Returns every valid frame since the newest fresh segment, in the order of the files, whatever lies between."""
+    salt = current_salt(directory)  # no frame of a superseded segment is valid with it
+    return [frame for number, path in list_segments(directory) for frame in _search(path, frame_key_of(salt, number))]
 
-    Raises JournalCorrupt if a file cannot be read.
-    """
-    segments = list_segments(directory)
-    salts = (_salt_of(*segment) for segment in reversed(segments))
-    salt = next(filter(None, salts), b"")  # no frame of a superseded segment is valid with it
-    return [frame for number, path in segments for frame in _search(path, frame_key_of(salt, number))]
+
+def current_salt(directory: Path) -> bytes:
+    """Returns the salt of the newest segment that has a header, or else that of the receipt."""
+    salts = (_salt_of(*segment) for segment in reversed(list_segments(directory)))
+    return next(filter(None, salts), b"") or read_receipt(directory).salt
+
+
+def may_hide_frames(last: Frame, salt: bytes, receipt: Receipt) -> bool:
+    """Returns whether frames after `last` may lie in a part of the journal that is cut off or unreadable."""
+    directory, number = last.file.parent, int(last.file.stem)
+    end, mark = last.offset + FRAME.size + len(last.body), frame_key_of(salt, number)[0]
+    segments = [each for each in list_segments(directory) if each[0] >= number]
+    try:
+        with _opened(last.file, ahead_bytes=0) as data:
+            is_unused = not mark.startswith(data[end : end + len(mark)])
+        if not is_unused or max(segments[-1][0], receipt.newest) > number:
+            _check_files(directory, receipt, number)
+            _classify_tail(segments, salt, end, last.sequence + 1)
+    except JournalCorrupt:
+        return True
+    return False
 
 
 def _salt_of(number: int, path: Path) -> bytes | None:
     """Returns a segment's salt, also if the header has one wrong byte. A frame must then confirm it."""
-    if (head := head_of(number, path)) is not None:
-        return head.salt
-    with _opened(path) as data:
+    with _opened(path, read=_read_or_zeros) as data:
         header = data[0:HEAD_BYTES]
+    if (head := Head.decode(header)) is not None and head.number == number:
+        return head.salt
     variants = (header[:at] + bytes([byte]) + header[at + 1 :] for at in range(len(header)) for byte in range(256))
     head = next(filter(None, map(Head.decode, variants)), None)
     return head.salt if head is not None and _search(path, frame_key_of(head.salt, number)) else None
@@ -270,7 +320,7 @@ def _salt_of(number: int, path: Path) -> bytes | None:
 def _search(path: Path, frame_key: FrameKey) -> list[Frame]:
     """Returns the valid frames at any offset of a segment."""
     frames, at = [], HEAD_BYTES
-    with _opened(path) as data:
+    with _opened(path, read=_read_or_zeros) as data:
         while at >= 0:
             if (frame := _read_frame(path, data, frame_key, at)) is None:
                 at = data.find(frame_key[0], at + 1)
@@ -314,12 +364,19 @@ def _read_frame(path: Path, data: Contents, frame_key: FrameKey, at: int) -> Fra
     return Frame(path, at, sequence, synced, body)
 
 
+def _read_or_zeros(fd: int, size_bytes: int, offset: int) -> bytes:
+    skipped = offset % BLOCK_BYTES
+    return read_or_zeros(fd, skipped + size_bytes, offset - skipped)[skipped:]
+
+
 @contextmanager
-def _opened(path: Path, *, uncached: bool = False) -> Iterator[Contents]:
+def _opened(
+    path: Path, *, uncached: bool = False, ahead_bytes: int = AHEAD_BYTES, read: Read | None = None
+) -> Iterator[Contents]:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if uncached:
             platform.evict(fd)
-        yield Contents(path, fd, os.fstat(fd).st_size, JournalCorrupt)
+        yield Contents(path, fd, os.fstat(fd).st_size, JournalCorrupt, ahead_bytes=ahead_bytes, read=read or os.pread)
     finally:
         os.close(fd)

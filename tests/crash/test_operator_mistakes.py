@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from respkv.config.example import EXAMPLE_SECRET
+from respkv.fileio import checkedfile
+from respkv.fileio.disk import Disk
 from respkv.node.identity import manifest, stamps
 from respkv.raft import identity
 from tests.crash.directories import cluster_with, keys, replace_directory, save, wait_identified, wipe, write
@@ -28,7 +30,7 @@ def wait_introduced(cluster: TestCluster) -> None:
 def forget_manifests(*directories: Path) -> None:
     """Removes the manifests and stamps, which leaves the directories as released versions wrote them."""
     for directory in directories:
-        manifest.path_in(directory).unlink()
+        checkedfile.remove(manifest.path_in(directory), Disk())
         for stamp in directory.glob(f"shard-*/{stamps.NAME}"):
             stamp.unlink()
 

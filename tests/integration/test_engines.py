@@ -175,7 +175,7 @@ def test_an_interrupted_conversion_is_finished_or_undone_by_another_run(
     advice = r"\(bitcask: shard-1; rocksdb: shard-0\).* --to bitcask` or .* --to rocksdb`"
     with pytest.raises(ConfigError, match=advice):
         check_startup(node, engine=finished_as)
-    assert main(["check", str(node)]) == 0
+    assert main(["check", str(node)]) == 1
     assert re.search(advice, capsys.readouterr().out)
     assert main(["convert", str(node), "--to", finished_as]) == 0
     check_startup(node, engine=finished_as)

@@ -1,16 +1,19 @@
-"""Planted bugs in the handling of corrupt journals. The scenarios of `test_corrupt_journals.py` find them."""
+"""Planted bugs in the handling of corrupt journals. Scenarios in `tests/scenarios/safety` find them."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from respkv.control.verification.missing_entries import MissingEntries
-from respkv.node.journal_protection import JournalScrubber, OutlineWriter
-from respkv.raft import journal_reader, salvage
+from respkv.fileio import checkedfile
+from respkv.node import small_files
+from respkv.node.journal_protection import JournalScrubber, OutlineWriter, ReceiptSyncer
+from respkv.raft import journal_reader, salvage, segment
 from respkv.raft.elections import Elections
 from respkv.raft.follower import Follower
 from respkv.raft.journal import Journal
 from respkv.raft.log import ShardLog
+from respkv.raft.receipt import ReceiptFile
 from respkv.raft.rejoin import VoterRecovery
 from respkv.shard.replica import journal_opening, replica
 from tests.sim.planting import Replace, mutation, wrap
@@ -47,7 +50,7 @@ def last_sync_not_recorded(replace: Replace) -> None:
 
 @mutation("a salvage trusts an outline from before the corrupt frame")
 def outdated_outline_used(replace: Replace) -> None:
-    replace(salvage, "_intact_tail", lambda frames: frames)
+    replace(salvage, "_intact_tail", lambda frames, _synced: frames)
 
 
 @mutation("missing entries that the data files include are not trimmed")
@@ -100,3 +103,40 @@ def stranger_answered_with_missing_entries(replace: Replace) -> None:
         return self._group.configuration_index == 0 and self._group.is_voter
 
     replace(VoterRecovery, "_has_founding_members", property(has_founding_members))
+
+
+@mutation("a sync is not recorded in the receipt")
+def receipt_not_updated(replace: Replace) -> None:
+    replace(ReceiptFile, "update", lambda _self, _fields: None)
+
+
+@mutation("the receipt is not synced in the background")
+def receipt_not_synced(replace: Replace) -> None:
+    replace(ReceiptSyncer, "maintain", lambda _self: None)
+
+
+@mutation("a segment is freed or shrunk before the receipt says so on the disk")
+def receipt_not_committed(replace: Replace) -> None:
+    @wrap(replace, ReceiptFile, "commit")
+    def commit(original: Any, self: ReceiptFile, fields: bytes) -> None:
+        self.update(fields) if self.is_open else original(self, fields)
+
+
+@mutation("a missing or short segment is not noticed")
+def segment_files_not_checked(replace: Replace) -> None:
+    replace(segment, "_check_files", lambda *_args: None)
+
+
+@mutation("a salvage takes a cut-off or unreadable end for a torn tail")
+def hidden_frames_ignored(replace: Replace) -> None:
+    replace(salvage, "may_hide_frames", lambda *_args: False)
+
+
+@mutation("small files have no second copy")
+def second_copy_not_written(replace: Replace) -> None:
+    replace(checkedfile, "_write_copy", lambda *_args: None)
+
+
+@mutation("a small file is not restored from its second copy")
+def small_files_not_repaired(replace: Replace) -> None:
+    replace(small_files, "repair", lambda *_args: None)

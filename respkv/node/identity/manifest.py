@@ -125,7 +125,7 @@ def read(directory: Path) -> Manifest | None:
 
 def write(directory: Path, manifest: Manifest, disk: Disk) -> None:
     """Stores the manifest durably. Raises OSError."""
-    checkedfile.write(path_in(directory), manifest, disk, mode=0o644)
+    checkedfile.write(path_in(directory), manifest, disk, mode=0o644, twice=True)
 
 
 def refuse_newer_formats(directory: Path) -> None:
@@ -208,6 +208,33 @@ def inspect(directory: Path, cluster_map: ClusterMap, node: str) -> Manifest:
     return found
 
 
+def refuse_unusable(directory: Path, changed_map: ClusterMap | None) -> None:
+    """Raises WrongDirectory if `inspect` would refuse the directory's owner, whatever its configuration is.
+
+    `changed_map` is the stored map, if a membership change has updated it.
+    """
+    stored = read(directory)
+    _check_stamps(directory, stored)
+    if stored is None:
+        return
+    if stored.fenced:
+        raise WrongDirectory(fenced_message(directory))
+    if changed_map is None:
+        _refuse_lost_map(directory, stored)
+    else:
+        inspect(directory, changed_map, stored.node)
+
+
+def _refuse_lost_map(directory: Path, stored: Manifest) -> None:
+    """Raises WrongDirectory if the manifest shows a membership change, of which the directory has no map."""
+    if stored.epoch > 1 and not _is_pristine(directory):
+        raise WrongDirectory(
+            f"the membership of the cluster has been changed online, but {directory / 'journal' / 'map'} is missing or"
+            " corrupt. The data is unchanged. Copy that file from another node of the cluster, or from a copy of this"
+            " directory that was made after the last change."
+        )
+
+
 def fenced_message(directory: Path) -> str:
     """Returns the error for a directory whose cluster has been rebuilt without it."""
     return (
@@ -262,11 +289,7 @@ def _check_against_configuration(directory: Path, topology: Topology, stored: Ma
     Returns the manifest to use. `stored` is the directory's own, and `blank` is that of an empty directory.
     """
     node = blank.node
-    if stored.epoch > topology.epoch and not _is_pristine(directory):
-        raise WrongDirectory(
-            f"the membership of the cluster has been changed online, but {directory / 'journal' / 'map'} is missing or"
-            " corrupt. The data is unchanged. Copy that file from another node of the cluster."
-        )
+    _refuse_lost_map(directory, stored)
     is_another_node = stored.node != node and stored.members == blank.members
     if is_another_node and _lists_as_peer(directory, stored.node, len(stored.placement)):
         # An earlier version, which ignores the manifest, has run the directory as a peer of the manifest's owner.

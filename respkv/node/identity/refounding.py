@@ -102,10 +102,16 @@ def stop(directory: Path, own: Manifest, peer: str, cluster: str, disk: Disk) ->
 
 def refuse_if_marked(config: Config) -> None:
     """Raises WrongDirectory if `stop` has stopped this node. A copy may still run alone, without a cluster secret."""
-    marker = checkedfile.read(config.dir / MARKER, _Marker) if config.cluster.secret else None
-    stored = None if marker is None else manifest.read(config.dir)
-    if marker is not None and stored is not None and stored.directory == marker.directory:  # unless it was replaced
-        raise WrongDirectory(_message(config.dir, marker))
+    if config.cluster.secret:
+        refuse_marker(config.dir)
+
+
+def refuse_marker(directory: Path) -> None:
+    """Raises WrongDirectory if the directory has the marker file, even a corrupt one."""
+    if (directory / MARKER).exists() and (stored := manifest.read(directory)) is not None:
+        marker = checkedfile.read(directory / MARKER, _Marker) or _Marker("(unknown)", "(unknown)", stored.directory)
+        if stored.directory == marker.directory:  # unless it was replaced
+            raise WrongDirectory(_message(directory, marker))
 
 
 def _message(directory: Path, marker: _Marker) -> str:

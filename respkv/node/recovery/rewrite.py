@@ -31,7 +31,8 @@ from respkv.raft.forcing import force_configuration
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import JournalInUse
-from respkv.raft.segment import JournalCorrupt, list_segments
+from respkv.raft.journal_reader import read_prefix
+from respkv.raft.segment import JournalCorrupt
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.quarantine import keep_quarantines, quarantine_directory, quarantine_files
 from respkv.system.clock import SYSTEM_CLOCK
@@ -75,7 +76,7 @@ def read_pending(directory: Path) -> Pending | None:
     """
     path = _path_in(directory)
     pending = checkedfile.read(path, Pending)
-    if pending is None and path.exists():
+    if pending is None and checkedfile.exists(path):
         raise WrongDirectory(f"{path} is corrupt; replace the directory with a copy and run `respkv recover` again")
     return pending
 
@@ -90,7 +91,7 @@ def begin(directory: Path, pending: Pending, disk: Disk) -> None:
     """Stores the plan in a locked directory, in which no node can then start until `finish`. Raises OSError."""
     shards = len(pending.plan.map.topology.live_shards)
     shard_count.mark(directory, shards, disk, pending.plan.map.version)  # earlier versions would ignore the plan
-    checkedfile.write(_path_in(directory), pending, disk, mode=0o644)
+    checkedfile.write(_path_in(directory), pending, disk, mode=0o644, twice=True)
 
 
 def check(pending: Pending, contents: Contents) -> None:
@@ -136,23 +137,18 @@ def finish(directory: Path, pending: Pending, contents: Contents, disk: Disk) ->
         for peer in (*plan.map.node_ids, *plan.map.removed):
             identity.forget(peer)
         _write_membership(directory, pending, disk)
-        disk.unlink(_path_in(directory))
-        disk.sync_dir(directory / "journal")
+        checkedfile.remove(_path_in(directory), disk)
 
 
 def _open_journal(directory: Path, disk: Disk) -> Journal:
     """Opens the journal. If it is corrupt, its segment files are quarantined; the rest of `journal/` has to stay."""
     path = directory / "journal"
     quarantine = partial(quarantine_files, path, disk=disk, clock=SYSTEM_CLOCK)
+    opened = partial(Journal.open, path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, keep_corrupt=quarantine)
     try:
-        return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk, keep_corrupt=quarantine)
+        return opened()
     except JournalCorrupt:
-        segments = [segment for _, segment in list_segments(path)]
-    quarantine(segments)
-    for segment in reversed(segments):
-        disk.unlink(segment)
-    disk.sync_dir(path)
-    return Journal.open(path, None, segment_bytes=_SEGMENT_BYTES, disk=disk)
+        return opened(read=read_prefix)
 
 
 def _discard(path: Path, shard: int, journal: Journal, identity: Identity, disk: Disk) -> None:

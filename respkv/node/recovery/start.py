@@ -12,6 +12,8 @@ handover, because no node would hold the missing log entries.
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import structlog
 from msgspec.structs import replace
 
@@ -19,7 +21,7 @@ from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
 from respkv.fileio.disk import Disk
-from respkv.node import layout, startup
+from respkv.node import layout, standalone, startup
 from respkv.node.identity import manifest, refounding
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.node.recovery import rewrite
@@ -42,9 +44,7 @@ def prepare_directory(config: Config) -> None:
     layout.check_for_node(config)
     refounding.refuse_if_marked(config)
     directory, disk = config.dir, Disk()
-    pending = rewrite.read_pending(directory)
-    if pending is not None and pending.plan.map.former_clusters:
-        raise WrongDirectory(f"`respkv recover` was interrupted in {directory}. Run the same command again.")
+    pending = _pending_detachment(directory)
     cluster_map = startup.changed_map(directory) if pending is None else pending.plan.map
     if cluster_map is None:
         return
@@ -60,6 +60,27 @@ def prepare_directory(config: Config) -> None:
         rewrite.finish(directory, pending, contents, disk)
     reason = "it runs as a single node and cannot rejoin"
     log.warning("directory_detached", dir=str(directory), reason=reason, empty_shards=list(pending.plan.recreated))
+
+
+def refuse_unusable(directory: Path) -> None:
+    """Raises WrongDirectory if the directory's owner would refuse it with its usual configuration. Changes nothing."""
+    refounding.refuse_marker(directory)
+    if _pending_detachment(directory) is not None:
+        return
+    stored, cluster_map = manifest.read(directory), startup.changed_map(directory)
+    if cluster_map is None:
+        standalone.refuse_marker(directory, "(unknown)" if stored is None else stored.node)
+    elif stored is not None:
+        startup.refuse_non_member(directory, stored.node, cluster_map)
+    manifest.refuse_unusable(directory, cluster_map)
+
+
+def _pending_detachment(directory: Path) -> Pending | None:
+    """Returns the plan of an interrupted detachment. Raises WrongDirectory if the directory is half-recovered."""
+    pending = rewrite.read_pending(directory)
+    if pending is not None and pending.plan.map.former_clusters:
+        raise WrongDirectory(f"`respkv recover` was interrupted in {directory}. Run the same command again.")
+    return pending
 
 
 def _is_copy_run_alone(config: Config, cluster_map: ClusterMap) -> bool:

@@ -10,6 +10,7 @@ from respkv.cluster import map_store
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
+from respkv.node import startup
 from respkv.node.identity import manifest
 from respkv.node.identity.manifest import Manifest, WrongDirectory
 from respkv.node.recovery.corrupt_replicas import Loss, assess
@@ -132,12 +133,12 @@ def _map_of(directory: Path, config: Config, node: str, stored: Manifest | None)
         return cached.map
     if stored is not None and stored.epoch > 1:
         raise WrongDirectory(f"{map_store.path_in(directory)} is missing or corrupt; copy it from another node")
-    if not has_members:
+    if not has_members and (stored is None or stored.members != (config.node,)):
         raise WrongDirectory(
             "it does not record the addresses of its cluster; pass the node's configuration file instead of the"
             " directory, or set the RESPKV_* variables with which the node runs"
         )
-    configured = Topology.from_config(shard_count.resolve(config))
+    configured = Topology.from_config(startup.resolve_founding(config))
     cluster_map = ClusterMap.initial(configured) if cached is None else map_store.effective(cached.map, configured)
     if stored is None or not stored.fenced:
         owner = manifest.inspect(directory, cluster_map, node).node
@@ -151,10 +152,11 @@ def read_contents(directory: Path, topology: Topology, *, verifies: bool = False
     problems = []
     try:
         logs = journal_reader.read_logs(directory / "journal")[0]
+        journal_reader.refuse_gaps(directory / "journal", logs)
         tombstones = journal_reader.read_tombstones(directory / "journal")
     except JournalCorrupt as error:
-        logs, tombstones = {}, {}
-        problems.append(f"the journal is corrupt, so only the data files count ({error})")
+        logs, tombstones = journal_reader.read_logs(directory / "journal", journal_reader.read_prefix)[0], {}
+        problems.append(f"the journal is corrupt, so only the data files and its intact start count ({error})")
     known = identity.read(directory / "journal") or identity.Incarnations("", {})
     replicas = {}
     for shard, map_epoch in enumerate(each.slot_epoch for each in topology.shards):

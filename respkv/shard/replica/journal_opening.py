@@ -19,6 +19,7 @@ import structlog
 from respkv.cluster import map_store
 from respkv.cluster.topology import Shard
 from respkv.config import Config
+from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk, make_directory
 from respkv.raft import identity
 from respkv.raft.group import Group
@@ -26,16 +27,22 @@ from respkv.raft.identity import journal_existed
 from respkv.raft.journal import Journal, OnFailure
 from respkv.raft.journal_reader import ForeignJournal, describe_missing
 from respkv.raft.log import VoterStatus
-from respkv.raft.segment import JournalCorrupt, list_segments
+from respkv.raft.receipt import read_receipt
+from respkv.raft.segment import JournalCorrupt, list_segments, segment_path
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
-from respkv.shard.replica.errors import CANNOT_REPAIR, StartError
+from respkv.shard.replica.errors import StartError
 from respkv.shard.replica.quarantine import quarantine_directory, quarantine_files
 from respkv.storage.engine import Engine
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
 log = structlog.get_logger()
+
+JOURNAL_LOST = (
+    "The node cannot repair its data, and may lack acknowledged writes. Keep the directory and check the disk. Then"
+    " restore a backup, or stop all nodes and run `respkv recover` on their directories, which gives up those writes."
+)
 
 
 def open_journal(
@@ -65,8 +72,10 @@ def open_journal(
     if not list_segments(directory):
         held = [shard.id for shard in shards if (config.dir / f"shard-{shard.id}").exists()]
         if held and alone:
+            newest = read_receipt(directory).newest
+            file = segment_path(directory, newest) if newest else directory
             raise StartError(
-                f"{directory}: offset 0: the segments are missing, but there are data of shards {held}. {CANNOT_REPAIR}"
+                f"{file}: offset 0: the segments are missing, but there are data of shards {held}. {JOURNAL_LOST}"
             )
         if held or journal_existed(directory):
             log.error("replica_damaged", file=str(directory), offset=0, reason="the journal's segments are missing")
@@ -77,8 +86,7 @@ def open_journal(
         shard_count.keep(config, disk)
         if has_changed and not list_segments(directory) and journal_existed(directory):
             # An invitation that named the old incarnation would make an empty replica count as intact.
-            disk.unlink(directory / identity.NAME)
-            disk.sync_dir(directory)
+            checkedfile.remove(directory / identity.NAME, disk)
 
     def open_with(voter_status: VoterStatus) -> Journal:
         numbers = None if has_changed else [shard.id for shard in shards]

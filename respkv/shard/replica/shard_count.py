@@ -77,12 +77,12 @@ def mark(directory: Path, shards: int, disk: Disk, version: int) -> None:
         checkedfile.write(directory / NAME, content, disk)
 
 
-def resolve(config: Config) -> Config:
+def resolve(config: Config, recorded: int = 0) -> Config:
     """Returns the configuration with the number of shards that the node's data has. Raises ConfigError if the
-    configuration specifies another number."""
+    configuration specifies another number. `recorded` is the number in the manifest, in case the file is lost."""
     cluster = config.cluster
     configured = None if cluster.shards_open else cluster.shards
-    found = _of_data(config, configured)
+    found = _of_data(config, recorded or configured)
     if found is None:
         is_guess = configured is None and len(cluster.nodes) > 1
         return with_shards(config, cluster.shards, is_guess=is_guess)
@@ -101,7 +101,7 @@ def with_shards(config: Config, shards: int, *, is_guess: bool) -> Config:
     return dataclasses.replace(config, cluster=dataclasses.replace(config.cluster, shards=shards, shards_open=is_guess))
 
 
-def _of_data(config: Config, configured: int | None) -> int | None:
+def _of_data(config: Config, likely: int | None) -> int | None:
     """The number of shards of the data in the directory; None if there is no data or the number was only a guess."""
     content = checkedfile.read(config.dir / NAME, _Content)
     if content is not None:
@@ -111,11 +111,11 @@ def _of_data(config: Config, configured: int | None) -> int | None:
         return None
     _, held = journal_reader.check(directory)
     if held:
-        for number in (configured or RELEASED, *range(1, SHARDS_MAX + 1)):
+        for number in (likely or RELEASED, *range(1, SHARDS_MAX + 1)):
             shards = Topology.from_config(with_shards(config, number, is_guess=False)).shards_of(config.node)
             if {shard.id for shard in shards} == set(held):
                 return number
-    return configured or RELEASED  # opening the data will report the mismatch
+    return likely or RELEASED  # opening the data will report the mismatch
 
 
 def keep(config: Config, disk: Disk) -> None:

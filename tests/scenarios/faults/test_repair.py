@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from respkv.raft import receipt
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.faults.load import wait_for_progress, writing
 from tests.sim.cluster import Sim
@@ -65,6 +66,7 @@ def lose_a_data_file(root):
 
 def flip_in_journal(root):
     """Corrupts the salt of every segment, so that nothing can be salvaged."""
+    (root / "journal" / receipt.NAME).unlink()  # it has the salt too
     for file in root.glob("journal/*.journal"):
         flip(file, 10)
         flip(file, 11)

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from respkv.control.verification.missing_entries import EntryResponse
+from respkv.raft import receipt
 from respkv.raft.configuration import CONFIGURATION
 from respkv.raft.journal_reader import check
 from respkv.raft.log import VoterStatus
@@ -327,12 +328,13 @@ def test_a_stranger_gets_no_response_until_the_missing_entries_are_restored():
 
 @finds("last_sync_not_recorded")
 def test_a_single_node_stops_if_its_last_acknowledged_write_is_corrupt():
-    """Without a later frame that records its sync, the write would pass for a torn tail."""
+    """Without the receipt or a later frame that records its sync, the write would pass for a torn tail."""
     with Sim(nodes=1, tunables=UNSYNCED_DATA) as sim:
         sim.run(1)
         sim.slow_disk("a", 0.1)
         write(sim, [0])
         lose_power(sim, a=[0])
+        sim["a"].disk.unlink(journal_of(sim, "a") / receipt.NAME)
         assert "shard 0 lacks 1 of the entries" in refusal_to_start(sim, "a")
         assert any(value(0)[:3] in file.read_bytes() for file in sim["a"].disk.root.glob("journal.damaged-*/*"))
 

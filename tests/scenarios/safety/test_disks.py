@@ -65,6 +65,7 @@ def test_data_whose_sync_failed_is_written_again_after_the_restart():
     """Linux keeps such data readable, but no later sync writes it."""
     with Sim(nodes=1, **SHORT_LOG) as sim:
         sim.run(1)  # a new replica syncs further files
+        sim["a"].journal.receipt.sync = lambda: None
         sim.call("a", [b"SET", b"key", VALUE])
         sim.run(0.01)  # the journal is synced, so the next sync is that of the data file
         sim["a"].disk.fails["sync"] = 1

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from respkv.node.idle_journal import IdleJournal
+from respkv.raft import receipt
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import read_logs
 from respkv.tunables import Tunables
@@ -62,7 +63,9 @@ class Node:
     def file_sizes(self) -> list[int]:
         """Returns the sizes of the files, after checking that they hold the log."""
         assert list(read_logs(self.journal.directory)[0][0]) == list(self.log)
-        return sorted(path.stat().st_size for path in self.journal.directory.iterdir() if path.name != "lock")
+        return sorted(
+            path.stat().st_size for path in self.journal.directory.iterdir() if path.name not in ("lock", receipt.NAME)
+        )
 
 
 @pytest.fixture

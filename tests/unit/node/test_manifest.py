@@ -14,6 +14,7 @@ from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Node, Topology
 from respkv.config import load
 from respkv.config.example import EXAMPLE_SECRET, may_bootstrap
+from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
 from respkv.node.identity import claims, manifest, stamps
 from respkv.node.identity.claims import Applied, Claim, State
@@ -97,6 +98,7 @@ def test_a_copy_is_refused_at_once_where_nodes_hold_different_shards(tmp_path: P
 
 def test_a_corrupt_manifest_is_replaced_without_looking_like_an_old_copy(tmp_path: Path) -> None:
     manifest.path_in(used(tmp_path, topology(), "n2", stored=True)).write_bytes(b"corrupt")
+    checkedfile.copy_of(manifest.path_in(tmp_path)).unlink()
     found = inspect(tmp_path, topology(), "n2")
     assert (found.node, found.replaces, found.joined) == ("n2", True, True)
 
@@ -133,7 +135,7 @@ def test_after_a_change_the_map_decides_the_members_but_not_the_owner(tmp_path: 
         manifest.inspect(tmp_path, changed(topology(), "theirs"), "n2")
     with pytest.raises(WrongDirectory, match="map is missing or corrupt"):
         inspect(tmp_path, topology(), "n2")
-    manifest.path_in(tmp_path).unlink()
+    checkedfile.remove(manifest.path_in(tmp_path), Disk())
     assert manifest.inspect(tmp_path, changed(topology()), "n2").replaces
     with pytest.raises(WrongDirectory, match="belongs to another node"):
         manifest.inspect(tmp_path, changed(topology()), "n3")

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from respkv.fileio.checksum import crc32
+from respkv.raft import receipt
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import CLEARED_BYTES, JournalInUse
 from respkv.raft.journal_reader import check
@@ -294,7 +295,7 @@ def test_forged_frames_in_values_are_never_read_as_frames(tmp_path: Path) -> Non
 def test_a_write_ends_at_a_page_boundary_so_that_no_page_is_read(tmp_path: Path) -> None:
     disk = FaultDisk()
     journal = opened(tmp_path, disk=disk)
-    writes = disk.record("write")
+    writes = disk.record("write", when=lambda call: call.path.name != receipt.NAME)
     fill(journal, segments=3)
     assert len(writes) > 20
     assert {(write.offset + write.size_bytes) % PAGE_BYTES for write in writes} == {0}
@@ -510,6 +511,7 @@ def history(path: Path) -> list[tuple[int, dict[int, State]]]:
     turn(lambda: second.reset(30, 2))
     journal._failed = True
     journal.close()
+    (journal.directory / receipt.NAME).unlink()  # so that only the frames show what was synced
     return seen
 
 
@@ -623,7 +625,7 @@ def _live_on(path: Path, disk: PowerLossDisk, synced: list[dict[int, State]]) ->
     journal = opened(path, disk=disk, segment_bytes=1024)
     try:
         shard_log = journal.logs[0]
-        synced.append(states(journal))
+        synced[:] = [states(journal)]
         for turn in range(12):
             shard_log.setCurrentTerm(shard_log.term + 1, "b" if turn % 2 else None)
             shard_log.add(b"\0" + b"%d" % turn * 200, shard_log.last_index + 1, shard_log.term)

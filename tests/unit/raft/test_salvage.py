@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from respkv.raft import receipt
 from respkv.raft.journal import Journal
 from respkv.raft.journal_reader import check, read_frames, read_logs, read_tombstones
 from respkv.raft.log import VoterStatus
@@ -17,8 +18,8 @@ from tests.support.fault_disk import FaultDisk, PowerLossDisk, ProcessDied
 from tests.support.seeds import seeds
 
 
-def opened(path: Path, disk: FaultDisk | None = None, **options) -> Journal:
-    return Journal.open(path, None, segment_bytes=2000, disk=disk or FaultDisk(), **options)
+def opened(path: Path, disk: FaultDisk | None = None, segment_bytes: int = 2000) -> Journal:
+    return Journal.open(path, None, segment_bytes=segment_bytes, disk=disk or FaultDisk())
 
 
 def change(journal: Journal, rng: Random) -> None:
@@ -104,9 +105,9 @@ def test_corrupt_frames_before_an_outline_cost_only_commands_and_later_ones_are_
             flip(*place)
 
 
-def write_entries(path: Path, count: int = 5) -> list:
+def write_entries(path: Path, count: int = 5, **options) -> list:
     """Writes the entries from 2 on, one per frame, stops gracefully, and returns their frames."""
-    journal = opened(path)
+    journal = opened(path, **options)
     journal.add(0)
     for index in range(2, 2 + count):
         journal.logs[0].add(b"\0entry %d" % index, index, 1)
@@ -126,7 +127,8 @@ def test_the_last_write_before_a_graceful_stop_is_not_taken_for_a_torn_tail(tmp_
 
 
 def test_the_only_segment_is_salvaged_if_its_header_has_one_wrong_byte(tmp_path):
-    file = write_entries(tmp_path)[0].file
+    file = write_entries(tmp_path, segment_bytes=8000)[0].file
+    (tmp_path / receipt.NAME).unlink()  # it has the salt too
     intact = read_logs(tmp_path)[0]
     for offset in range(HEAD_BYTES):
         flip(file, offset)
@@ -154,6 +156,7 @@ def test_a_torn_tail_after_corruption_is_cut_as_usual(tmp_path):
             journal.flush_and_wait() if index < 5 else journal.flush()
             journal.write_outline()
     frames = [frame for frame in scan(tmp_path)[0] if b"entry" in frame.body]
+    (tmp_path / receipt.NAME).unlink()  # closing has synced all frames
     corrupt(frames[0])
     corrupt(frames[3])  # entry 5 was never synced
     shard_log = read_logs(tmp_path)[0][0]

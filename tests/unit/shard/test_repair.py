@@ -53,7 +53,7 @@ def test_a_sole_replica_rejects_a_corrupt_or_missing_journal_with_file_and_offse
         opened(tmp_path / "corrupt", ALONE)
     assert file.read_bytes() == before
     lay_out(tmp_path / "missing", "segments")
-    with pytest.raises(StartError, match=f"{tmp_path}/missing/journal: offset 0: the segments are missing"):
+    with pytest.raises(StartError, match=f"{tmp_path}/missing/journal/0+1.journal: offset 0: the segments are missing"):
         opened(tmp_path / "missing", ALONE)
 
 

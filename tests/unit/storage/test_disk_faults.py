@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
+from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk
-from respkv.fileio.reader import Contents
-from respkv.raft import segment
+from respkv.raft import receipt, segment
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
 from respkv.raft.journal_files import SMALL_SEGMENT_BYTES
@@ -203,7 +203,7 @@ def test_a_journal_that_cannot_be_read_counts_as_corrupt(tmp_path: Path, monkeyp
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patched:
-        patched.setattr(segment, "Contents", partial(Contents, read=fail))
+        patched.setattr(os, "pread", fail)
         with pytest.raises(JournalCorrupt, match=r"\.journal: offset 0: it cannot be read"):
             opened(tmp_path, (0,))
         assert [finding.is_damage for finding in check_journal(tmp_path)[0]] == [True]
@@ -322,7 +322,7 @@ def test_a_journal_works_without_space_for_a_full_size_segment(tmp_path: Path) -
     journal.flush_and_wait()
     journal.release()
     assert len(segment_sizes(tmp_path)) == 1
-    assert not list(tmp_path.glob("*.spare")), "an undersized segment is not reused"
+    assert not list(tmp_path.glob("0*.spare")), "an undersized segment is not reused"
     disk.size += 4 * MIB
     grow(journal, 6)
     assert segment_sizes(tmp_path)[-1] == 4 * MIB
@@ -394,6 +394,7 @@ def tear(root: Path) -> None:
     content = bytearray(newest.file.read_bytes())
     content[newest.offset + segment.FRAME.size] ^= 1
     newest.file.write_bytes(content)
+    (root / receipt.NAME).write_bytes(b"")  # it would show that the frame was synced
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -471,9 +472,11 @@ def test_a_corrupt_identity_starts_a_new_incarnation(tmp_path: Path) -> None:
     first = Identity(tmp_path)
     content = (tmp_path / "identity").read_bytes()
     for at in range(len(content)):
+        checkedfile.copy_of(tmp_path / "identity").unlink()
         (tmp_path / "identity").write_bytes(content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :])
         assert Identity(tmp_path).incarnation != first.incarnation
     for length in range(len(content)):
+        checkedfile.copy_of(tmp_path / "identity").unlink()
         (tmp_path / "identity").write_bytes(content[:length])
         assert Identity(tmp_path).incarnation != first.incarnation
 
