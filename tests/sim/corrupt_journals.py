@@ -1,12 +1,18 @@
-"""Corrupts journals in seeded runs, as far as the account of `tests.sim.corrupt_replicas` permits."""
+"""Corrupts journals and small files in seeded runs, as far as the account of `tests.sim.corrupt_replicas` permits."""
 
 from __future__ import annotations
 
 import random
 from pathlib import Path
 
-from respkv.raft import segment
-from tests.sim.corrupt_bytes import Span
+from respkv.fileio import checkedfile
+from respkv.raft import receipt, segment
+from tests.sim.corrupt_bytes import EVERYTHING, Span
+from tests.sim.data_loss import choose_victim
+from tests.support.damage import Damage
+
+_STORED_TWICE = ("journal/map", "journal/manifest", "journal/identity")
+_REBUILT = ("shards", "users", "shard-0/owner", f"journal/{receipt.NAME}")
 
 
 class JournalCorruption:
@@ -21,8 +27,52 @@ class JournalCorruption:
 
     def corrupt(self, node):
         directory = node.disk.root / "journal"
-        chosen = choose_journal_frame(directory, self._rng) if directory.exists() else None
+        if not directory.exists() or node in self._losses:
+            return False
+        choice = self._rng.random()
+        if choice < 0.15:
+            return self._damage_small_file(node)
+        if choice < 0.5:
+            return self._damage_segment(node, directory)
+        chosen = choose_journal_frame(directory, self._rng)
         return chosen is not None and self._flip_if_permitted(node, None, *chosen)
+
+    def _damage_small_file(self, node):
+        name = self._rng.choice(_STORED_TWICE + _REBUILT)
+        files = [node.disk.root / name]
+        if name in _STORED_TWICE:
+            files.append(checkedfile.copy_of(files[0]))
+        if not all(_is_durable(node, file) and file.read_bytes() == files[0].read_bytes() for file in files):
+            return False
+        file = self._rng.choice(files)
+        self._damage(node, "small file", file, self._rng.randrange(file.stat().st_size))
+        return True
+
+    def _damage_segment(self, node, directory):
+        """Stops a node and damages any part of its journal, often the end. That may cost the whole journal."""
+        world, rng, frames = self._world, self._rng, segment.intact_frames(directory)
+        shards = list(node.replicas)
+        if not (shards and frames and receipt.read_receipt(directory).salt):
+            return False
+        if not all(self._stays_on_a_majority(node, shard, EVERYTHING, 0) for shard in shards):
+            return False
+        if choose_victim(world, rng, among=[node.name]) is None:
+            return False
+        # The guarantee ends at a power failure before the receipt is synced.
+        node.kill(power=_is_durable(node, directory / receipt.NAME))
+        node.disk.adopt_files()
+        if frames := segment.intact_frames(directory):
+            frame = rng.choice(rng.choice((frames, frames[-4:])))
+            at = frame.offset + rng.randrange(segment.FRAME.size + len(frame.body))
+            self._damage(node, "journal segment", frame.file, rng.choice((at, at, at, 0)))
+        self._losses[node] = {(shard, EVERYTHING) for shard in world.shards}
+        world.at(world.now + rng.random() * 0.5, None, node.start)
+        return True
+
+    def _damage(self, node, what, file, at):
+        kind = self._rng.choice(list(Damage))
+        node.disk.damage(file, kind, at)
+        self._world.event_log.record(node.name, f"corrupt {what}", f"{file.name} at {at}: {kind.value}")
 
     def has_hit(self, node):
         return node in self._losses
@@ -32,6 +82,10 @@ class JournalCorruption:
 
     def forget_repaired(self, ailing):
         self._losses = {node: units for node, units in self._losses.items() if ailing or has_corrupt_journal(node)}
+
+
+def _is_durable(node, file):
+    return file.exists() and b"" != file.read_bytes() == node.disk.durable_content(file)
 
 
 def has_corrupt_journal(node):

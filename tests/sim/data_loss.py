@@ -39,13 +39,13 @@ def _tolerates_loss(world: World, shard: int, name: str) -> bool:
     return all(len(voters) >= VOTERS_MIN for voters in (*future, *(each for each in current if name in each)))
 
 
-def _choose_victim(world: World, rng: random.Random) -> SimNode | None:
+def choose_victim(world: World, rng: random.Random, among: list[str] | None = None) -> SimNode | None:
     is_founded = all(replica.group.votes for node in world.up() for replica in node.replicas.values())
     if not (world.cluster_map.has_changed or (is_founded and world.cluster_map.revision)):
         return None
     if not has_recovered(world) or world.cluster_map.revision <= world.shrink_requested_at + 1:
         return None
-    members = [name for name in world.names if name in world.cluster_map.node_ids]
+    members = [name for name in among or world.names if name in world.cluster_map.node_ids]
     expendable = [name for name in members if all(_tolerates_loss(world, shard, name) for shard in world.shards)]
     if expendable:
         world.damaged = world.nodes[rng.choice(expendable)]
@@ -62,14 +62,14 @@ def wipe(node: SimNode) -> None:
 
 
 def lose_disk(world: World, rng: random.Random) -> None:
-    if node := _choose_victim(world, rng):
+    if node := choose_victim(world, rng):
         wipe(node)
         if rng.random() < 0.7:
             node.start()
 
 
 def _lose_machine(world: World, rng: random.Random) -> None:
-    if node := _choose_victim(world, rng):
+    if node := choose_victim(world, rng):
         world.event_log.record(node.name, "is lost")
         world.retire(node)
 
