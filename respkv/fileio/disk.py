@@ -23,6 +23,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
+from respkv.fileio.reader import AHEAD_BYTES, read_or_zeros
 from respkv.fileio.removal import remove_empty
 from respkv.system import platform
 
@@ -137,7 +138,11 @@ class Disk:
         except OSError as error:
             if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV):
                 raise
-            with Path(shutil.copy(file, new)).open("rb") as copy:
+            with file.open("rb") as source, new.open("wb") as copy:
+                shutil.copymode(file, new)
+                for at in range(0, file.stat().st_size, AHEAD_BYTES):
+                    copy.write(read_or_zeros(source.fileno(), AHEAD_BYTES, at))  # quarantined files have bad sectors
+                copy.flush()
                 platform.sync_data(copy.fileno())
 
     def unlink(self, path: Path) -> None:

@@ -150,6 +150,7 @@ class Loader:
     """Appends records to the new engine `target` in batches, and finally gives it the index of `source`.
 
     Only that final, empty entry has the source's index, so a copy that has lost data never passes for a complete one.
+    All others have index 1, so it does not pass for the state at an earlier index either.
     """
 
     def __init__(self, source: Engine, target: Engine, pause: Callable[[], None]) -> None:
@@ -195,7 +196,7 @@ class Loader:
 
     def _next_entry(self) -> tuple[int, int, int]:
         source = self._source
-        return min(self.target.applied + 1, source.applied - 1), source.applied_term, source.clock_ms
+        return min(1, source.applied - 1), source.applied_term, source.clock_ms
 
     def flush(self) -> None:
         """Appends the records that were added so far."""

@@ -27,6 +27,7 @@ from typing import Final, Literal, NamedTuple, Protocol, Self, TypedDict
 from xxhash import xxh3_64_intdigest
 
 from respkv.fileio.disk import Disk
+from respkv.fileio.reader import read_or_zeros
 from respkv.storage.cache import ReadCache
 from respkv.storage.errors import OnDamage
 from respkv.storage.record import Columns, LargeRecord, Record
@@ -62,6 +63,7 @@ class EngineOptions(BucketLayout, total=False):
     more than `merge_dead_ratio` of it is overwritten or deleted. `cache_bytes` is the memory for read caches. `pause`
     is called periodically while the data is loaded, and may sleep to limit the CPU usage. With `repairs_files`, an
     engine that can do so opens corrupt files whose keys are known, and repairs them (`Maintenance.corrupt_files`).
+    The caller can apply the entries after `required_index` again, so the loss of only those need not raise `Damaged`.
     """
 
     disk: Disk | None
@@ -70,6 +72,7 @@ class EngineOptions(BucketLayout, total=False):
     cache_bytes: int
     pause: Callable[[], None]
     repairs_files: bool
+    required_index: int
     tunables: Tunables
 
 
@@ -94,6 +97,13 @@ class SnapshotFile(NamedTuple):
     name: str
     fd: int
     length: int
+
+    def read_for_replica(self, size_bytes: int, offset: int) -> bytes:
+        """Reads a chunk for another replica, whose rebuild can use the rest of a table file with a bad sector.
+
+        In any other file that raises `OSError`, because zeros could pass for the end of the data.
+        """
+        return (read_or_zeros if self.name.endswith(".sst") else os.pread)(self.fd, size_bytes, offset)
 
 
 class Snapshot:

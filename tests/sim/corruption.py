@@ -56,9 +56,9 @@ def break_metadata(sim: Sim, names: str) -> None:
     """Kills these nodes, if they run, and corrupts their data of shard 0 so that it cannot be opened."""
     for name in names:
         with edited(sim, name) as root:
-            files = list(root.glob("shard-0/*/CURRENT")) or [min(root.glob("shard-0/*.data"))]
-            with files[0].open("r+b") as file:
-                file.write(b"?" * 112)  # an intact first frame would let Bitcask rebuild the file header
+            for path in list(root.glob("shard-0/*/state*")) or [min(root.glob("shard-0/*.data"))]:
+                with path.open("r+b") as file:
+                    file.write(b"?" * 112)  # an intact first frame would let Bitcask rebuild the file header
             for hint in root.glob("shard-0/*.hint"):
                 hint.unlink()
 

@@ -94,7 +94,7 @@ def quarantine_files(path: Path, files: Iterable[Path], disk: Disk, clock: Clock
     OSError.
     """
     caches = index_files_in(path)
-    names = [file.relative_to(path) for file in files if file not in caches]
+    names = [file.relative_to(path) for file in files if file not in caches and file.exists()]
     newest = quarantines_of(path)[-1:]
     if newest and all(_is_same(path / name, newest[0] / name) for name in names):
         quarantine = newest[0]

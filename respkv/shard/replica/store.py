@@ -148,21 +148,24 @@ class ReplicaStore:
             Damaged, StartError: the data is unusable, and the shard has no other replica.
         """
         existed, self.loss = self.path.exists(), None
+        base_index = self._journal.logs[self._shard_id].base_index
         try:
-            engine = self._open_engine()
+            engine = self._open_engine(base_index if base_index > 1 else 0)  # entry 1 has no records
         except Damaged as corruption:
             if self.is_only_replica:
                 raise
             self._report_loss(corruption)
             return self.quarantine()
-        if (gap := self._reconcile(engine)) is None:
+        gap = self._reconcile(engine)
+        is_partial_copy = engine.applied <= 1 and engine.key_count(range(engine.bucket_count)) > 0  # see `Loader`
+        if gap is None and not is_partial_copy:
             return engine
-        loss = Damaged(self.path, 0, gap if existed else "it is missing")
-        if self.is_only_replica:
+        loss = Damaged(self.path, 0, (gap or "the end of its newest file is lost") if existed else "it is missing")
+        if self.is_only_replica and gap:
             engine.close()
             raise StartError(f"{loss}. {CANNOT_REPAIR}")
         self._report_loss(loss)
-        if engine.applied <= 1:
+        if engine.applied <= 1 and not is_partial_copy:
             return engine
         engine.close()
         return self.quarantine()
@@ -290,8 +293,9 @@ class ReplicaStore:
             self.repairs += 1
             log.warning("replica_repairing", shard=self._shard_id)
 
-    def _open_engine(self) -> Engine:
-        engine, self.configuration = self._open(partial(open_engine, self.path, self.config.engine), self._on_damage)
+    def _open_engine(self, required_index: int = 0) -> Engine:
+        opener = partial(open_engine, self.path, self.config.engine, required_index=required_index)
+        engine, self.configuration = self._open(opener, self._on_damage)
         return engine
 
     def _options(self, pause: Callable[[], None]) -> EngineOptions:

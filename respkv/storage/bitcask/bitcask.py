@@ -39,7 +39,7 @@ from typing import Self
 from respkv.fileio.disk import Disk
 from respkv.storage import directory
 from respkv.storage.batch import Batch
-from respkv.storage.bitcask import chain, snapshot
+from respkv.storage.bitcask import chain, hint, snapshot
 from respkv.storage.bitcask.chain import CHAIN_MIN, newest
 from respkv.storage.bitcask.data_meter import DataMeter
 from respkv.storage.bitcask.datafile import DataFile
@@ -90,6 +90,7 @@ class Bitcask(KeydirQueries):
         pause: called between slices of the work of opening the directory; it may sleep to limit the CPU usage.
         on_damage: called with each corruption that is detected after opening, before `Damaged` is raised.
         repairs_files: keep key logs, open corrupt files whose keys are known, and repair them (`corrupt_files`).
+        required_index: the index after which the caller can commit the batches again (see `lost_frames`).
         tunables: internal limits, which only tests change.
 
     Raises `Locked` if the directory is already open, `WrongEngine` if another engine wrote it, `Damaged` if its data is
@@ -113,6 +114,7 @@ class Bitcask(KeydirQueries):
         pause: Callable[[], None] = lambda: None,
         on_damage: OnDamage = ignore_damage,
         repairs_files: bool = False,
+        required_index: int = 0,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
@@ -141,7 +143,7 @@ class Bitcask(KeydirQueries):
         self._lock_fd = directory.acquire(self.path, directory.BITCASK, disk)
         try:
             recovery = Recovery(self.path, self._keydir, segment_bytes, disk, pause, repairs_files=repairs_files)
-            recovery.run()
+            recovery.run(required_index)
             self._start(recovery)
         except BaseException:
             os.close(self._lock_fd)
@@ -541,7 +543,7 @@ class Bitcask(KeydirQueries):
         """Verifies everything written so far, in slices like `maintain`. Do not interleave the two.
 
         Passes the first corruption in each file, and each marker, to `on_damage`. At the end it raises `Damaged` if a
-        file is corrupt.
+        data file is corrupt. A corrupt hint is left for `maintain` to write again.
         """
         found: list[Damaged] = []
         for file in self.files.copy():
@@ -554,6 +556,8 @@ class Bitcask(KeydirQueries):
             raise found[0]
 
     def _verify_file(self, file: DataFile) -> Iterator[Task | None]:
+        if not file.path.exists():
+            raise Damaged(file.path, 0, "it is missing")
         if FileHead.decode(file.contents(ahead_bytes=0)[0:FILE_HEAD_BYTES]) != file.head:
             raise Damaged(file.path, 0, "the file header is corrupt")
         for step in slices(file, self.tunables.maintenance_slice_records):
@@ -565,6 +569,8 @@ class Bitcask(KeydirQueries):
                     if record_type == MARKER:
                         is_readable(self, records.keys[position])  # reports the marker unless it is dead
             yield None
+        if file.hinted:
+            yield from hint.verify(file)
 
     @property
     def corrupt_files(self) -> list[Path]:

@@ -70,8 +70,11 @@ def check(
     with shared_lock(path):
         findings = _classify(path, _check(path, seen))
         if not any(finding.is_damage for finding in findings):
-            with suppress(UnknownGroup):
-                findings += _check_chains(path, _OrphanTrackingKeydir(buckets, bucket_of, hidden, groups))
+            try:
+                with suppress(UnknownGroup):
+                    findings += _check_replay(path, _OrphanTrackingKeydir(buckets, bucket_of, hidden, groups))
+            except Damaged as corruption:
+                findings.append(Finding(corruption.file, corruption.offset, "damage", corruption.reason))
         return findings
 
 
@@ -160,12 +163,14 @@ class _OrphanTrackingKeydir(Keydir):
         super().clear(key)
 
 
-def _check_chains(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
-    """Returns a finding for each key whose current deltas cannot be applied to its base."""
+def _check_replay(path: Path, keydir: _OrphanTrackingKeydir) -> list[Finding]:
+    """Returns a finding for lost frames, and for each key whose current deltas cannot be applied to its base."""
     findings: list[Finding] = []
     disk = _ReadOnlyDisk()
-    recovery = Recovery(path, keydir, 1024, disk)
+    recovery = Recovery(path, keydir, 1024, disk, repairs_files=True)
     with recovery.dry_run():
+        if loss := recovery.loss:
+            findings.append(Finding(loss.file, loss.offset, "torn", f"{loss.reason}; the journal must have the rest"))
         reader = BitcaskReader(path, keydir, disk, 0)
         reader.numbered = list(recovery.files)
         for location in keydir.orphans.values():

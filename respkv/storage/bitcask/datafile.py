@@ -17,6 +17,7 @@ File ids start at 1 and have no gaps, so a missing file is detected.
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -26,7 +27,7 @@ from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FileHead
 from respkv.storage.bitcask.key_log import KeyLog
-from respkv.storage.errors import Damaged
+from respkv.storage.errors import Damaged, OnDamage
 
 DATA_SUFFIX = ".data"
 HINT_SUFFIX = ".hint"
@@ -96,7 +97,9 @@ def list_directory(path: Path) -> Listing:
     expected = 1
     for name in names:
         if name.first_id != expected:
-            raise Damaged(path / f"{name}{DATA_SUFFIX}", 0, f"data file {expected} of the log is missing")
+            missing = max((each for each in hints if each.first_id == expected), default=Name(expected, expected, 0))
+            reason = f"data file {expected} of the log is missing before {name}{DATA_SUFFIX}"
+            raise Damaged(path / f"{missing}{DATA_SUFFIX}", 0, reason)
         expected = name.last_id + 1
     return Listing(names, hints.intersection(names), leftovers)
 
@@ -207,6 +210,14 @@ class DataFile:
         """Returns an object that reads the file, up to its current size, when it is sliced. `ahead_bytes` is the
         read-ahead. Read errors raise `Damaged`."""
         return Contents(self.path, self.fd, self.size, Damaged, ahead_bytes=ahead_bytes, read=self.disk.read)
+
+    def open_again(self, on_damage: OnDamage) -> int:
+        """Returns another descriptor for reading, also if the file has lost its name, which it reports."""
+        try:
+            return os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError:
+            on_damage(Damaged(self.path, 0, "it is missing"))
+            return os.dup(self.fd)
 
     def truncate(self, size: int) -> None:
         self.disk.truncate(self.fd, size)

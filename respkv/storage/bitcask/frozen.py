@@ -21,7 +21,7 @@ from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
 from respkv.storage.bitcask.table import FrozenValues
 from respkv.storage.columns import SIZE_MASK
 from respkv.storage.engine import FrozenKey, StoredRecord
-from respkv.storage.errors import Damaged
+from respkv.storage.errors import Damaged, OnDamage
 from respkv.storage.record import CRC_RESIDUE, HEADER_BYTES, OVERHEAD_BYTES, STRING, TRAILER_BYTES
 
 CHUNK_BYTES: Final = 256 << 10
@@ -47,14 +47,15 @@ class FrozenView:
         files: Iterable[DataFile],
         read: Read,
         corruption: Callable[[DataFile, int], Damaged],
+        on_damage: OnDamage,
     ) -> None:
         self._entries = entries
-        self._read = read
+        self._pread = read
         self._corruption = corruption
         self._files: dict[int, _OpenFile] = {}
         try:
             for file in files:
-                self._files[file.number] = _OpenFile(file, os.open(file.path, os.O_RDONLY | os.O_CLOEXEC), file.length)
+                self._files[file.number] = _OpenFile(file, file.open_again(on_damage), file.length)
         except BaseException:
             self.close()
             raise
@@ -76,15 +77,21 @@ class FrozenView:
                 if location & SIZE_MASK < SIZE_MASK:
                     value_bytes = (location & SIZE_MASK) - OVERHEAD_BYTES - len(key)
                 else:
-                    header = self._read(self._files[location >> NUMBER_SHIFT].fd, HEADER_BYTES, offset_of(location))
+                    header = self._read(self._files[location >> NUMBER_SHIFT], HEADER_BYTES, offset_of(location))
                     value_bytes = record.header_at(header, 0)[3]
                 yield StoredRecord(key, record_type, field, value_bytes, chunks)
+
+    def _read(self, source: _OpenFile, size_bytes: int, offset: int) -> bytes:
+        try:
+            return self._pread(source.fd, size_bytes, offset)
+        except OSError as error:
+            raise self._corruption(source.file, offset) from error
 
     def _record(self, location: int) -> FrozenKey:
         """Returns the record at `location`, with its `expire_ms` field as stored (negative for a delta). A large record
         is verified as its chunks are read."""
         source, offset, size = self._files[location >> NUMBER_SHIFT], offset_of(location), location & SIZE_MASK
-        data = self._read(source.fd, size, offset)
+        data = self._read(source, size, offset)
         if len(data) < OVERHEAD_BYTES or (size < SIZE_MASK and crc32(data) != CRC_RESIDUE):
             raise self._corruption(source.file, offset)
         record_type, field, key_bytes, value_bytes = record.header_at(data, 0)
@@ -93,7 +100,7 @@ class FrozenView:
             return FrozenKey(data[HEADER_BYTES:value_at], record_type, field, (data[value_at:-TRAILER_BYTES],))
         if offset + OVERHEAD_BYTES + key_bytes + value_bytes > source.length:
             raise self._corruption(source.file, offset)
-        head = data[:value_at] if value_at <= len(data) else self._read(source.fd, value_at, offset)
+        head = data[:value_at] if value_at <= len(data) else self._read(source, value_at, offset)
         return FrozenKey(head[HEADER_BYTES:], record_type, field, self._chunks(source, offset, head, value_bytes))
 
     def _chunks(self, source: _OpenFile, offset: int, head: bytes, value_bytes: int) -> Iterator[bytes]:
@@ -101,10 +108,10 @@ class FrozenView:
         crc, at = crc32(head), offset + len(head)
         end = at + value_bytes
         while end - at > CHUNK_BYTES:
-            chunk = self._read(source.fd, CHUNK_BYTES, at)
+            chunk = self._read(source, CHUNK_BYTES, at)
             crc, at = crc32(chunk, crc), at + CHUNK_BYTES
             yield chunk
-        last = self._read(source.fd, end - at + TRAILER_BYTES, at)
+        last = self._read(source, end - at + TRAILER_BYTES, at)
         if crc32(last, crc) != CRC_RESIDUE:
             raise self._corruption(source.file, offset)
         yield last[:-TRAILER_BYTES]

@@ -40,6 +40,8 @@ from itertools import accumulate, compress
 from pathlib import Path
 from struct import Struct
 
+import structlog
+
 from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
 from respkv.storage import record
@@ -47,6 +49,8 @@ from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.keydir import LOAD_SLICE_KEYS, Keydir, split_keys
 from respkv.storage.bitcask.slices import Steps, Task
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK, Records
+
+log = structlog.get_logger(__name__)
 
 MAGIC = b"RKVHINT1"
 _HEAD = Struct("<8sIIII6Q3Q")
@@ -225,6 +229,15 @@ class Hint:
         last_frame = (self.data_bytes, self.index, self.term, self.clock_ms)
         sizes = (self.put_bytes, self.tombstone_bytes, len(self._extents), len(self._special_rows), len(self._blob))
         return _COLUMN_CRC.pack(column_crc) + _SUMMED.pack(seed, self.cleared, *last_frame, *sizes)
+
+
+def verify(file: DataFile) -> Steps:
+    """Stops using the hint of `file` if it is missing or corrupt. An unreadable one would fail every snapshot."""
+    is_intact: list[bool] = []
+    yield Task(lambda: is_intact.append(read(file.hint_path, file) is not None))
+    if not all(is_intact):
+        log.warning("hint_not_usable", file=str(file.hint_path))
+        file.hinted = False
 
 
 def read(path: Path, file: DataFile) -> Hint | None:

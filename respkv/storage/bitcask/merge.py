@@ -167,7 +167,8 @@ class Merge:
     def _copy_near(self, file: DataFile, contents: Contents, locations: list[tuple[int, int]]) -> None:
         """Verifies and copies nearby records, given as (offset, size) in order. Raises `Damaged` if one is corrupt."""
         start, end = locations[0][0], sum(locations[-1])
-        if sum(size for _, size in locations) * _DENSE >= end - start:
+        is_dense = sum(size for _, size in locations) * _DENSE >= end - start
+        if is_dense and not file.corrupt:  # a bad sector may lie between the records
             span = contents[start:end]
             records = [span[offset - start : offset - start + size] for offset, size in locations]
         else:
@@ -305,6 +306,9 @@ class Merge:
         """Removes a file and frees its blocks gradually, because freeing them all at once stalls other syncs."""
         try:
             fd = self._disk.open(file.path)
+        except FileNotFoundError:
+            yield Task(partial(self._unlink, file))
+            return
         except OSError as error:  # the next opening removes the leftover
             log.warning("merged_file_not_removed", file=str(file.path), error=str(error))
             return

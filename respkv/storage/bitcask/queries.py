@@ -121,7 +121,8 @@ class KeydirQueries(BitcaskReader):
 
     def freeze(self, buckets: range) -> FrozenView:
         """A point-in-time view of `buckets`. It holds up to 8 bytes per key and a descriptor per data file."""
-        return FrozenView(self._keydir.freeze(buckets), filter(None, self.numbered), self._read, self._corruption_at)
+        files = filter(None, self.numbered)
+        return FrozenView(self._keydir.freeze(buckets), files, self._read, self._corruption_at, self.on_damage)
 
     def export(self) -> Iterator[StoredRecord]:
         """Yields the live records of all keys: each base, followed by its deltas."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Literal
@@ -264,7 +265,8 @@ class BitcaskReader:
         for location in () if entry is None else links(entry):
             size = location & SIZE_MASK
             if size == SIZE_MASK:
-                size = record.size_at(self._file_of(location).contents(ahead_bytes=0), offset_of(location))
+                with suppress(Damaged):  # a read of the key reports it
+                    size = record.size_at(self._file_of(location).contents(ahead_bytes=0), offset_of(location))
             total += size
         return total
 
@@ -314,9 +316,9 @@ class BitcaskReader:
         if deltas:
             expire_ms = expiry_of(deltas[-1].expire_ms)
         changes = self._combine(key, entry, value_bytes, deltas)
-        chunk_bytes = self.tunables.value_chunk_bytes
+        fd, chunk_bytes = file.open_again(self.on_damage), self.tunables.value_chunk_bytes
         return LargeValueReader(
-            file.path, offset, key, record_type, expire_ms, value_bytes, changes, make_error, self._read, chunk_bytes
+            fd, offset, key, record_type, expire_ms, value_bytes, changes, make_error, self._read, chunk_bytes
         )
 
     def _file_of(self, location: int) -> DataFile:
@@ -402,7 +404,7 @@ class BitcaskReader:
 class LargeValueReader:
     """A streaming read of one value. Later writes, deletions and merges do not affect it.
 
-    It holds the file open: iterate over it once, to the end, or close it.
+    It owns the descriptor `fd`: iterate over it once, to the end, or close it.
 
     Attributes:
         type, expire_ms, value_bytes: the metadata of the complete value.
@@ -410,7 +412,7 @@ class LargeValueReader:
 
     def __init__(
         self,
-        path: Path,
+        fd: int,
         offset: int,
         key: bytes,
         type: int,
@@ -430,7 +432,7 @@ class LargeValueReader:
         self._chunk_bytes = chunk_bytes
         self._offset = offset
         self._key = key
-        self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._fd = fd
 
     def __iter__(self) -> Iterator[bytes]:
         """Yields the value in chunks. If the record is corrupt, raises `Damaged` instead of yielding the last one."""

@@ -12,7 +12,8 @@ replayed, the data after it is one of two things:
 
 With `repairs_files`, replay continues past a corrupt frame that the file's key log lists. Its records enter the keydir
 unverified, like those of a hint, and the file is marked as corrupt. So is a file with a corrupt header, whose fields
-follow from its name and from the other files.
+follow from its name and from the other files. An unreadable block counts as corrupt in these places. Anywhere else
+it raises `Damaged`, because it may hide durable data.
 
 An unsealed file is zero-filled after its content, so trailing zeros are its normal end. They are a hole, which is not
 read. Zeros that the file system stores, as in a copy of the file, must be read, because frames may follow them.
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain, pairwise
 from pathlib import Path
 
@@ -34,7 +35,7 @@ import structlog
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage import record
-from respkv.storage.bitcask import hint
+from respkv.storage.bitcask import hint, lost_frames
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX, KEY_LOG_SUFFIX, DataFile, Name, list_directory
 from respkv.storage.bitcask.formats import refuse_newer
 from respkv.storage.bitcask.frame import (
@@ -85,18 +86,21 @@ class Recovery:
         self._term = 0
         self._clock_ms = 0
         self.synced_index = 0  # the highest index that the replayed frames prove to be synced
+        self.loss: Damaged | None = None  # of frames that the caller has to commit again (`lost_frames`)
         self._is_dry_run = False
         self._headless: list[Name] = []  # trailing files, starting at the first with an invalid header
 
-    def run(self) -> None:
+    def run(self, required_index: int = 0) -> None:
         """Recovers the directory. Raises `Damaged` or `NewerFormat`; on any error all descriptors are closed."""
         refuse_newer(self._path)
         try:
             listing = list_directory(self._path)
-            for leftover in listing.leftovers:
-                self._disk.unlink(leftover)
             self._open_files(listing.names)
             self._replay(listing.hints)
+            if loss := lost_frames.find(self._path, self.files, required_index):
+                log.warning("file_not_usable", file=str(loss.file), reason=loss.reason)
+            for leftover in listing.leftovers:  # only now, because they may show or hold what is lost
+                self._disk.unlink(leftover)
             self._make_durable()
         except BaseException:
             for file in self.files:
@@ -116,6 +120,7 @@ class Recovery:
             listing = list_directory(self._path)
             self._open_files(listing.names)
             self._replay(listing.hints)
+            self.loss = lost_frames.find(self._path, self.files, 0)
             yield self._index
         finally:
             for file in self.files:
@@ -128,9 +133,7 @@ class Recovery:
             try:
                 size = os.fstat(fd).st_size
                 contents = Contents(path, fd, size, Damaged, ahead_bytes=0, read=self._disk.read)
-                head = stored = FileHead.decode(contents[0:FILE_HEAD_BYTES])
-                if head is None and self._repairs_files and size >= FILE_HEAD_BYTES:
-                    head = self._derive_head(names[position:], fd, contents)
+                head, is_derived = self._read_head(names[position:], fd, contents)
                 if head is None:
                     self._headless = names[position:]
                     self._check_missing_head(path, fd, contents, self._headless)
@@ -142,11 +145,23 @@ class Recovery:
                     raise Damaged(path, 0, "the header belongs to another directory")
                 self.salt = head.salt
                 self.files.append(DataFile(path, name, head, position, fd, size, self._disk))
-                self.files[-1].corrupt = stored is None
+                self.files[-1].corrupt = is_derived
             except BaseException:
                 if not self.files or self.files[-1].fd != fd:
                     self._disk.close(fd)
                 raise
+
+    def _read_head(self, names: list[Name], fd: int, contents: Contents) -> tuple[FileHead | None, bool]:
+        """Returns the header of the first of `names`, if it is known, and whether it had to be derived."""
+        may_derive = self._repairs_files and len(contents) >= FILE_HEAD_BYTES
+        try:
+            head = FileHead.decode(contents[0:FILE_HEAD_BYTES])
+        except Damaged as unreadable:
+            zeros = Contents(unreadable.file, fd, len(contents), Damaged, read=lambda _fd, size, _offset: bytes(size))
+            if may_derive and (head := self._derive_head(names, fd, zeros)):
+                return head, True
+            raise
+        return (self._derive_head(names, fd, contents), True) if head is None and may_derive else (head, False)
 
     def _derive_head(self, names: list[Name], fd: int, contents: Contents) -> FileHead | None:
         """Returns the header of the first of `names`, in which it is corrupt. Returns None if it is unknown, or may be
@@ -262,6 +277,13 @@ class Recovery:
 
     def _scan_intact(self, file: DataFile, found: hint.Hint) -> None:
         """Adds the complete frames from `file.length` on to `found`, and advances `file.length` past them."""
+        try:
+            self._scan_frames(file, found)
+        except Damaged:
+            if file.key_log is None or file.length >= file.key_log.end:
+                raise
+
+    def _scan_frames(self, file: DataFile, found: hint.Hint) -> None:
         contents, key_log = file.contents(), file.key_log
         for frame in frames(contents, file.seed, file.length, file.size):
             if frame.index < file.index or frame.is_seal:
@@ -289,12 +311,15 @@ class Recovery:
         for listed in chain.from_iterable(key_log.frames(file.key_log_path)):
             if listed.offset < file.length:
                 continue
-            head = decode_head(file.contents(ahead_bytes=0), file.seed, file.length, file.size)
-            is_same = head is None or (head.index, head.body_end) == (listed.index, listed.end)
-            if listed.offset > file.length or listed.end > file.size or listed.index < file.index or not is_same:
+            if listed.offset > file.length or listed.end > file.size or listed.index < file.index:
                 return
-            if is_zero(file.fd, file.contents(ahead_bytes=0), file.length):  # an older copy of the file was restored
-                return
+            with suppress(Damaged):  # the frame is unreadable
+                contents = file.contents(ahead_bytes=0)
+                head = decode_head(contents, file.seed, file.length, file.size)
+                if head is not None and (head.index, head.body_end) != (listed.index, listed.end):
+                    return
+                if not file.corrupt and is_zero(file.fd, contents, file.length):  # see `lost_frames`
+                    return
             for row in listed.rows():
                 found.add(*row)
             file.rows += len(listed.keys)
@@ -309,6 +334,8 @@ class Recovery:
         """
         file = self.files[position]
         reason = self._durability_evidence(position)
+        if reason and file.sealed:
+            raise Damaged(self._path / f"{self._headless[0]}{DATA_SUFFIX}", 0, f"the file header is corrupt; {reason}")
         if reason:
             raise Damaged(file.path, self._bad_offset(file), reason)
         later = [other.name for other in self.files[position + 1 :]] + self._headless
@@ -402,6 +429,8 @@ class Recovery:
             if file.key_log is not None and file.key_log.end > file.length:  # it describes another version of the file
                 file.key_log = None
                 self._disk.unlink(file.key_log_path)
+            elif file.key_log is not None and not file.key_log.end and file.key_log_path.exists():
+                self._disk.unlink(file.key_log_path)  # it may have a bad sector, which an overwrite in place would keep
             if file.sealed:
                 if not file.hinted:
                     self._rewrite_seal(file)
@@ -430,7 +459,9 @@ class Recovery:
         """Rewrites in place the frames of `file` that are not known to be synced, so that the next sync writes them to
         disk. If that is all of its frames, the file header is rewritten too."""
         start, contents = 0, file.contents()
-        for frame in frames(contents, file.seed, FILE_HEAD_BYTES, file.length):
+        if file.corrupt and file.key_log is not None:  # the listed frames are durable, and some may be unreadable
+            start = file.key_log.end
+        for frame in frames(contents, file.seed, start or FILE_HEAD_BYTES, file.length):
             if frame.index > self.synced_index:
                 break
             start = frame.body_end

@@ -25,9 +25,8 @@ def take(cask: Log) -> Snapshot:
     snapshot = Snapshot(cask.applied, cask.applied_term, cask.clock_ms, [])
     try:
         for file in cask.files:
-            fd = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC)
-            snapshot.files.append(SnapshotFile(file.path.name, fd, file.length))
-            if file.hinted:
+            snapshot.files.append(SnapshotFile(file.path.name, file.open_again(cask.on_damage), file.length))
+            if file.hinted and file.hint_path.exists():
                 fd = os.open(file.hint_path, os.O_RDONLY | os.O_CLOEXEC)
                 snapshot.files.append(SnapshotFile(file.hint_path.name, fd, os.fstat(fd).st_size))
     except BaseException:

@@ -9,7 +9,7 @@
 | `database`, `manifest`         | the wrapper of `rocksdict`, and workarounds for its defects  |
 | `files`, `snapshot`            | the data directory, and sending it to another replica        |
 | `maintenance`, `check`         | manual compaction, and online and offline verification       |
-| `salvage`                      | reading past corrupt blocks                                  |
+| `salvage`, `restoring`         | reading past corrupt blocks; replacing corrupt small files   |
 
 A *row* is a key-value pair in RocksDB. A key's *head row*, or head, holds its metadata, and its value if that is short.
 The *store* is the subdirectory with RocksDB's files. Only `database` imports `rocksdict`; `files` and `rows` work

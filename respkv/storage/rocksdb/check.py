@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, nullcontext
 from pathlib import Path
 from typing import Final
 
+from respkv.fileio import checkedfile
 from respkv.fileio.finding import Finding
 from respkv.storage import record
 from respkv.storage.directory import shared_lock
 from respkv.storage.engine import LogPosition, SnapshotFile
 from respkv.storage.errors import Damaged
-from respkv.storage.rocksdb import files, maintenance, rows, snapshot
+from respkv.storage.rocksdb import files, maintenance, restoring, rows, snapshot
 from respkv.storage.rocksdb.database import Database
 from respkv.storage.rocksdb.metadata import Metadata, stored_index
 from respkv.storage.rocksdb.rows import Head, Layout
@@ -28,16 +29,24 @@ def check(path: Path, layout: Layout, progress: Callable[[int, int], None]) -> l
     It stops at the first corruption, because RocksDB cannot read past a corrupt block. `progress` receives the number
     of keys checked and their total. Raises `Locked` or `NewerFormat`.
     """
+    findings: list[Finding] = []
     with shared_lock(path):
         try:
-            with _read_only(path) as database:
+            with _read_only(path) as (database, restorable):
+                if restorable is not None:
+                    findings.append(_finding(restorable, "; the next start repairs it, and nothing is lost"))
                 if database is not None:
+                    findings += checkedfile.check(database.reported_path / files.STATE_NAME)
                     for _ in maintenance.verify(database):
                         pass
                     _check_keys(database, layout, progress)
         except Damaged as corruption:
-            return [Finding(corruption.file, corruption.offset, "damage", corruption.reason)]
-    return []
+            findings.append(_finding(corruption))
+    return findings
+
+
+def _finding(corruption: Damaged, outcome: str = "") -> Finding:
+    return Finding(corruption.file, corruption.offset, "damage", corruption.reason + outcome)
 
 
 def verify_snapshot(snapshot_files: Sequence[SnapshotFile], position: LogPosition | None) -> Iterator[None]:
@@ -52,36 +61,23 @@ def verify_snapshot(snapshot_files: Sequence[SnapshotFile], position: LogPositio
             raise Damaged(name, 0, f"the snapshot does not end at index {position.index}")
         database = Database(path, read_only=True, open_files_max=maintenance.OPEN_FILES_MAX, reported_path=name)
         with closing(database):
-            require_synced(database, name, entries.synced)
+            restoring.require_synced(database, entries.synced)
             yield from maintenance.verify(database, refuse_marker)
 
 
 def last_index(path: Path) -> int:
     """The index at which the data directory `path` would open. Raises `Damaged` or `NewerFormat`."""
-    with _read_only(path) as database:
+    with _read_only(path) as (database, _):
         return 0 if database is None else stored_index(database)
 
 
-def require_synced(database: Database, store: Path, synced: int) -> None:
-    """Raises `Damaged` unless `database`, which is in `store`, includes the entry `synced`."""
-    index = stored_index(database)
-    if index < synced:
-        raise Damaged(store, 0, f"it ends at index {index}, but index {synced} had been synced")
-
-
-@contextmanager
-def _read_only(path: Path) -> Iterator[Database | None]:
-    """Opens the database of the data directory `path`; None if it has not been created yet."""
-    if files.is_new(path):
-        yield None
-        return
-    store, synced = files.read_state(path)
-    if not synced and not (store / "CURRENT").exists():
-        yield None
-        return
-    with files.linked(store) as links, closing(Database(links, read_only=True, reported_path=store)) as database:
-        require_synced(database, store, synced)
-        yield database
+def _read_only(path: Path) -> AbstractContextManager[tuple[Database | None, Damaged | None]]:
+    """Works like `restoring.read_only` on the data directory `path`. Its database is None if it was never created."""
+    if not files.is_new(path):
+        store, synced = files.read_state(path)
+        if files.is_created(store, synced):
+            return restoring.read_only(store, synced)
+    return nullcontext((None, None))
 
 
 def _check_keys(database: Database, layout: Layout, progress: Callable[[int, int], None]) -> None:

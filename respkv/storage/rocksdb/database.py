@@ -24,11 +24,13 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import rocksdict
 
 from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, StorageError, ignore_damage
+from respkv.storage.rocksdb.files import current_manifest
 from respkv.storage.rocksdb.manifest import RocksManifest
 
 MEMTABLE_BYTES: Final = 32 << 20
 _MULTI_GET_MIN: Final = 8
 _FILE_NAME: Final = re.compile(r"\d+\.sst|MANIFEST-\d+|CURRENT")
+_FAILED_READ: Final = re.compile(r"While (pread|reading) ")
 _OFFSET: Final = re.compile(r"offset (\d+)")
 
 
@@ -214,17 +216,13 @@ class Database:
 
     def verify_manifest(self) -> None:
         """Verifies the checksums in RocksDB's MANIFEST file, which it otherwise reads only when opening."""
-        current = self.path / "CURRENT"
         while True:
-            try:
-                before = current.read_bytes()
-            except FileNotFoundError:
-                raise Damaged(current, 0, "it is missing") from None
+            before = current_manifest(self.path)
             self.read_manifest()
             try:
                 rocksdict.Rdict.list_cf(str(self.path), self._options)
             except Exception as error:  # noqa: BLE001
-                if current.read_bytes() == before:  # otherwise RocksDB has just replaced the MANIFEST
+                if current_manifest(self.path) == before:  # otherwise RocksDB has just replaced the MANIFEST
                     raise self._translate(error) from None
             else:
                 return
@@ -280,7 +278,10 @@ class Database:
         return self._damaged(str(error))
 
     def _translate(self, error: Exception) -> StorageError | OSError:
-        """Translates an error that may be due to corruption or to the operating system."""
+        """Translates an error that may be due to corruption or to the operating system.
+
+        A write or flush also reports the error of an earlier compaction. Only the text says whether that was a read.
+        """
         text = str(error)
         if isinstance(error, rocksdict.DbClosedError):
             return Failed(f"{self.path} is closed")
@@ -288,7 +289,7 @@ class Database:
             return Locked(self.path)
         matches = [code for code in errno.errorcode if os.strerror(code) in text]
         code = max(matches, key=lambda each: len(os.strerror(each)), default=0)
-        if code == errno.ENOENT or not (code or text.startswith("IO error")):
+        if code == errno.ENOENT or _FAILED_READ.search(text) or not (code or text.startswith("IO error")):
             return self._damaged(text)
         return OSError(code or errno.EIO, text, str(self.path))
 

@@ -7,7 +7,7 @@
 | `000001.0.data/`         | the *guard*: an empty directory, which older versions refuse to open             |
 
 RocksDB treats a truncated MANIFEST as an interrupted write and silently opens older data. The index in `state` lets
-the engine detect that.
+the engine detect that. Both files have a second copy (see `restoring`).
 
 The name of the store is random because a frozen view keeps a closed database alive. When that is finally released,
 RocksDB deletes the files that it does not know in its directory, which must not hold a newer database by then.
@@ -16,6 +16,7 @@ RocksDB deletes the files that it does not know in its directory, which must not
 from __future__ import annotations
 
 import os
+import re
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ import msgspec
 
 from respkv.fileio import checkedfile
 from respkv.fileio.disk import DIRECTORY_MODE, Disk
+from respkv.fileio.reader import is_unreadable
 from respkv.storage.directory import GUARD_NAME, INSTALLED, MOVING, ROCKSDB_PREFIX
 from respkv.storage.errors import Damaged, NewerFormat
 from respkv.storage.formats import refuse_newer_file
@@ -33,7 +35,9 @@ from respkv.storage.formats import refuse_newer_file
 FORMAT: Final = 1
 SNAPSHOT_MAGIC: Final = b"RKVROCK1"
 STATE_NAME: Final = "state"
-_DATABASE_PATTERNS: Final = ("*.sst", "MANIFEST-*", "CURRENT")
+CURRENT_NAME: Final = "CURRENT"
+MANIFEST_COPY_NAME: Final = f"manifest{checkedfile.COPY_SUFFIX}"
+_DATABASE_PATTERNS: Final = ("*.sst", "MANIFEST-*", CURRENT_NAME)
 
 
 class _State(msgspec.Struct):
@@ -68,6 +72,26 @@ def database_files(path: Path) -> list[Path]:
     return [file for pattern in _DATABASE_PATTERNS for file in path.glob(pattern)]
 
 
+def read(file: Path) -> bytes:
+    """Returns the content of `file`. Raises `Damaged` if it is missing or unreadable, and `OSError` otherwise."""
+    try:
+        return file.read_bytes()
+    except FileNotFoundError:
+        raise Damaged(file, 0, "it is missing") from None
+    except OSError as error:
+        if not is_unreadable(error):
+            raise
+        raise Damaged(file, 0, f"it cannot be read: {error.strerror}") from error
+
+
+def current_manifest(store: Path) -> Path:
+    """Returns the path of the MANIFEST that `CURRENT` names. Raises like `read`."""
+    content = read(store / CURRENT_NAME)
+    if not re.fullmatch(rb"MANIFEST-\d+\n", content):
+        raise Damaged(store / CURRENT_NAME, 0, "it does not name a MANIFEST")
+    return store / content.decode().strip()
+
+
 @contextmanager
 def linked(store: Path) -> Iterator[Path]:
     """Provides a temporary directory of symbolic links to a database, because even a read-only `Rdict` writes files."""
@@ -81,6 +105,11 @@ def is_new(path: Path) -> bool:
     """Whether no database was ever created in the data directory `path`. The guard is created before the database."""
     store = find_store(path)
     return not (path / GUARD_NAME).exists() and not (store and database_files(store))
+
+
+def is_created(store: Path, synced: int) -> bool:
+    """Whether RocksDB has finished creating the database in `store`, whose last synced index is `synced`."""
+    return bool(synced) or any((store / name).exists() for name in (CURRENT_NAME, MANIFEST_COPY_NAME))
 
 
 def add_guard(path: Path, disk: Disk) -> None:
@@ -99,12 +128,12 @@ def read_state(path: Path) -> tuple[Path, int]:
         raise Damaged(path, 0, f"its directory {ROCKSDB_PREFIX}* is missing")
     state = _read(store)
     if state is None:
-        raise Damaged(store / STATE_NAME, 0, "it is missing or has a wrong checksum")
+        raise Damaged(store / STATE_NAME, 0, "it is missing or has a wrong checksum, and has no intact second copy")
     return store, state.synced
 
 
 def write_state(store: Path, synced: int, disk: Disk) -> None:
-    checkedfile.write(store / STATE_NAME, _State(FORMAT, synced), disk, mode=0o644)
+    checkedfile.write(store / STATE_NAME, _State(FORMAT, synced), disk, mode=0o644, twice=True)
 
 
 def refuse_newer(path: Path) -> None:

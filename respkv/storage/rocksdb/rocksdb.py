@@ -19,13 +19,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Self
 
+from respkv.fileio import checkedfile
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.storage import directory
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, ignore_damage
 from respkv.storage.record import CLEAR_FIELD, Columns, LargeRecord, pieces_of
-from respkv.storage.rocksdb import files, maintenance, rows, snapshot
-from respkv.storage.rocksdb.check import require_synced
+from respkv.storage.rocksdb import files, maintenance, restoring, rows, snapshot
 from respkv.storage.rocksdb.database import Database, new_batch
 from respkv.storage.rocksdb.maintenance import Compaction
 from respkv.storage.rocksdb.reading import RocksDBReader
@@ -49,7 +49,7 @@ _NOTHING: Final[Mapping[bytes, object]] = {}
 class RocksDB(RocksDBReader):
     """An open RocksDB data directory. Implements `respkv.storage.engine.Engine`, which documents the members;
     `EngineOptions` there documents the arguments. `repairs_files` has no effect, because a corrupt block stays in its
-    file and fails every compaction.
+    file and fails every compaction. Nor has `required_index`: the loss of any synced entry raises `Damaged`.
 
     Opening a database writes new files. On a full disk it is opened only for reading, and writes raise that `OSError`.
     The same holds while a frozen view or a reader keeps the engine alive that a full disk has made the caller close.
@@ -75,6 +75,7 @@ class RocksDB(RocksDBReader):
         pause: Callable[[], None] = lambda: None,
         on_damage: OnDamage = ignore_damage,
         repairs_files: bool = False,
+        required_index: int = 0,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         layout = Layout(buckets, bucket_of, hidden, groups)
@@ -102,6 +103,7 @@ class RocksDB(RocksDBReader):
             last = self._metadata.last
             self.applied, self.applied_term, self.clock_ms = last.index, last.term, last.clock_ms
             self.synced = self.applied
+            self._manifest_copy = restoring.ManifestCopy(database, self._disk)
             self._throttle = Throttle(database.statistic)
             # The bytes overwritten or deleted since the last manual compaction. After opening, only a bound is known.
             self._freed_bytes = self.file_bytes
@@ -118,10 +120,9 @@ class RocksDB(RocksDBReader):
             files.write_state(files.make_store(self.path, self._disk), 0, self._disk)
         store, self._recorded_synced = files.read_state(self.path)
         files.add_guard(self.path, self._disk)
-        if self._recorded_synced:
-            # Opening for writing deletes the files that a truncated MANIFEST does not list, so check that first.
-            with closing(Database(store, read_only=True)) as database:
-                require_synced(database, store, self._recorded_synced)
+        if files.is_created(store, self._recorded_synced):
+            restoring.restore(store, self._recorded_synced, self._disk)
+        checkedfile.repair(store / files.STATE_NAME, self._disk)
         open_database = partial(
             Database,
             store,
@@ -297,6 +298,7 @@ class RocksDB(RocksDBReader):
         try:
             with self._sync_lock:
                 self._database.flush()
+                self._manifest_copy.update()
                 if index > self._recorded_synced:
                     files.write_state(self._database.path, index, self._disk)
                     self._recorded_synced = index
@@ -352,6 +354,9 @@ class RocksDB(RocksDBReader):
                 self._database.stop_background_work()
                 self._compaction.wait()
             self._database.close()
+            if not self._failed:
+                with suppress(OSError):  # the data is durable without it
+                    self._copy_manifest()
             os.close(self._lock_fd)
 
     def free_index(self) -> Iterator[None]:
@@ -387,6 +392,12 @@ class RocksDB(RocksDBReader):
             yield from self._compaction.run(self._has_room)
             self._compaction, self._is_reclaiming = None, False
         self._reclaim_requested = False
+        if not self._failed and self._manifest_copy.is_outdated:
+            yield self._copy_manifest
+
+    def _copy_manifest(self) -> None:
+        with self._sync_lock:
+            self._manifest_copy.update()
 
     def _should_compact(self) -> bool:
         if self._reclaim_requested:  # a full disk repeats the request, so skip it unless data was freed

@@ -167,7 +167,7 @@ def read_entries(file: Path) -> Entries:
 
 
 def _read(file: Path, kind: type[E]) -> E:
-    data = memoryview(file.read_bytes())
+    data = memoryview(files.read(file))
     header, crc, body = data[: len(_HEADER)], data[len(_HEADER) : len(_HEADER) + 4], data[len(_HEADER) + 4 :]
     if header != _HEADER or crc != crc32(body).to_bytes(4, "little"):
         raise Damaged(file, 0, "the snapshot's entries are corrupt")

@@ -46,9 +46,11 @@ def files_in(path: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
 
 
-@pytest.mark.parametrize("fault", ["MANIFEST", "CURRENT", "state", "store"])
-def test_lost_metadata_is_corruption_and_nothing_is_deleted(tmp_path: Path, fault: str) -> None:
+@pytest.mark.parametrize("fault", ["MANIFEST", "state", "store"])
+def test_metadata_that_is_lost_twice_is_corruption_and_nothing_is_deleted(tmp_path: Path, fault: str) -> None:
     store = written_store(tmp_path)
+    for copy in list(store.glob(f"*{checkedfile.COPY_SUFFIX}")):
+        copy.unlink()
     if fault == "MANIFEST":  # RocksDB alone would open the state before the last flush
         manifest = current_manifest(tmp_path)
         os.truncate(manifest, manifest.stat().st_size - 20)
