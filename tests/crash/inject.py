@@ -27,13 +27,13 @@ COMPILE_S = 60
 
 
 @cache
-def library() -> Path | None:
-    """Compiles inject.c. Returns None if that is not possible, or if CRASH_INJECT=python is set."""
+def library(source: Path = SOURCE) -> Path | None:
+    """Compiles a library to preload. Returns None if that is not possible, or if CRASH_INJECT=python is set."""
     compiler = next((path for name in ("cc", "gcc", "clang") if (path := shutil.which(name))), None)
     if compiler is None or os.environ.get("CRASH_INJECT") == "python" or sys.platform != "linux":
         return None
     binary = Path(tempfile.mkdtemp(prefix="respkv-inject-")) / "inject.so"
-    command = [compiler, "-O1", "-shared", "-fPIC", "-o", str(binary), str(SOURCE), "-ldl"]
+    command = [compiler, "-O1", "-shared", "-fPIC", "-o", str(binary), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, timeout=COMPILE_S)
     return binary if done.returncode == 0 else None
 

@@ -23,8 +23,9 @@ from respkv.storage.errors import Damaged
 from respkv.storage.rocksdb import files, rows
 from respkv.storage.rocksdb.database import Cursor, Database
 from tests.sim.corrupt_bytes import EVERYTHING, Span, Unit
-from tests.sim.corrupt_replicas import FLIPPED_BIT, Corruption
+from tests.sim.corrupt_replicas import Corruption
 from tests.sim.lost_copies import LostCopies
+from tests.support.damage import FLIPPED_BIT
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode

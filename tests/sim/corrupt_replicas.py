@@ -19,9 +19,11 @@ from typing import TYPE_CHECKING
 from respkv.raft.snapshot import INCOMING
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, HINT_SUFFIX
 from tests.sim.corrupt_bytes import EVERYTHING, Span, Unit, data_file_of, data_spans
+from tests.sim.corrupt_files import DamagedFile
 from tests.sim.corrupt_journals import JournalCorruption, has_corrupt_journal
 from tests.sim.data_loss import VOTERS_MIN
 from tests.sim.invariants import Broken
+from tests.support.damage import FLIPPED_BIT
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 SAMPLE_S = 0.1
 ATTEMPTS = 6  # to find a byte that the account permits
 REPAIR_S = 150.0  # longer than two pauses between the offers of a snapshot
-FLIPPED_BIT = 4  # by `SimDisk.flip_bit`
+DAMAGED_FILE_SHARE = 0.25  # of the faults in data files; the others flip bits
 REPAIR_STEPS = ("replica_damaged", "keys_rewritten", "snapshot_sending", "snapshot_installed", "journal_salvaged")
 _KINDS = ("record",) * 32 + ("frame header",) * 7 + ("file header",)
 
@@ -60,6 +62,7 @@ class Corruption:
 
     def __init__(self, world: World) -> None:
         self.flips: list[Flip] = []
+        self._damaged: list[DamagedFile] = []
         self._world = world
         self._rng = random.Random(f"corruption {world.seed}")
         self._stored: dict[tuple[str, int], int] = defaultdict(int)  # committed entries, by node and shard
@@ -83,7 +86,8 @@ class Corruption:
         world, rng = self._world, self._rng
         self._forget_repaired()
         for node in rng.sample(list(world.nodes.values()), rng.randint(1, len(world.nodes))):
-            attempt = self.journals.corrupt if journals else self._corrupt_data
+            in_data = self._damage_file if rng.random() < DAMAGED_FILE_SHARE else self._corrupt_data
+            attempt = self.journals.corrupt if journals else in_data
             hits = [any(attempt(node) for _ in range(ATTEMPTS)) for _ in range(rng.choice((1, 2, 5)))]
             if any(hits) and node.up:
                 self.reveal(node, journals=journals)
@@ -114,6 +118,21 @@ class Corruption:
             self.corrupt(journals=self._rng.random() < 0.2)
             if node.up and self._rng.random() < 0.4:
                 node.dies_by_power, node.disk.dies_in = self._rng.random() < 0.6, self._rng.randint(1, 30)
+
+    def _damage_file(self, node: SimNode) -> bool:
+        shard = self._rng.choice(self._world.shards)
+        file = DamagedFile.choose(node, shard, self._rng)
+        if file is None or not self._stays_on_a_majority(node, shard, EVERYTHING, 0):
+            return False
+        self.damage(file)
+        return True
+
+    def damage(self, file: DamagedFile) -> None:
+        file.node.disk.damage(file.path, file.kind, file.at)
+        self._damaged.append(file)
+        self._world.event_log.record(
+            file.node.name, file.kind.value, f"shard-{file.shard} {file.path.name} at {file.at}"
+        )
 
     def _corrupt_data(self, node: SimNode) -> bool:
         rng, shard = self._rng, self._rng.choice(self._world.shards)
@@ -189,6 +208,7 @@ class Corruption:
 
     def _losses(self, shard: int) -> Iterator[tuple[str, Unit]]:
         yield from self.journals.losses(shard)
+        yield from ((file.node.name, EVERYTHING) for file in self._damaged if file.shard == shard)
         for flip in self.flips:
             yield from ((flip.node.name, unit) for number, unit in flip.units if number == shard)
         for replica in self._world.replicas_of(shard):  # markers are copied with snapshots
@@ -198,6 +218,9 @@ class Corruption:
         world = self._world
         ailing = {shard for shard in world.shards if not world.is_at_target(shard)}
         self.journals.forget_repaired(ailing)
+        self._damaged = [
+            file for file in self._damaged if file.shard in ailing or file.is_key_log_in_use or not file.is_repaired
+        ]
         self.flips = [
             flip
             for flip in self.flips
@@ -214,6 +237,7 @@ class Corruption:
             flips = [flip for flip in self.flips if flip.node.name in world.nodes and flip.name.endswith(self.suffixes)]
             found = [(flip.node, flip.shard, path) for flip in flips for path in flip.files()]
             files = [str(path) for node, shard, path in found if self._is_corrupt(node, shard, path)]
+            files += [str(file.path) for file in self._damaged if not file.is_repaired]
             files += [f"the journal of {node.name}" for node in world.nodes.values() if has_corrupt_journal(node)]
             replicas = [replica for shard in world.shards for replica in world.replicas_of(shard)]
             voters = [each for each in replicas if each.node in world.cluster_map.placement[each.shard.id]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from hashlib import shake_128
 from pathlib import Path
 
@@ -9,6 +10,16 @@ from tests.sim.cluster import Sim
 from tests.sim.storage import edited, trim_logs
 
 VALUE_BYTES = 5000  # RocksDB gives such a value a block of its own
+
+
+def deterministic_cluster(engine: str, **options) -> Sim:
+    """Returns a `Sim` in which RocksDB behaves as in seeded runs: no thread changes its files (`rocksdb_engine`)."""
+    sim = Sim(engine=engine, **options)
+    if engine == "rocksdb":
+        sim.world.parameters = replace(sim.world.parameters, rocksdb_nodes=sim.world.names)
+        for node in sim.world.nodes.values():
+            node.has_rocksdb = True
+    return sim
 
 
 def value_of(key: str) -> bytes:

@@ -17,6 +17,7 @@ from respkv.storage import record
 from respkv.storage.bitcask.datafile import DATA_SUFFIX, Name
 from respkv.storage.unreadable import is_readable
 from tests.sim.corrupt_bytes import EVERYTHING, Span, listed_part
+from tests.sim.corrupt_files import DamagedFile
 from tests.sim.corrupt_replicas import REPAIR_S, Corruption, verify_data
 from tests.sim.invariants import Broken
 
@@ -84,6 +85,11 @@ class LostCopies(Corruption):
     def flip(self, node: SimNode, shard: int | None, path: Path, span: Span) -> None:
         self.check_last_copies()
         super().flip(node, shard, path, span)
+        self._surviving = self._keys_in(self._durable_contents())
+
+    def damage(self, file: DamagedFile) -> None:
+        self.check_last_copies()
+        super().damage(file)
         self._surviving = self._keys_in(self._durable_contents())
 
     def _durable_contents(self) -> list[bytes]:

@@ -64,6 +64,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     cluster_mutations,
     cross_shard_mutations,
     cut_link_mutations,
+    damage_mutations,
     degraded_mutations,
     forwarding_mutations,
     full_disk_mutations,

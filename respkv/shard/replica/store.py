@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import structlog
 
@@ -294,7 +295,9 @@ class ReplicaStore:
             log.warning("replica_repairing", shard=self._shard_id)
 
     def _open_engine(self, required_index: int = 0) -> Engine:
-        opener = partial(open_engine, self.path, self.config.engine, required_index=required_index)
+        def opener(**options: Any) -> Engine:
+            return open_engine(self.path, self.config.engine, required_index=required_index, **options)
+
         engine, self.configuration = self._open(opener, self._on_damage)
         return engine
 

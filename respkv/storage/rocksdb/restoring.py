@@ -32,28 +32,30 @@ class ManifestCopy:
     def __init__(self, database: Database, disk: Disk) -> None:
         self._database = database
         self._disk = disk
-        self._copied: tuple[str, int] | None = None  # the name and size of the MANIFEST
+        self._name, self._content = "", b""  # of the MANIFEST, when it was last copied
 
     @property
     def is_outdated(self) -> bool:
         with suppress(Damaged, OSError):  # RocksDB has just replaced the MANIFEST, or a verification will report it
             manifest = files.current_manifest(self._database.path)
-            return (manifest.name, manifest.stat().st_size) != self._copied
+            return manifest.name != self._name or manifest.stat().st_size > len(self._content)
         return False
 
-    def update(self) -> None:
-        """Copies the MANIFEST if it has changed and can be read. Raises `OSError`, unless the disk is only full."""
+    def update(self, *, always: bool = False) -> None:
+        """Copies the MANIFEST `always`, or if it has changed. Raises `OSError`, unless the disk is only full."""
         store = self._database.path
         try:
             manifest = files.current_manifest(store)
             content = files.read(manifest)
-        except (Damaged, OSError):
+        except (Damaged, OSError):  # as above
             return
-        if (manifest.name, len(content)) == self._copied:
-            return
+        if manifest.name == self._name:
+            content = self._content + content[len(self._content) :]  # it only grows; any other change is corruption
+            if len(content) == len(self._content) and not always:
+                return
         try:
             replace_file(store / files.MANIFEST_COPY_NAME, content, mode=0o644, disk=self._disk)
-            self._copied = manifest.name, len(content)
+            self._name, self._content = manifest.name, content
         except OSError as error:
             if not is_out_of_space(error):
                 raise

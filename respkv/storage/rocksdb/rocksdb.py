@@ -423,7 +423,14 @@ class RocksDB(RocksDBReader):
         return self._reclaim_requested or self._is_reclaiming
 
     def verify(self) -> Iterator[Callable[[], None] | None]:
-        return maintenance.verify(self._database, self._marked)
+        yield from maintenance.verify(self._database, self._marked)
+        if not self._failed:
+            yield self._repair_copies
+
+    def _repair_copies(self) -> None:
+        with self._sync_lock:
+            checkedfile.repair(self._database.path / files.STATE_NAME, self._disk)
+            self._manifest_copy.update(always=True)
 
     @property
     def corrupt_files(self) -> list[Path]:

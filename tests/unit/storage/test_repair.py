@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
 from respkv.storage import Bitcask, Damaged, check
 from respkv.storage.unreadable import current_copies, mark
 from tests.support.casks import abandon, contents, keep_up
+from tests.support.damage import BLOCK_BYTES, Damage, read_errors
 from tests.support.fault_disk import FaultDisk
 
 
@@ -192,3 +195,27 @@ def test_a_later_key_log_shows_that_a_file_without_a_header_is_no_torn_tail(tmp_
     second.key_log_path.unlink()
     with pytest.raises(Damaged, match=r"000003\.0\.data, had been synced"):
         opened(tmp_path)
+
+
+@pytest.mark.parametrize("block", [0, 2])
+def test_a_start_continues_past_an_unreadable_block(tmp_path, block):
+    options, found = {"segment_bytes": 1 << 15, "repairs_files": True, "merge_dead_ratio": 1.0}, []
+    with Bitcask(tmp_path, disk=FaultDisk(), **options) as cask:
+        for number in range(50):
+            cask.put(b"%d" % number, b"v" * 1000)
+        state = contents(cask)
+    with read_errors():
+        Damage.UNREADABLE.apply(cask.files[-1].path, block * BLOCK_BYTES)
+        with Bitcask(tmp_path, disk=FaultDisk(), on_damage=found.append, **options) as cask:
+            assert 0 < len(repair(cask, found, state)) <= 5
+            assert contents(cask) == state
+        assert check(tmp_path) == []
+
+
+def test_a_file_with_a_bad_sector_can_be_kept_without_hard_links(tmp_path):
+    file, content = tmp_path / "file", b"v" * (3 * BLOCK_BYTES - 1)
+    file.write_bytes(content)
+    with read_errors(), patch("os.link", side_effect=OSError(errno.EPERM, "")):
+        Damage.UNREADABLE.apply(file, BLOCK_BYTES)
+        FaultDisk().link(file, tmp_path / "kept")
+    assert (tmp_path / "kept").read_bytes() == Damage.ZEROED.of(content, BLOCK_BYTES)

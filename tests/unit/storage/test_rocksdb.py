@@ -23,6 +23,7 @@ from respkv.storage.opening import check_directory, open_engine, refuse_newer, u
 from respkv.storage.rocksdb import metadata, rows
 from respkv.storage.rocksdb.rocksdb import CLEARS_PER_MEMTABLE
 from respkv.storage.rocksdb.throttle import DELAY_MAX_S, STEP_BYTES, STEP_DELAY_S, Throttle
+from tests.support.damage import Damage
 from tests.support.engine_data import ALL, FIRST, LARGE, LAYOUT, entry, fill_large_bucket, put, put_every_kind, run
 
 
@@ -406,3 +407,28 @@ def test_writes_are_delayed_in_proportion_to_the_backlog_and_never_for_long() ->
 def test_only_rocksdb_has_unsupported_settings() -> None:
     assert not unsupported_settings("bitcask")
     assert set(unsupported_settings("rocksdb")) == {"maxmemory", "maxmemory-policy"}
+
+
+@pytest.mark.parametrize("damage", [Damage.BIT, Damage.TRUNCATED])
+def test_a_corrupt_manifest_does_not_replace_its_second_copy(tmp_path: Path, damage: Damage) -> None:
+    written_store(tmp_path)
+    with open_rocksdb(tmp_path) as engine:
+        run(engine.maintain())
+        damage.apply(current_manifest(tmp_path), 30)
+        run(engine.maintain())
+        put(engine, b"0new")
+        keys = sorted(engine)
+    for _ in range(2):
+        with open_rocksdb(tmp_path) as engine:
+            assert sorted(engine) == keys
+    assert check_directory(tmp_path, **LAYOUT) == []
+
+
+@pytest.mark.parametrize(
+    ("call", "kind"),
+    [("pread offset 9 len 9", Damaged), ("appending to file", OSError), ("fdatasync", OSError)],
+)
+def test_only_a_failed_read_is_corruption(tmp_path: Path, call: str, kind: type[Exception]) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        error = Exception(f"IO error: While {call}: 000009.sst: {os.strerror(errno.EIO)}")
+        assert isinstance(engine._database._translate(error), kind)
