@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import structlog
 
@@ -295,13 +294,11 @@ class ReplicaStore:
             log.warning("replica_repairing", shard=self._shard_id)
 
     def _open_engine(self, required_index: int = 0) -> Engine:
-        def opener(**options: Any) -> Engine:
-            return open_engine(self.path, self.config.engine, required_index=required_index, **options)
-
-        engine, self.configuration = self._open(opener, self._on_damage)
+        opener = partial(open_engine, self.path, self.config.engine)
+        engine, self.configuration = self._open(opener, self._on_damage, lambda: None, required_index)
         return engine
 
-    def _options(self, pause: Callable[[], None]) -> EngineOptions:
+    def _options(self, pause: Callable[[], None], required_index: int = 0) -> EngineOptions:
         return EngineOptions(
             **LAYOUT,
             segment_bytes=self.config.segment_bytes,
@@ -310,18 +307,19 @@ class ReplicaStore:
             cache_bytes=self.config.read_cache_bytes // max(1, len(self._journal.logs)),
             pause=pause,
             repairs_files=True,
+            required_index=required_index,
             tunables=self._tunables,
         )
 
     def _open(
-        self, opener: Callable[..., Engine], on_damage: OnDamage, pause: Callable[[], None] = lambda: None
+        self, opener: Callable[..., Engine], on_damage: OnDamage, pause: Callable[[], None], required_index: int = 0
     ) -> tuple[Engine, Indexed]:
         """Opens an engine with `opener`, and returns it with the Raft configuration that is stored in it.
 
         Corruption that is found here is only raised. Later corruption is passed to `on_damage`.
         """
         is_open = False
-        options = self._options(pause)
+        options = self._options(pause, required_index)
         engine = opener(on_damage=lambda corruption: on_damage(corruption) if is_open else None, **options)
         try:
             configuration = read_configuration(engine)

@@ -147,10 +147,12 @@ class RocksDB(RocksDBReader):
         for section in range(len(self._layout.sections)):
             start = rows.value_row(rows.value_id(section, self._metadata.last.next_id))
             stop = rows.value_row(rows.value_id(section + 1, 0))
-            if self._database.keys(start, stop, 1):
-                batch = new_batch()
-                batch.delete_range(start, stop)
-                self._database.write(batch)
+            with suppress(Damaged):  # the seek may read a corrupt block of other values
+                if not self._database.keys(start, stop, 1):
+                    continue
+            batch = new_batch()
+            batch.delete_range(start, stop)
+            self._database.write(batch)
 
     def _apply_snapshot_entries(self, pause: Callable[[], None]) -> None:
         """Applies the entries that came with a snapshot, if this directory was just unpacked from one."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 import shutil
 import subprocess
 import sys
@@ -432,3 +433,15 @@ def test_only_a_failed_read_is_corruption(tmp_path: Path, call: str, kind: type[
     with open_rocksdb(tmp_path) as engine:
         error = Exception(f"IO error: While {call}: 000009.sst: {os.strerror(errno.EIO)}")
         assert isinstance(engine._database._translate(error), kind)
+
+
+def test_a_corrupt_value_at_the_start_of_a_section_does_not_prevent_opening(tmp_path: Path) -> None:
+    values = {b"%d" % bucket: random.Random(bucket).randbytes(9000) for bucket in ALL}
+    with open_rocksdb(tmp_path) as engine:
+        for key, value in values.items():
+            put(engine, key, value=value)
+    (table,) = tmp_path.glob("*/*.sst")
+    for value in list(values.values())[1:]:
+        Damage.BIT.apply(table, table.read_bytes().index(value[4000:4100]))
+    with open_rocksdb(tmp_path) as engine:
+        assert engine.get(b"0").value == values[b"0"]
