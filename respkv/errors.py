@@ -46,6 +46,7 @@ class KnownError(StrEnum):
     SELECT_IN_CLUSTER = "SELECT is not allowed in cluster mode"
     NO_SUCH_KEY = "no such key"
     LIBRARY_EXISTS = "Library {} already exists"
+    NO_SUCH_LIBRARY = "Library not found"
     FUNCTION_EXISTS = "Function {} already exists"
     ONLY_ONE_SHARD = "the cluster has only one shard; use BACKUP BEGIN 0"
     CUT_NEEDS_VERSION_2 = "BACKUP CUT needs cluster version 2; run `respkv change upgrade`"

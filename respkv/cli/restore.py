@@ -118,7 +118,7 @@ def run_to_cluster(request: Request, url: str, *, replaces: bool, keeps_existing
             )  # fmt: skip
             with (
                 records.recording(own, completed, job.tally, warn),
-                failing_on_eviction(address),
+                failing_on_eviction(address, warn=warn),
                 reporting_incomplete(job.tally, f"to complete it, run it again with {own.flags()}", "restore"),
             ):
                 job.copy(file, "the keys")

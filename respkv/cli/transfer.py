@@ -161,7 +161,7 @@ def run_import(
         refuse_standby(target[0], "import", warn)
         unsupported = Unsupported(print_error, skips=skips_unsupported)
         job = Import(target, unsupported, replaces, keeps_existing, only_database, tally, tunables)
-        with failing_on_eviction(target[0]), reporting_incomplete(tally, remedy):
+        with failing_on_eviction(target[0], warn=warn), reporting_incomplete(tally, remedy):
             if address is None:
                 _import_file(Path(source) if source else None, job, with_users=with_users)
             else:

@@ -199,6 +199,23 @@ def test_an_index_that_the_target_denies_stops_the_import(port: int, target: Wir
             following.advance()
 
 
+def test_a_denied_deletion_of_a_library_stops_the_import(port: int, target: Wire) -> None:
+    target("ACL SETUSER limited reset on >secret ~* +@all")
+    writes = [[Write(0, [b"FUNCTION", b"DELETE", b"absent"], 1)]]
+    with Following([Address(HOST, port, "secret", "limited")], master_count=1) as following:
+        following.add_master(Mock(consumed_offset=0, transactions=lambda: writes))
+        following.advance()
+        target("ACL SETUSER limited -function")
+        with pytest.raises(ClientError, match="NOPERM"):
+            following.advance()
+
+
+def test_an_import_names_the_checks_that_its_user_may_not_make(target: Wire, run: Run, file: Path) -> None:
+    target("ACL SETUSER limited reset on >secret ~* +@all -info -exists")
+    output = run(file, login="limited:secret@")
+    assert all(text in output for text in ("is a standby, because `EXISTS", "has evicted keys, because INFO fails"))
+
+
 def test_a_standby_is_refused(target: Wire, run: Run, file: Path) -> None:
     target("SET respkv:standby position")
     assert "is a standby; import into its source" in run(file, "--replace", status=1)

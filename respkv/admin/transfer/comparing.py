@@ -37,11 +37,14 @@ _TTL_SLACK_MS: Final = 5000
 
 
 def databases(source: Pipeline, only: int | None = None) -> dict[int, int]:
-    """Returns the number of keys in each non-empty database, or in the database `only`."""
+    """Returns the number of keys in each non-empty database, or in the database `only`.
+
+    That database, or else database 0, is included even if INFO omits it, so that it is always scanned.
+    """
     found = parse_info(source.text("INFO", "keyspace"))
     pairs = {int(name[2:]): text for name, text in found.items() if name.startswith("db")}
     counts = {number: int(text.partition(",")[0].partition("=")[2]) for number, text in pairs.items()}
-    return {number: count for number, count in counts.items() if only in (None, number)}
+    return {number: count for number, count in ({only or 0: 0} | counts).items() if only in (None, number)}
 
 
 def keys_of(server: Pipeline) -> Iterator[list[bytes]]:

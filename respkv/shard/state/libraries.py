@@ -145,7 +145,7 @@ class Libraries:
     def delete(self, name: bytes) -> None:
         """Implements FUNCTION DELETE. Raises RespError if the library does not exist."""
         if name not in self._readable() and name not in self._unreadable:
-            raise errors.generic("Library not found")
+            raise errors.KnownError.NO_SUCH_LIBRARY.error()
         self._delete({name})
 
     def flush(self) -> None:

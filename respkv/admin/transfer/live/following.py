@@ -22,6 +22,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Self
 
+import hiredis
+
 from respkv.admin.client import Address, ClientError, Outcome, is_transient, outcome_of
 from respkv.admin.transfer.files import Declaration, Item, Library
 from respkv.admin.transfer.live.batches import PlannedWrite, ReplayBatch, WriteGroup
@@ -34,6 +36,7 @@ from respkv.admin.transfer.target.connection import Target, TargetUnavailable
 from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
 from respkv.admin.transfer.target.pieces import restoring
 from respkv.admin.transfer.target.unsupported import unsupported_name
+from respkv.errors import KnownError
 from respkv.keyspace.hash_slot import slot_of
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
@@ -90,6 +93,11 @@ class _Holders:
         if self._slots.setdefault(slot, master) is not master:
             self._migrated_slots.add(slot)
         return slot not in self._migrated_slots or (not deletes and self.holder(key) is master)
+
+
+def _is_done(reply: object) -> bool:
+    """Whether a write without keys has had its effect. Another master may have deleted a library first."""
+    return not isinstance(reply, hiredis.ReplyError) or KnownError.of(reply) is KnownError.NO_SUCH_LIBRARY
 
 
 class Following:
@@ -295,13 +303,9 @@ class Following:
         if name == b"SWAPDB":
             self._swap(write)
             return
-        is_deletion = write.command[:2] == [b"FUNCTION", b"DELETE"]  # another master's may have come first
         while True:
             try:
-                self._target.select(write.database, None)
-                self._target.add(write.database, write.command, None, may_fail=is_deletion)
-                self._target.flush()
-                self._target.take_rejected()
+                self._target.call(write.database, write.command, None, _is_done)
                 return
             except TargetUnavailable as error:
                 if outcome_of(error.code) is Outcome.UNKNOWN and name not in (*_FLUSHING, b"FUNCTION", b"SCRIPT"):

@@ -27,13 +27,19 @@ _RAISE_LIMIT: Final = "raise its maxmemory or max-data-bytes to keep all keys"
 
 @contextmanager
 def failing_on_eviction(
-    target: Address, clock: Clock = SYSTEM_CLOCK, sleep: Callable[[float], None] = time.sleep
+    target: Address,
+    clock: Clock = SYSTEM_CLOCK,
+    sleep: Callable[[float], None] = time.sleep,
+    *,
+    warn: Callable[[str], None] = lambda _text: None,
 ) -> Iterator[None]:
     """Raises TargetError after the `with` block, unless it is certain that the block's writes caused no eviction."""
     before = gather(target)
     yield
     nodes = gather(target)
     if not any(map(may_evict, [*before, *nodes])):
+        if all(node.error for node in [*before, *nodes]):
+            warn(f"cannot tell whether the target has evicted keys, because INFO fails: {nodes[0].error}")
         return
     nodes = _wait_until_applied(target, nodes, clock, sleep)
     after = gather(target)  # an eviction that has brought a node in `nodes` below its limit is counted by now

@@ -67,6 +67,6 @@ def test_a_file_can_hold_no_other_command(value: bytes) -> None:
 @pytest.mark.parametrize(("error", "count"), [("ERR Index already exists", 0), ("ERR GEO is not supported", 1)])
 def test_a_followed_search_command_that_fails_does_not_stop_the_import(error: str, count: int) -> None:
     warnings = []
-    target = Mock(repeating=lambda action: action(), call=lambda _database, _command, _tag: hiredis.ReplyError(error))
+    target = Mock(repeating=lambda action: action(), call=lambda *_: hiredis.ReplyError(error))
     replay_index_change(target, for_client(b"FT._CREATEIFNX a SCHEMA x GEO".split()), warnings.append)
     assert len(warnings) == count

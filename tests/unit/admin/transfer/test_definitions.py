@@ -10,7 +10,7 @@ from hiredis import ReplyError
 
 from respkv import errors
 from respkv.admin.client import ClientError
-from respkv.admin.transfer.comparing import definition_differences
+from respkv.admin.transfer.comparing import databases, definition_differences
 from respkv.admin.transfer.target.indexes import is_skippable
 from respkv.keyspace import rdb
 
@@ -54,6 +54,11 @@ def test_a_disabled_command_does_not_pass_for_a_server_without_functions() -> No
 def test_a_failing_server_fails_the_comparison(command: str, error: str) -> None:
     with pytest.raises(ClientError, match="cannot compare"):
         definition_differences([having()], server({command: ReplyError(error)}), pytest.fail)
+
+
+def test_a_database_is_scanned_even_if_info_omits_it() -> None:
+    silent = Mock(text=lambda *_: "")
+    assert (databases(silent), databases(silent, 3)) == ({0: 0}, {3: 0})
 
 
 def test_an_import_skips_an_index_only_if_respkv_cannot_have_it() -> None:
