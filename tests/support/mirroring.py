@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import hiredis
 
+from respkv.admin.backup.lost_keys import LostKeys
 from respkv.admin.backup.moments import Moment, ShardWrites
 from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.standby.mirror import Mirror, Update
@@ -76,7 +77,9 @@ class Mirroring(ExitStack):
 
         self.sources = [shard(f"source{n}", tunables, lambda each, n=n: self.feed(n, each)) for n in range(shards)]
         self.target = target or shard("target", DEFAULT_TUNABLES)
-        replay = SimpleNamespace(open_shards=lambda: [(n, opened(str(n), engine)) for n in range(shards)])
+        replay = SimpleNamespace(
+            lost_keys=LostKeys(), open_shards=lambda: [(n, opened(str(n), engine)) for n in range(shards)]
+        )
         self.mirror = Mirror(replay, RestoreScope(pattern=pattern), self)
 
     def __call__(self, *commands, shard=0):

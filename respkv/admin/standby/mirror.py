@@ -133,6 +133,7 @@ class Mirror:
             *([index_key(b""), alias_key(b"")] if scope.with_indexes else []),
         )
         self._cleanup = cleanup
+        self._lost_keys = replay.lost_keys
         self._maintain_at = 0.0
         self._synced_bytes: dict[int, int] = {}
         for shard, engine in replay.open_shards():
@@ -177,6 +178,9 @@ class Mirror:
             engine = self.engines[writes.shard]
             self._note_writes(writes, may_edit=not cleared)
             engine.append(engine.applied + 1, engine.applied_term, engine.clock_ms, writes.columns)
+            self._lost_keys.note(writes.shard, writes.columns)
+        if pair := {writes.shard: self.engines[writes.shard] for writes in moment.writes if writes.is_handover}:
+            self._lost_keys.hand_over(pair)
 
     def _note_flush(self, cleared: dict[int, list[bytes]]) -> None:
         """A cluster client flushes one shard at a time, so the keys of a flush may have to be deleted one by one."""

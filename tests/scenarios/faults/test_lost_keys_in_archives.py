@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
 
 import pytest
 
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.moments import Moments
+from respkv.admin.backup.replay import Replay
+from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.tail import Tail
+from respkv.admin.standby.mirror import Mirror
+from respkv.admin.transfer.dumping import live_keys
+from respkv.keyspace import rdb
 from respkv.keyspace.system import PAGES_BUCKET, prefix_of
+from respkv.shard.state.machine import Machine
 from respkv.storage.unreadable import mark
 from tests.sim.archiver import SimArchiver, period_of, restore
 from tests.sim.cluster import Sim
@@ -79,3 +86,15 @@ def test_a_restore_has_the_current_values(moved):
     period, times = period_of(archive), handover_times(archive)
     for time_us, expected in ((times[0] + 1, before), (times[-1] + 1, after), (period.until_us, after)):
         assert {name: value for (_, name), value in restore(archive, period, time_us).items()} == expected
+
+
+def test_a_mirror_that_starts_with_staged_markers_has_the_current_values(moved, tmp_path):
+    archive, _, after = moved
+    replay = Replay(archive, period_of(archive), time_us := handover_times(archive)[0], tmp_path)
+    replay.fetch()
+    with ExitStack() as cleanup:
+        mirror = Mirror(replay, RestoreScope(), cleanup)
+        for moment in moments_from(archive, time_us, replay.states):
+            mirror.apply(moment)
+        keys = live_keys(Machine(mirror.engines[0]).db, 0, lambda database, _: database == 3)
+        assert {name.decode(): rdb.load(payload, 1 << 30).content for _, name, _, payload in keys} == after
