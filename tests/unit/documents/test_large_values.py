@@ -146,7 +146,8 @@ def test_the_accounting_is_close_to_the_memory_used(element: bytes | None) -> No
     page.parse(Mock())
     used_bytes = sum(-(-trace.size // 16) * 16 for trace in tracemalloc.take_snapshot().traces)
     tracemalloc.stop()
-    assert 0.8 < page.expansion * len(text) / used_bytes < 1.5
+    ratio_max = 1.5 if sys.version_info < (3, 12) else 1.7  # the estimate assumes the larger strings of Python 3.11
+    assert 0.8 < page.expansion * len(text) / used_bytes < ratio_max
 
 
 @pytest.mark.slow
