@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
 import pytest
@@ -10,9 +11,17 @@ from respkv.admin.backup.archiver import Schedule
 from respkv.admin.backup.directory import DirectoryDestination
 from tests.released import datatypes
 from tests.released.checks import assert_holds, change
-from tests.released.version import CURRENT, VERSIONS, Program, Version, cluster, latest_in_ci, single, variant
+from tests.released.version import (
+    CURRENT,
+    VERSION_3_PEERS,
+    VERSIONS,
+    Program,
+    Version,
+    cluster,
+    single,
+)
 from tests.sim.corruption import value_of
-from tests.support.archiving import archiving, backup_field
+from tests.support.archiving import ArchiverProcess, archiving, backup_field, wait_restorable, write
 from tests.support.cluster import NodeProcess, wait_until
 
 WITH_ARCHIVE = [version for version in VERSIONS if version.has_documents]
@@ -36,8 +45,29 @@ def test_the_newest_and_an_earlier_point_are_restored(version: Version, tmp_path
         assert_holds(node, contents["cluster"])
 
 
-@latest_in_ci(WITH_ARCHIVE)
-def test_the_current_archiver_continues_the_archive_after_the_upgrade(version: Version, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", WITH_ARCHIVE, ids=str)
+def test_the_current_archiver_resumes_the_timeline_after_the_upgrade(released: Program, tmp_path: Path) -> None:
+    destination = DirectoryDestination(tmp_path / "archive", creates=True)
+    with single(tmp_path / "data", released) as node:
+        with ArchiverProcess(str(destination), tmp_path / "archiver.log", root=released.root) as old:
+            old.start(node)
+            data = write(node)
+            wait_restorable(destination, old.check_running)
+            old.signal(signal.SIGTERM)
+            assert old.exit_status() == 0
+        data |= write(node)
+        assert node.stop() == 0
+        CURRENT.run(node)
+        node.start()
+        data |= write(node)
+        with archiving(destination, node) as archiver:
+            archiver.assert_holds(data, gaps=0)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("version", VERSION_3_PEERS, ids=str)
+def test_an_archive_without_addresses_is_continued_on_other_ports(version: Version, tmp_path: Path) -> None:
+    """Later releases record the nodes' addresses, so a cluster on other ports counts as a copy."""
     archive = version.unpack("archive", tmp_path)
     with cluster(version.unpack("resharded", tmp_path), start=False) as nodes:
         nodes.shard_ids = [0, 2, 3]
@@ -53,8 +83,9 @@ def test_the_current_archiver_continues_the_archive_after_the_upgrade(version: V
         assert_holds(node, expected)
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("version", WITH_ARCHIVE, ids=str)
-@pytest.mark.parametrize("engine", ["bitcask", variant("rocksdb")])
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 def test_the_corrupt_files_of_a_released_node_are_not_archived(released: Program, engine: str, tmp_path: Path) -> None:
     """The released version also restores what the current archiver has written."""
     data, value = tmp_path / "data", value_of("key")

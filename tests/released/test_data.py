@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.released.checks import assert_holds, change
-from tests.released.version import LATEST, VERSIONS, Version, check_data, cluster, latest_in_ci, single, variant
+from tests.released.version import LATEST, VERSIONS, Version, check_data, cluster, single, variant
 from tests.support.cluster import ROOT, START_S, environment, free_ports
+
+every_version = pytest.mark.parametrize("version", [*map(variant, VERSIONS[:-1]), LATEST], ids=str)
 
 
 def directories(*names: str) -> pytest.MarkDecorator:
@@ -82,7 +84,7 @@ def with_torn_logs(data: Path) -> None:
         newest.write_bytes(written[: last - 3].ljust(len(written), b"\0"))
 
 
-@latest_in_ci(VERSIONS)
+@every_version
 @pytest.mark.parametrize("harm", [without_hints, with_torn_logs])
 def test_a_node_recovers_released_data_from_incomplete_files(
     version: Version, harm: Callable[[Path], None], tmp_path: Path
@@ -93,7 +95,7 @@ def test_a_node_recovers_released_data_from_incomplete_files(
         assert_holds(node, version.json("contents")["killed"])
 
 
-@latest_in_ci(VERSIONS)
+@every_version
 def test_a_read_only_directory_is_refused_and_left_unchanged(version: Version, tmp_path: Path) -> None:
     data = version.unpack("stopped", tmp_path)
     files = {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}

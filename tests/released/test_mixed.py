@@ -16,7 +16,7 @@ from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
 from tests.released.checks import assert_holds, change
 from tests.released.load import wait_for_round, writing_collections
-from tests.released.version import CURRENT, Program, Version, cluster, peers_since, single
+from tests.released.version import CURRENT, Program, Version, cluster, peers_since, single, variant
 from tests.support.cluster import STABLE_LEADERS, START_S, NodeProcess, TestCluster, wait_until
 
 pytestmark = pytest.mark.parametrize("version", peers_since(1), ids=str)
@@ -222,7 +222,7 @@ def is_trimmed(node: NodeProcess) -> bool:
     return all(int(shard["log_bytes"]) < 2 << 20 for shard in node.shards().values())
 
 
-@pytest.mark.parametrize("receiver", ["released", "current"])
+@pytest.mark.parametrize("receiver", ["released", variant("current")])
 def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
     version: Version, released: Program, receiver: str, tmp_path: Path
 ) -> None:

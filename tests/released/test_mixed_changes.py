@@ -8,13 +8,13 @@ import pytest
 
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes
-from tests.released.version import CURRENT, Program, Version, cluster, peers_since, variant
+from tests.released.version import CURRENT, Program, Version, cluster, peers_since
 from tests.support.cluster import STABLE_LEADERS, START_S, wait_until
 
-pytestmark = pytest.mark.parametrize("version", peers_since(2), ids=str)
+pytestmark = [pytest.mark.campaign, pytest.mark.parametrize("version", peers_since(2), ids=str)]
 
 
-@pytest.mark.parametrize("upgraded", [("n1",), variant(("n2", "n3"))], ids=" ".join)
+@pytest.mark.parametrize("upgraded", [("n1",), ("n2", "n3")], ids=" ".join)
 def test_shards_and_nodes_change_under_load_with_either_version_as_coordinator(
     released: Program, version: Version, upgraded: tuple[str, ...], tmp_path: Path
 ) -> None:

@@ -30,6 +30,7 @@ def test_upgraded_nodes_fail_over_and_keep_their_links_to_a_released_node(releas
         assert "unknown kind" not in old.log()
 
 
+@pytest.mark.campaign
 @pytest.mark.parametrize("version", peers_since(2), ids=str)
 def test_sentinels_of_both_versions_agree_on_the_master_after_each_failover(
     released: Program, version: Version, tmp_path: Path

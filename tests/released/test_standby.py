@@ -21,12 +21,13 @@ from respkv.admin.standby.position import StandbyPosition
 from respkv.admin.transfer.pipeline import Pipeline
 from tests.released import datatypes
 from tests.released.checks import assert_holds
-from tests.released.version import CURRENT, VERSIONS, Program, Version, latest_in_ci, single
+from tests.released.version import CURRENT, VERSIONS, Program, Version, single
 from tests.support.archiving import ArchiverProcess, now_us, wait_restorable
 from tests.support.cluster import STOP_S, NodeProcess, environment, wait_until
 
 
-@latest_in_ci([version for version in VERSIONS if version.has_documents])
+@pytest.mark.campaign
+@pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_documents], ids=str)
 def test_updates_take_a_standby_through_a_released_archive(version: Version, tmp_path: Path) -> None:
     destination, contents = DirectoryDestination(version.unpack("archive", tmp_path)), version.json("contents")
     catalog, scope = Catalog(Archive(destination)), RestoreScope()

@@ -131,11 +131,6 @@ def variant(*values: object) -> Any:
     return pytest.param(*values, marks=pytest.mark.campaign)
 
 
-def latest_in_ci(versions: list[Version]) -> pytest.MarkDecorator:
-    """Runs a test with each of `versions`, but in CI only with the latest release."""
-    return pytest.mark.parametrize("version", [each if each == LATEST else variant(each) for each in versions], ids=str)
-
-
 @dataclass(frozen=True)
 class Program:
     """The respkv source tree in `root`."""
