@@ -10,29 +10,28 @@ invitations (`respkv.node.replica_set`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
 import structlog
 
-from respkv.cluster import map_store
 from respkv.cluster.topology import Shard
 from respkv.config import Config
 from respkv.fileio import checkedfile
-from respkv.fileio.disk import Disk, make_directory
+from respkv.fileio.disk import Disk
 from respkv.raft import identity
 from respkv.raft.group import Group
 from respkv.raft.identity import journal_existed
 from respkv.raft.journal import Journal, OnFailure
-from respkv.raft.journal_reader import ForeignJournal, describe_missing
+from respkv.raft.journal_reader import ForeignJournal, Reading, describe_missing, read_frames
 from respkv.raft.log import VoterStatus
 from respkv.raft.receipt import read_receipt
 from respkv.raft.segment import JournalCorrupt, list_segments, segment_path
 from respkv.raft.snapshot import remove_leftovers
 from respkv.shard.replica import shard_count
 from respkv.shard.replica.errors import StartError
-from respkv.shard.replica.quarantine import quarantine_directory, quarantine_files
+from respkv.shard.replica.quarantine import quarantine_files
 from respkv.storage.engine import Engine
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -88,7 +87,7 @@ def open_journal(
             # An invitation that named the old incarnation would make an empty replica count as intact.
             checkedfile.remove(directory / identity.NAME, disk)
 
-    def open_with(voter_status: VoterStatus) -> Journal:
+    def open_with(voter_status: VoterStatus, read: Callable[[Path], Reading] = read_frames) -> Journal:
         numbers = None if has_changed else [shard.id for shard in shards]
         size = config.journal_segment_bytes
         return Journal.open(
@@ -98,6 +97,7 @@ def open_journal(
             disk=disk,
             status_if_new=voter_status,
             locked=locked,
+            read=read,
             keep_corrupt=partial(quarantine_files, directory, disk=disk, clock=clock),
             on_failure=on_failure,
             clock=clock,
@@ -110,17 +110,20 @@ def open_journal(
         if alone or isinstance(error, ForeignJournal):
             raise
         _log_corruption(error)
-    else:
-        if journal.corruption is not None:
-            _log_corruption(journal.corruption)
-            log.info("journal_salvaged", missing_entries=sum(len(each.missing) for each in journal.logs.values()))
-        return journal
-    stored_map = map_store.read(config.dir)
-    quarantine_directory(directory, disk, clock)
-    if stored_map is not None:  # the configuration cannot replace it
-        make_directory(directory, disk)
-        map_store.write(config.dir, stored_map, disk)
-    return open_with(VoterStatus.STRANGER)
+        return open_with(VoterStatus.STRANGER, partial(_give_up, error.with_traceback(None), disk))
+    if journal.corruption is not None:
+        _log_corruption(journal.corruption)
+        log.info("journal_salvaged", missing_entries=sum(len(each.missing) for each in journal.logs.values()))
+    return journal
+
+
+def _give_up(corruption: JournalCorrupt, disk: Disk, directory: Path) -> Reading:
+    """Ends the incarnation of a lost journal, and reads it as empty.
+
+    Only the segments are then quarantined, so that a crash cannot cost the cluster map or the manifest.
+    """
+    checkedfile.remove(directory / identity.NAME, disk)
+    return Reading([], None, corruption)
 
 
 def _log_corruption(corruption: JournalCorrupt) -> None:

@@ -1,9 +1,12 @@
 """Damage to the end of a journal is never taken for a torn write."""
 
+import itertools
+
 import pytest
 
 from respkv.cli import check, recover
-from respkv.raft import receipt
+from respkv.cluster import map_store
+from respkv.raft import identity, receipt
 from respkv.raft.segment import JournalCorrupt, intact_frames, list_segments
 from respkv.shard.replica.errors import StartError
 from respkv.tunables import Tunables
@@ -124,3 +127,22 @@ def test_a_running_node_replaces_a_lost_receipt_and_a_short_segment():
         sim.run_until(lambda: receipt.read_receipt(directory).salt)
         disk.damage(list_segments(directory)[-1][1], Damage.TRUNCATED, 1 << 19)
         sim.run_until("journal_rewritten")
+
+
+@pytest.mark.slow
+def test_power_failures_during_the_repair_keep_the_cluster_map():
+    with Sim(**OPTIONS) as sim:
+        sim.operate("ADD-SHARD 1")
+        write_last(sim)
+        sim.wait_caught_up()
+        node, incarnation = sim["c"], identity.read(sim["c"].journal.directory).incarnation
+        sim.kill("c")
+        damage_last(sim, "c", Damage.TRUNCATED)
+        for calls in itertools.takewhile(lambda _: not node.up, itertools.count(1)):
+            node.dies_by_power, node.disk.dies_in = True, calls
+            node.start()
+            assert map_store.read(node.disk.root) is not None
+        node.disk.dies_in = 0
+        assert identity.read(node.journal.directory).incarnation != incarnation
+        sim.run_until(lambda: all(map(sim.world.is_at_target, sim.world.shards)))
+        sim.assert_replicas_equal()
