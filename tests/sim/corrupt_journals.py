@@ -7,8 +7,10 @@ from pathlib import Path
 
 from respkv.fileio import checkedfile
 from respkv.raft import receipt, segment
+from respkv.raft.journal_reader import read_logs
 from tests.sim.corrupt_bytes import EVERYTHING, Span
 from tests.sim.data_loss import choose_victim
+from tests.sim.invariants import Broken
 from tests.support.damage import Damage
 
 _STORED_TWICE = ("journal/map", "journal/manifest", "journal/identity")
@@ -32,8 +34,8 @@ class JournalCorruption:
         choice = self._rng.random()
         if choice < 0.15:
             return self._damage_small_file(node)
-        if choice < 0.5:
-            return self._damage_segment(node, directory)
+        if choice < 0.8 and self._damage_segment(node, directory):
+            return True
         chosen = choose_journal_frame(directory, self._rng)
         return chosen is not None and self._flip_if_permitted(node, None, *chosen)
 
@@ -58,13 +60,17 @@ class JournalCorruption:
             return False
         if choose_victim(world, rng, among=[node.name]) is None:
             return False
+        before = {shard: (log.term_at(log.durable), log.durable) for shard, log in node.journal.logs.items()}
         # The guarantee ends at a power failure before the receipt is synced.
         node.kill(power=_is_durable(node, directory / receipt.NAME))
         node.disk.adopt_files()
+        intact = read_logs(directory)[0]
         if frames := segment.intact_frames(directory):
             frame = rng.choice(rng.choice((frames, frames[-4:])))
             at = frame.offset + rng.randrange(segment.FRAME.size + len(frame.body))
             self._damage(node, "journal segment", frame.file, rng.choice((at, at, at, 0)))
+        if node.config().appendfsync == "always":
+            _check_noticed(directory, intact, before)
         self._losses[node] = {(shard, EVERYTHING) for shard in world.shards}
         world.at(world.now + rng.random() * 0.5, None, node.start)
         return True
@@ -82,6 +88,18 @@ class JournalCorruption:
 
     def forget_repaired(self, ailing):
         self._losses = {node: units for node, units in self._losses.items() if ailing or has_corrupt_journal(node)}
+
+
+def _check_noticed(directory, intact, durable):
+    """Raises Broken if a damaged journal can be read, but lacks a shard's last `durable` entry, as (term, index)."""
+    try:
+        logs = read_logs(directory)[0]
+    except segment.JournalCorrupt:
+        return
+    for shard in durable.keys() & logs.keys() & intact.keys():
+        term, index = durable[shard]
+        if logs[shard].last_index < index and index > intact[shard].base_index and intact[shard].term_at(index) == term:
+            raise Broken(f"{directory} has lost entry {index} of shard {shard} unnoticed")
 
 
 def _is_durable(node, file):
