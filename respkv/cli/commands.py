@@ -136,7 +136,8 @@ For example:
     respkv check ./data/node-1
 
 The exit status is 0 if the data is intact, 1 if it is corrupt (one line per
-finding), and 2 if DIR is not a node's directory or is in use.
+finding) or its node would refuse to start, and 2 if DIR is not a node's
+directory or is in use.
 """
 
 CONVERT = """Converts the data of a stopped node to another storage engine.

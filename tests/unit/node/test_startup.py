@@ -73,3 +73,10 @@ def test_a_new_address_in_the_map_is_logged_once(tmp_path: Path) -> None:
         for revision in (4, 5):
             maps.offer(replace(first, revision=revision, topology=moved))
     assert [entry["map"] for entry in logs if entry["event"] == "address_differs"] == ["10.0.0.7:6379"]
+
+
+def test_the_manifest_supplies_the_number_of_shards_if_their_file_is_lost(tmp_path: Path) -> None:
+    for name in ("journal", "shard-0"):
+        (tmp_path / name).mkdir()
+    manifest.write(tmp_path, Manifest(node="n1", members=("n1",), placement=(("n1",),) * 5, directory="d"), Disk())
+    assert startup.resolve(configured(tmp_path)).cluster.shards == 5
