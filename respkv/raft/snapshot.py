@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import errno
 import math
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,7 +49,7 @@ _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class Source(Protocol):
-    """A snapshot provided by the storage engine. Each file has a `name`, a descriptor `fd` and a `length`.
+    """A snapshot provided by the storage engine. Each file has a `name`, a `length` and `read_for_replica`.
 
     `index` and `term` identify the last log entry that it includes.
     """
@@ -103,7 +102,7 @@ class SnapshotSender:
     def _read_chunks(self) -> Any:
         for position, file in enumerate(self.source.files):
             for offset in range(0, file.length, CHUNK_BYTES):
-                yield position, offset, os.pread(file.fd, min(CHUNK_BYTES, file.length - offset), offset)
+                yield position, offset, file.read_for_replica(min(CHUNK_BYTES, file.length - offset), offset)
 
     def acknowledged(self, transfer: int, chunks: int, now: float) -> None:
         """Handles the follower's acknowledgement of the first `chunks` chunks of transfer number `transfer`."""

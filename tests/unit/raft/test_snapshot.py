@@ -33,6 +33,7 @@ from respkv.raft.snapshot import (
     remove_leftovers,
 )
 from respkv.shard.replica.snapshots import RETRY_MAX_S, RETRY_S, Snapshots
+from respkv.storage import SnapshotFile
 from respkv.system import platform
 from respkv.system.clock import Clock
 from respkv.tunables import DEFAULT_TUNABLES
@@ -45,6 +46,8 @@ class File:
     name: str
     fd: int
     length: int
+
+    read_for_replica = SnapshotFile.read_for_replica
 
 
 @dataclass
