@@ -72,6 +72,7 @@ def test_replies_match_redis(redis: Target, ours: LocalTarget, script: list[Comm
         ours.check_others()
 
 
+@pytest.mark.ci_cases(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(pairs=st.lists(st.tuples(floats, floats), min_size=1, max_size=20))
 def test_float_arithmetic_matches_long_double(redis: Target, ours: Target, pairs: list[tuple[bytes, bytes]]) -> None:
@@ -93,6 +94,7 @@ def compare(redis: Target, directory: Path, seed: int, steps: int) -> None:
         ours.close()
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("worker", range(2))
 def test_replicas_end_in_the_same_state_as_redis(redis: Target, tmp_path: Path, worker: int) -> None:
     """Runs random histories on keys of every type for `SECONDS` of CPU time, starting at `SEED`."""
@@ -153,6 +155,7 @@ def has_one_order(args: Command) -> bool:
     return args[1] in (b"l", b"t") and not {b"ALPHA", b"LIMIT"} <= options
 
 
+@pytest.mark.ci_cases(2)
 @settings(suppress_health_check=list(HealthCheck))
 @given(
     items=st.lists(elements, min_size=1, max_size=12),
@@ -175,6 +178,7 @@ text_bytes = st.lists(
 ).map(b"".join)
 
 
+@pytest.mark.ci_cases(1)
 @settings(suppress_health_check=list(HealthCheck))
 @given(names=st.lists(text_bytes, min_size=1, max_size=12), patterns=st.lists(pattern_bytes, min_size=1, max_size=12))
 def test_glob_patterns_match_as_in_redis(
@@ -260,6 +264,7 @@ def test_object_encodings_match_redis(redis: SocketTarget, ours: Target, stored:
     assert ours.run(script) == redis.run(script)
 
 
+@pytest.mark.ci_cases(3)
 @pytest.mark.parametrize("seed", range(3))
 def test_collection_encodings_match_redis_after_any_changes(redis: SocketTarget, ours: Target, seed: int) -> None:
     """This includes removing the elements that made a collection large."""

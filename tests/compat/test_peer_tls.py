@@ -105,6 +105,7 @@ def test_tls_is_enabled_rotated_and_disabled_under_writes(tmp_path: Path) -> Non
             wait_for_links(cluster, tls=0)
 
 
+@pytest.mark.campaign
 def test_tls_is_enabled_by_rolling_restarts_under_writes(tmp_path: Path) -> None:
     [block] = sections("security.md")["Enable TLS by rolling restarts"]
     authority = trustme.CA()

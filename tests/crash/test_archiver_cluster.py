@@ -100,6 +100,7 @@ def test_the_url_may_lead_to_any_node(tmp_path: Path, directory: FaultyDirectory
         wait_reported(*cluster.nodes)
 
 
+@pytest.mark.campaign
 def test_the_first_node_is_killed_and_another_cluster_takes_its_address(
     tmp_path: Path, directory: FaultyDirectory
 ) -> None:
@@ -135,6 +136,7 @@ def test_the_first_node_is_paused_and_then_replaced(tmp_path: Path, directory: F
         archiver.assert_holds(data | write(n3))
 
 
+@pytest.mark.campaign
 def test_a_single_node_gets_a_peer_and_a_shard_and_loses_the_shard(tmp_path: Path, directory: FaultyDirectory) -> None:
     with stable_cluster(tmp_path / "data", 1, 1) as cluster, archiving(directory, cluster["n1"]) as archiver:
         archiver.assert_holds(data := write(cluster["n1"]))
@@ -197,6 +199,7 @@ def test_a_recovery_begins_a_timeline_and_both_are_restorable(tmp_path: Path, di
     assert restored(directory, first) == before
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("count", [1, 30], ids=["shorter", "longer"])
 def test_restored_directories_begin_a_timeline(tmp_path: Path, directory: FaultyDirectory, count: int) -> None:
     with stable_cluster(tmp_path / "data", 1, 2) as cluster:

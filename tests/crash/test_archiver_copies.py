@@ -66,6 +66,7 @@ def wait_expired(directory: FaultyDirectory, timeline: int) -> None:
     wait_until(lambda: any(each.timeline == timeline and each.from_us > time_us for each in periods(directory)))
 
 
+@pytest.mark.ci_cases(1)
 def test_it_is_refused_while_the_cluster_is_archived(nodes, directory: FaultyDirectory) -> None:
     production, copy = nodes
     with archiving(directory, production) as first:
@@ -77,6 +78,7 @@ def test_it_is_refused_while_the_cluster_is_archived(nodes, directory: FaultyDir
     assert continued(directory) == {1: []}
 
 
+@pytest.mark.ci_cases(1)
 def test_it_deletes_nothing_and_does_not_lock_the_cluster_out(nodes, directory: FaultyDirectory) -> None:
     production, copy = nodes
     with archiving(directory, production) as archiver:
@@ -126,6 +128,7 @@ def test_one_that_has_every_archived_write_neither_resumes_nor_continues(
     assert f"from the cluster at {copy.host}:{copy.port}\n    does not continue" in capsys.readouterr().out
 
 
+@pytest.mark.campaign
 def test_an_undone_recovery_expires_nothing(production, directory: FaultyDirectory, tmp_path: Path) -> None:
     with archiving(directory, node := production["n1"]) as archiver:
         archiver.assert_holds(data := write(node))
@@ -144,6 +147,7 @@ def test_an_undone_recovery_expires_nothing(production, directory: FaultyDirecto
     assert [each.timeline for each in periods(directory)] == [1, 2, 3]
 
 
+@pytest.mark.campaign
 def test_a_restored_directory_whose_last_entry_is_equal_resumes_nothing(
     directory: FaultyDirectory, tmp_path: Path
 ) -> None:

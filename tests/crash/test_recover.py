@@ -228,6 +228,7 @@ def test_a_loss_in_the_middle_of_a_change(tmp_path: Path) -> None:
         wait_until(lambda: voters(n4) == [{"n2", "n4", "n5"}] * 3, "n4 has the last reports")
 
 
+@pytest.mark.campaign
 def test_backups_can_be_inspected_and_restored_after_a_membership_change(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster") as cluster:
         fill(cluster)

@@ -12,6 +12,7 @@ from tests.crash.standby_bank import StandbyBank
 from tests.support.cluster import running_cluster
 
 
+@pytest.mark.campaign
 def test_the_standby_and_the_feed_are_exact_after_kills_and_a_new_shard(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path / "source") as cluster,

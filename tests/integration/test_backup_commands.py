@@ -262,6 +262,7 @@ def test_a_file_is_compressed_by_its_name_and_replaced_only_on_request(source, c
     assert everything - keys_in(file) == {"library"}
 
 
+@pytest.mark.ci_cases(1)
 def test_users(source, cli, url, target, file):
     refusal = cli("restore", source.path, "--url", url, "--users", "--at", source.mark_s, status=1)
     assert "has no ACL users" in refusal
@@ -380,6 +381,7 @@ def suggested(output: str) -> list[list[str]]:
     return [shlex.split(command) for command in output.split("`")[1::2]]
 
 
+@pytest.mark.ci_cases(2)
 @one_engine
 @pytest.mark.parametrize("flag", ["--keep-existing", "--replace"])
 @pytest.mark.parametrize("selection", [(), ("--database", 3), ("--match", "[dn]*")])
@@ -451,6 +453,7 @@ def test_a_time_outside_the_periods_is_refused(source, cli, file, at):
     assert list(file.parent.glob("restored*")) == []
 
 
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("is_file", [True, False])
 def test_a_full_temporary_directory_is_named_and_left_empty(source, url, target, file, tmp_path, is_file):
     words = ["restore", source.path, *(("--to", file) if is_file else ("--url", url))]
