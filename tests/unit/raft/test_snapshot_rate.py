@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -43,7 +44,10 @@ class Leader:
             retention_used=lambda: self.retention_used,
         )
         self._source = SimpleNamespace(
-            index=9, term=1, files=[SimpleNamespace(name="data", fd=fd, length=SIZE)], close=lambda: None
+            index=9,
+            term=1,
+            files=[SimpleNamespace(name="data", length=SIZE, read_for_replica=partial(os.pread, fd))],
+            close=lambda: None,
         )
         self._sent: list[tuple[str, Any]] = []
 
