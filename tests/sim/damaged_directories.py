@@ -110,18 +110,21 @@ def start(sim: Sim) -> None:
 def serve(sim: Sim) -> str:
     """Starts the nodes, and has `a` verify its files and serve all reads.
 
-    If it stops, returns its message. If reads fail, returns what it has logged about corruption.
+    If it stops, returns its message. If a read or the repair fails, returns the corruption that it has logged.
     """
     try:
         start(sim)
         errors = failed_reads(sim)
+        sim.run_until(lambda: sim["a"].replicas, "a has a replica")  # without a journal, it waits for an invitation
         verify_data(sim["a"])  # reads do not find the damage to dead records
         sim.run_until(lambda: not sim.replica("a").maintenance.verify_requested, "the files are verified")
         errors = errors or failed_reads(sim)  # RocksDB has dropped its cache
+        sim.run_until(lambda: errors or sim.replica("a").is_healthy or sim.events("repair_impossible"), "a is repaired")
     except (Broken, *_REFUSALS) as error:
         if not isinstance(error.__cause__ if isinstance(error, Broken) else error, _REFUSALS):
             raise
         return str(error)
+    errors += sim.events("repair_impossible")
     return f"{errors[0]}: {sim.events('replica_damaged')}" if errors else ""
 
 

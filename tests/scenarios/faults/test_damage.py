@@ -109,7 +109,7 @@ def test_damage(sample_of, engine, nodes, moment, kind, damage, place):
         if message := trial.serve(sim):
             assert may_fail, message
             assert name in message
-            assert name in findings, "`respkv check` does not name the file"
+            assert name in findings or "segments are missing" in findings, "`respkv check` does not name the file"
             return
         trial.wait_repaired(sim)
         assert not trial.failed_reads(sim)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 import pytest
 
 from tests.sim.corrupt_replicas import verify_data
@@ -71,10 +73,16 @@ def test_a_compaction_of_rocksdb_finds_a_bad_sector():
 
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
 def test_replicas_with_different_bad_sectors_repair_each_other(engine):
+    """RocksDB stores small values with their keys, so no replica can list all keys."""
+    values = {f"small:{number}": value_of(f"small:{number}")[2000:3000] for number in range(100)}
     with cluster(engine) as sim:
+        sim.call("a", ["MSET", *chain.from_iterable(values.items())])
         store(sim, KEYS)
-        for name, key in zip("abc", KEYS[2::4], strict=False):
+        content = files_with(sim, "a", values["small:0"][:100])[0].read_bytes()
+        in_file_order = sorted(values, key=lambda key: content.find(values[key][:100]))
+        for name, key in zip("abc", in_file_order[25::25], strict=True):
             make_unreadable(sim, name, key)
             verify_data(sim[name])
         sim.run_until(lambda: all(sim.events("replica_damaged", on=name) for name in "abc"))
         assert_repaired(sim, "a")
+        assert sim.call("a", ["MGET", *values]) == list(values.values())
