@@ -56,6 +56,7 @@ def recover(sim: Sim, names: str) -> None:
     sim.assert_replicas_equal()
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 def test_a_follower_whose_disk_fills_forwards_commands_and_catches_up_when_it_has_space(shards: int) -> None:
@@ -81,6 +82,7 @@ def test_a_follower_whose_disk_fills_forwards_commands_and_catches_up_when_it_ha
             recover(sim, "c")
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("shards", "is_quota"), [(1, False), (3, False), (1, True)])
 @pytest.mark.slow
 def test_a_follower_that_the_data_has_outgrown_returns_after_keys_are_deleted(shards: int, is_quota: bool) -> None:
@@ -125,6 +127,7 @@ def test_a_follower_that_is_not_needed_leaves_some_space_free() -> None:
         assert {event["reason"] for event in sim.events("replica_halted")} == {"the disk is nearly full"}
 
 
+@pytest.mark.ci_cases(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["a", "c"], ids=["leader", "follower"])
 @pytest.mark.parametrize("is_quota", [False, True], ids=["disk", "quota"])

@@ -56,6 +56,7 @@ def test_a_repair_moves_one_key_and_costs_no_vote():
         sim.wait_for_leaders("a")
 
 
+@pytest.mark.ci_cases(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [-2000 - 5, -2000 - 9, -2000 - 22 - 48], ids=["key", "length", "frame"])
 @pytest.mark.parametrize("is_sealed", [True, False], ids=["hint", "no hint"])

@@ -97,6 +97,7 @@ def wait_repaired(sim, name):
     )
 
 
+@pytest.mark.ci_cases(4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "corruption",

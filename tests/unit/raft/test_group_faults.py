@@ -110,7 +110,9 @@ def one_seed(seed: int, root: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(QUICK_SEEDS), pytest.param(range(QUICK_SEEDS, SEEDS), marks=pytest.mark.slow)], ids=["few", "many"]
+    "seeds",
+    [range(QUICK_SEEDS), pytest.param(range(QUICK_SEEDS, SEEDS), marks=pytest.mark.campaign)],
+    ids=["few", "many"],
 )
 def test_no_seed_violates_raft_safety(tmp_path: Path, seeds: range) -> None:
     root = memory_directory(tmp_path)

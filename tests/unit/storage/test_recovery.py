@@ -185,11 +185,12 @@ def test_a_flipped_bit_in_a_sealed_file_is_refused_or_never_returned(tmp_path: P
 
 
 @pytest.mark.slow
-def test_a_corrupt_hint_is_rebuilt_from_its_data_file(tmp_path: Path) -> None:
+@pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.campaign)])
+def test_a_corrupt_hint_is_rebuilt_from_its_data_file(tmp_path: Path, step: int) -> None:
     state = sealed_log(tmp_path)
     hint = tmp_path / "000001.0.hint"
     data = hint.read_bytes()
-    for at in range(len(data)):
+    for at in range(0, len(data), step):
         hint.write_bytes(data[:at] + bytes([data[at] ^ 32]) + data[at + 1 :])
         cask = opened(tmp_path, segment_bytes=1024)
         assert contents(cask) == state
