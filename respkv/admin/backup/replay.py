@@ -17,7 +17,7 @@ from respkv.admin.backup.objects import Archive, BadObject, Block, LogEntry, Log
 from respkv.admin.backup.points import Point
 from respkv.admin.transfer.export.verification import open_copy, unpack, verify_files, verify_stream
 from respkv.keyspace.slots import load_slot_record
-from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY, decision_key
+from respkv.keyspace.system import CLUSTER_MAP, INTENT_KEY, RECORDS_BUCKET, SLOT_RECORD_KEY, decision_key, system_key
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, Intent, decode_intent
 from respkv.shard.protocol.entry import columns_of
 from respkv.storage.engine import Engine
@@ -78,7 +78,6 @@ class Replay:
         self.point = Point(period, time_us)
         self.states: dict[int, ShardState] = {}
         self.lost_keys = LostKeys()
-        self._has_markers = False  # whether the fetched log may have any
         self._decisions: dict[int, bytes] = {}  # by shard, as far as shard 0 has been replayed
         self._directory = directory
         self._advance = advance
@@ -104,7 +103,6 @@ class Replay:
         for log in self._logs:
             for block in self._blocks_of(log):
                 self._shards.add(block.shard)
-                self._has_markers |= len(self._shards) > 1 and MARKER_VALUE in inflate(block.data)
                 with self._log_path(block.shard).open("ab") as file:
                     file.writelines((len(block.data).to_bytes(_LENGTH_BYTES), block.data))
             self._advance(log.size)
@@ -133,6 +131,24 @@ class Replay:
     def _log_path(self, shard: int) -> Path:
         return self._directory / f"{shard}.log"
 
+    def _fetched_blocks(self, shard: int) -> Generator[Block]:
+        path = self._log_path(shard)
+        path.touch()
+        with path.open("rb") as file:
+            while size := int.from_bytes(file.read(_LENGTH_BYTES)):
+                yield Block(shard, file.read(size))
+
+    def _log_contains(self, shard: int, data: bytes) -> bool:
+        return any(data in inflate(block.data) for block in self._fetched_blocks(shard))
+
+    def _may_hand_over_markers(self) -> bool:
+        """Each handover writes the cluster map, so usually only the log of shard 0 has to be searched."""
+        return (
+            len(self._shards) > 1
+            and self._log_contains(COORDINATOR_SHARD, system_key(CLUSTER_MAP))
+            and any(self._log_contains(shard, MARKER_VALUE) for shard in self._shards)
+        )
+
     def shards(self) -> Iterator[tuple[int, Engine]]:
         """Works like `open_shards`, but an engine is valid only until the next is requested."""
         for shard, engine in self.open_shards():
@@ -148,7 +164,7 @@ class Replay:
         """
         shards = sorted(self._shards)
         # One shard at a time needs the least memory, but a lost key's value comes from another shard.
-        for group in [shards] if self._has_markers else [[shard] for shard in shards]:
+        for group in [shards] if self._may_hand_over_markers() else [[shard] for shard in shards]:
             engines: dict[int, Engine] = {}
             try:
                 for shard in group:
@@ -201,7 +217,7 @@ class Replay:
             self._decisions = {each: record.value for each, record in records.items() if record is not None}
 
     def _apply(self, engine: Engine, shard: int) -> Iterator[int]:
-        """Applies a shard's entries. If the log has markers, yields the slot epoch after each handover."""
+        """Applies a shard's entries, and yields the slot epoch after each handover."""
         term, epoch = engine.applied_term, load_slot_record(engine).epoch
         for entry in self._entries_of(shard):
             if entry.time_us >= self.point.time_us:
@@ -210,20 +226,18 @@ class Replay:
                 continue
             columns = columns_of([entry.writes])
             engine.append(entry.index, term, max(engine.clock_ms, entry.clock_ms), columns)
-            if self._has_markers:
+            if columns.fields:  # otherwise it has only plain strings
                 self.lost_keys.note(shard, columns)
                 if SLOT_RECORD_KEY in columns.keys and (current := load_slot_record(engine).epoch) != epoch:
                     yield (epoch := current)
 
     def _entries_of(self, shard: int) -> Iterator[LogEntry]:
         """Inflating a block releases the GIL, so a thread reads the next one while the caller applies the entries."""
-        path = self._log_path(shard)
-        path.touch()
-        with path.open("rb") as file, ThreadPoolExecutor(1) as reader:
+        with closing(self._fetched_blocks(shard)) as blocks, ThreadPoolExecutor(1) as reader:
 
             def read_block() -> tuple[int, list[LogEntry]]:
-                size = int.from_bytes(file.read(_LENGTH_BYTES))
-                return size, Block(shard, file.read(size)).entries() if size else []
+                block = next(blocks, None)
+                return (0, []) if block is None else (len(block.data), block.entries())
 
             size, entries = read_block()
             while size:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 
 from respkv.admin.backup.catalog import Catalog
 from respkv.admin.backup.moments import Moments
+from respkv.admin.backup.objects import inflate
 from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.restoring import RestoreScope
 from respkv.admin.backup.tail import Tail
@@ -86,6 +88,17 @@ def test_a_restore_has_the_current_values(moved):
     period, times = period_of(archive), handover_times(archive)
     for time_us, expected in ((times[0] + 1, before), (times[-1] + 1, after), (period.until_us, after)):
         assert {name: value for (_, name), value in restore(archive, period, time_us).items()} == expected
+
+
+def test_a_log_without_a_handover_is_not_searched_for_markers():
+    with Sim(1, shards=2) as sim:
+        archiver, key = SimArchiver(sim), sim.keys_of_shard(1)[0]
+        sim.client("a").set(key, "only in shard 1")
+        archiver.catch_up()
+    period = period_of(archiver.archive)
+    with patch("respkv.admin.backup.replay.inflate", wraps=inflate) as search:
+        assert list(restore(archiver.archive, period, period.until_us).values()) == [b"only in shard 1"]
+    assert not any(b"only in shard 1" in inflate(*call.args) for call in search.call_args_list)
 
 
 def test_a_mirror_that_starts_with_staged_markers_has_the_current_values(moved, tmp_path):
