@@ -140,7 +140,7 @@ def _log_objects(feed: Feed, end_us: int, *, follows: bool) -> Iterator[tuple[Lo
         try:
             found = feed.tail.read()
             if found is None and not (follows or feed.tail.has_more()):
-                _warn_of_end(until_us)
+                _warn_of_end(until_us, is_overdue=SYSTEM_CLOCK.unix_us() - until_us > patience_s * 1e6)
                 return
         except DestinationError as error:
             if not follows:
@@ -156,13 +156,14 @@ def _log_objects(feed: Feed, end_us: int, *, follows: bool) -> Iterator[tuple[Lo
             if found[0].until_us > until_us:
                 until_us, patience_s = found[0].until_us, _OVERDUE_S + (found[0].heartbeat_us or 0) / 1e6
         if patience_s <= 0:
-            _warn_of_end(until_us)
+            _warn_of_end(until_us, is_overdue=True)
             patience_s = inf
 
 
-def _warn_of_end(until_us: int) -> None:
+def _warn_of_end(until_us: int, *, is_overdue: bool) -> None:
     when = format_with_age(until_us, SYSTEM_CLOCK.unix_us())
-    warn(f"the archive ends at {when}, so later changes are not listed; check that the archiver is running")
+    remedy = "; check that the archiver is running" if is_overdue else ""
+    warn(f"the archive ends at {when}, so later changes are not listed{remedy}")
 
 
 def _print_progress(cursor: FeedCursor) -> None:

@@ -13,9 +13,9 @@ import pytest
 from respkv import cli
 from respkv.admin.backup.destination import DestinationError
 from respkv.admin.backup.directory import DirectoryDestination
-from respkv.admin.backup.objects import ArchiveError, log_name
+from respkv.admin.backup.objects import Archive, ArchiveError, log_name
 from respkv.cli import backup_changes
-from tests.sim.archiver import SimArchiver
+from tests.sim.archiver import SimArchiver, period_of
 from tests.sim.cluster import Sim
 from tests.support.cluster import environment
 from tests.support.synthetic_archive import CountingDestination
@@ -162,6 +162,15 @@ def test_an_archive_that_ends_early_is_reported_once(changes, monkeypatch):
     monkeypatch.setattr(backup_changes, "time", Mock(sleep=Mock(side_effect=[*range(1000), ArchiveError("stop")])))
     changes("--follow", status=1)
     assert changes.errors.count("the archive ends at") == 1
+
+
+@pytest.mark.parametrize(("age_s", "is_overdue"), [(1, False), (60, True)])
+def test_only_an_overdue_archive_comes_with_a_remedy(changes, monkeypatch, age_s, is_overdue):
+    now_us = period_of(Archive(changes.destination)).until_us + age_s * 1_000_000
+    monkeypatch.setattr(backup_changes, "SYSTEM_CLOCK", Mock(unix_us=lambda: now_us))
+    for flags in ((), ("--since", FUTURE)):
+        changes(*flags)
+        assert ("the archive ends at" in changes.errors, "check that" in changes.errors) == (True, is_overdue)
 
 
 def test_progress_lines_keep_the_cursor_of_a_filtered_consumer_from_expiring(changes, source):
