@@ -9,8 +9,8 @@ or Valkey. `respkv.admin.backup` defines the terms of archives. In this package,
 - An *edit* is the commands that turn a large value at the start of an update into the value at its end. Other values
   are written whole.
 - The *standby's position* is a key that each transaction checks and replaces. It says which point the standby has.
-- A *check* compares the standby's settings, key names and *definitions* (function libraries, search indexes and
-  aliases) with the mirror. A *difference* is something that the standby is known to lack or to have in excess.
+- A *check* compares the standby's settings, key names and definitions with the mirror. The *final check* precedes the
+  state `stopped`. A *difference* is something that the standby is known to lack or to have in excess.
 - A *resynchronization* is a first copy into a standby that has data. It also deletes what the mirror lacks.
 
 | Module | Job |

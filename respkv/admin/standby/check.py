@@ -55,8 +55,11 @@ class StandbyCheck:
     def is_due(self) -> bool:
         return not self._standby.is_checked or self._now() >= self._due_at
 
-    def run(self, *, has_difference: bool) -> None:
-        """Sets `StandbyConnection.is_checked`, unless the connection fails meanwhile."""
+    def run(self, *, has_difference: bool, is_final: bool = False) -> None:
+        """Sets `StandbyConnection.is_checked`, unless the connection fails meanwhile.
+
+        No later check continues the search of the final one, so that needs equal key counts or a complete search.
+        """
         standby = self._standby
         failure_count, is_forced = standby.failure_count, not standby.is_checked
         if is_extended := is_forced or self._now() >= self._extended_at:
@@ -64,16 +67,17 @@ class StandbyCheck:
         self._nodes.check(self._on_difference, with_peers=is_extended)
         if not has_difference:
             difference, unlisted = check_definitions(standby, self._mirror)
-            if difference := self._check_keys(is_forced=is_forced) or difference:
+            if difference := self._check_keys(is_forced=is_forced, is_final=is_final) or difference:
                 self._on_difference(difference)
             elif unlisted and is_extended:
                 self._commit(unlisted)
         standby.is_checked = standby.failure_count == failure_count
         self._due_at, self._is_first = self._now() + _EVERY_S, False
 
-    def _check_keys(self, *, is_forced: bool) -> str:
+    def _check_keys(self, *, is_forced: bool, is_final: bool) -> str:
         limit_s = _FORCED_SEARCH_S if is_forced else _PERIODIC_SEARCH_S
-        if self._keys.has_wrong_count():
+        counts = self._keys.compare_counts()
+        if counts == "different" or (is_final and counts == "inconclusive"):
             self._standby.is_checked, limit_s = False, inf
         if not self._standby.is_checked:
             self._searches.clear()  # what they have covered may have changed

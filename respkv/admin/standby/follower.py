@@ -111,7 +111,7 @@ class ArchiveFollower:
         self._stop_at = float("inf")
         self._failure = ""  # the last one that was retried, until the position advances
         self._difference = ""  # each stored position has it
-        self._is_loaded = self._has_failed = False
+        self._is_loaded = self._is_in_final_check = self._has_failed = False
 
     @property
     def lag_s(self) -> float:
@@ -275,9 +275,9 @@ class ArchiveFollower:
     def _stop(self) -> None:
         if self._position.is_partial:
             raise StandbyError(f"the archive ends within an update that the standby has begun; {_GAP_REMEDY}")
-        self._standby.is_checked = False
+        self._standby.is_checked, self._is_in_final_check = False, True
         while not self._standby.is_checked:
-            self._check.run(has_difference=bool(self._difference))
+            self._check.run(has_difference=bool(self._difference), is_final=True)
             if self._difference:
                 raise StandbyError(self._difference)
             self._commit([], replace(self._position, state="stopped"))
@@ -395,11 +395,11 @@ class ArchiveFollower:
             log.info("standby_progress", time=format_time(self._time_us), lag_s=round(self._age_s(), 1), **problem)
         if self._is_stopping():
             self._stop_at = min(self._stop_at, now + (_STOP_S if self._is_loaded else 0))
-            if now >= self._stop_at:
+            # The final check is limited only in its retries, or a large standby could never pass it.
+            if now >= self._stop_at and (seconds or not self._is_in_final_check):
                 cause = f" ({self._failure})" if self._failure else ""
-                raise StandbyError(
-                    f"the archive follower was stopped before the end of the archive{cause}; start it again"
-                )
+                work = "its final check" if self._is_in_final_check else "the archive"
+                raise StandbyError(f"the archive follower was stopped before the end of {work}{cause}; start it again")
         self._sleep(seconds)
 
 

@@ -1,7 +1,7 @@
 """Compares the names of a standby's keys with those of the mirror.
 
-Key counts are cheap, but prove nothing: Redis counts expired keys until it removes them, and a surplus key hides a
-missing one. So a wrong count only calls for a search, and a difference is always a key with a name.
+Key counts are cheap, but inexact: Redis counts expired keys until it removes them, and a surplus key hides a missing
+one. So the counts only decide how long to search, and a difference is always a key with a name.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, Literal
 
 from respkv.admin.backup.restoring import OWN_KEYS
 from respkv.admin.standby.connection import StandbyConnection
@@ -37,16 +37,18 @@ class StandbyKeys:
         self._nodes = nodes
         self._mirror = mirror
 
-    def has_wrong_count(self) -> bool:
-        """Whether a database has more keys than the mirror, or fewer than expiry explains. False with a pattern."""
+    def compare_counts(self) -> Literal["equal", "different", "inconclusive"]:
+        """The key counts are inconclusive with a pattern, or if expiry may explain the standby's lower count."""
         if self._mirror.scope.pattern is not None:
-            return False
+            return "inconclusive"
+        has_shortfall = False
         sizes, engines = self._sizes(self._mirror.databases), self._mirror.engines.values()
         for database in self._mirror.databases:
             shortfall = sum(_count_owned(engine, database) for engine in engines) - sizes.get(database, 0)
             if shortfall < 0 or (shortfall and shortfall > sum(self._count_due(each, database) for each in engines)):
-                return True
-        return False
+                return "different"
+            has_shortfall |= shortfall > 0
+        return "inconclusive" if has_shortfall else "equal"
 
     def _sizes(self, databases: Iterable[int]) -> dict[int, int]:
         """Counts the keys other than `OWN_KEYS` in those of `databases` that the standby has."""

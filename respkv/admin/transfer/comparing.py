@@ -97,10 +97,8 @@ def definition_differences(
     found: list[Difference] = []
     with _warning_if_denied("function libraries", warn):
         libraries = [definitions.read_libraries(source.ask) for source in sources]
-        merged, ours = (
-            {name: code for each in libraries for name, code in each.items()},
-            definitions.read_libraries(target.ask),
-        )
+        merged = {name: code for each in libraries for name, code in each.items()}
+        ours = definitions.read_libraries(target.ask)
         for each in libraries:  # the masters of a Redis Cluster may have different versions
             found += definitions.library_differences(merged | each, ours)
     if only_database:  # the target may have been filled from other sources too

@@ -1,4 +1,4 @@
-"""Reads and compares the *definitions* of respkv or Redis servers: function libraries, search indexes and aliases.
+"""Reads and compares the definitions of respkv or Redis servers.
 
 The readers raise ClientError if the server refuses to list them, so an empty result means that there are none.
 """

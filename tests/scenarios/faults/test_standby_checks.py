@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
+from respkv.admin.backup.restoring import POSITION_KEY
 from respkv.admin.client import ClientError
 from respkv.admin.standby.position import StandbyError
 from respkv.storage.unreadable import mark
@@ -83,6 +84,65 @@ def test_no_position_claims_consistency_after_a_loss_during_a_reconnect(standby,
 
     faults, standby.intercept = [ClientError("fault")], intercept
     assert_differs(standby, "k3")
+
+
+@pytest.mark.parametrize("scope", [{}, {"pattern": b"k*"}])
+@pytest.mark.parametrize("has_position", [False, True], ids=["other shard", "shard of the position"])
+@pytest.mark.ci_cases(2)
+def test_the_loss_of_a_whole_shard_is_found_and_repaired(recording, scope, has_position):
+    with Sim(nodes=2, shards=2) as sim:
+        standby = Standby(sim, recording)
+
+        def empty_shard():
+            for name in "ab" if len(standby.stages) == 1 else "":
+                leader = sim.connect(name, cluster_view=True)  # it sees only the shard that the node leads
+                if (POSITION_KEY in leader("KEYS *")) == has_position:
+                    leader("FLUSHALL")
+                    return
+
+        standby.on_wait = empty_shard
+        if has_position:
+            with pytest.raises(StandbyError, match=r"deleted or lost.*SET respkv:standby resync"):
+                standby.follow(**scope)
+            assert standby.call("SET respkv:standby resync GET") is None
+        else:
+            assert_differs(standby, "it lacks the key", **scope)
+        standby.follow(**scope, resyncs=True)
+        standby.assert_current()
+
+
+@pytest.fixture(scope="module")
+def expiring():
+    """In each of three databases, one key expires after the end of the archive, and `kept` does not."""
+    commands = "SELECT {}", "SET kept 1", "SET k 1 EX 5"
+    return Recording([each.format(database) for database in range(3) for each in commands], ["INCR kept"])
+
+
+@pytest.mark.parametrize("scope", [{}, {"pattern": b"k*"}], ids=["expired keys", "pattern"])
+@pytest.mark.parametrize("fault", ["none", "loss", "outage"])
+@pytest.mark.ci_cases(3)
+def test_the_final_check_searches_all_keys_if_the_counts_are_inconclusive(expiring, scope, fault):
+    """The search takes longer than the time limit of a stop, and the fault awaits it in the last database."""
+
+    def slow_search(_link, data):
+        if not standby.stages and b"EXISTS" in data and b"kept" in data:
+            searches.append(data)
+            sim.run(11 if len(searches) < 3 else 0)
+            if len(searches) >= 3 and fault == "outage":
+                raise ClientError("fault")
+            if len(searches) == 3 and fault == "loss":
+                standby.call.pipeline("DEL kept", "SELECT 1", "DEL kept", "SELECT 2", "DEL kept", "SELECT 0")
+
+    with Sim(nodes=1) as sim:
+        sim.run(10)
+        standby, searches = Standby(sim, expiring), []
+        standby.intercept = slow_search
+        if fault == "none":
+            standby.follow(**scope)
+        else:
+            with pytest.raises(StandbyError, match="lacks the key 'kept'" if fault == "loss" else "its final check"):
+                standby.follow(**scope)
+        assert (len(searches) >= 3, standby.position().is_consistent) == (True, fault == "none")
 
 
 def test_a_position_of_release_0_4_continues_and_is_checked(standby):
