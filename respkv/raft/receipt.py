@@ -88,9 +88,10 @@ class ReceiptFile:
 
     def commit(self, fields: bytes) -> None:
         """Stores the packed `FIELDS` durably, creating the file if necessary. On a full disk, deletes it instead."""
+        was_removed = False
         try:
             if is_new := not self.is_open:
-                self._remove()  # a new file also gets rid of an unreadable sector
+                was_removed = self._remove()  # a new file also gets rid of an unreadable sector
                 self._fd = self._disk.create(self._path)
             self._write(fields)
             self._disk.sync(self._fd)
@@ -100,7 +101,7 @@ class ReceiptFile:
             if not is_out_of_space(error):
                 raise
             self.close()
-            if self._remove():
+            if self._remove() or was_removed:
                 self._disk.sync_dir(self._path.parent)
         self.needs_sync = False
 

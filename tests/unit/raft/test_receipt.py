@@ -133,3 +133,15 @@ def test_crashes_and_a_full_disk_never_cause_a_false_alarm(tmp_path, seed):
         if rng.random() < 0.7:
             disk.lose_power()
         assert [each for each in check(path)[0] if each.is_damage] == []
+
+
+def test_a_receipt_that_could_not_be_replaced_stays_deleted(tmp_path):
+    path, disk = tmp_path / "journal", PowerLossDisk(tmp_path, Random(0))
+    journal = opened(path, disk)
+    disk.fail("create", errno.ENOSPC)
+    journal.replace_receipt()
+    journal.resizer.shrink(lambda job, done: done(job()))
+    append(journal)
+    kill(journal)
+    disk.lose_power(keeps_some=False)
+    assert check(path)[0] == []
