@@ -7,7 +7,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import partialmethod
 from pathlib import Path
 
@@ -54,13 +54,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     gc.set_threshold(*LARGE_GC_THRESHOLD if _suite_of(item) in IN_PROCESS_SUITES else DEFAULT_GC_THRESHOLD)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Marks all tests outside `QUICK_SUITES` as slow, and the cases that `ci_cases` leaves out as campaigns."""
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Marks all tests outside `QUICK_SUITES` as slow, and the cases that `ci_cases` leaves out as campaigns.
+
+    Later hooks see only the cases that `--last-failed` has selected, and would keep other ones for CI.
+    """
+    report = yield
+    items = [each for each in report.result if isinstance(each, pytest.Item)]
     for item in items:
         if _suite_of(item) not in QUICK_SUITES:
             item.add_marker(pytest.mark.slow)
     mark_variants(items)
+    return report
 
 
 def pytest_runtest_logreport(report: pytest.TestReport | pytest.CollectReport) -> None:
