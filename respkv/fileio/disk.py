@@ -37,6 +37,11 @@ def is_out_of_space(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
+def is_out_of_descriptors(error: OSError) -> bool:
+    """Whether `error` means that the process or the system has no free file descriptor."""
+    return error.errno in (errno.EMFILE, errno.ENFILE)
+
+
 @contextmanager
 def naming(path: str | os.PathLike[str]) -> Iterator[None]:
     """Sets `path` as the file name of any OSError from the block that has none."""

@@ -12,7 +12,6 @@ checksums.
 
 from __future__ import annotations
 
-import errno
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,7 +20,7 @@ from typing import Any, Protocol
 
 import structlog
 
-from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
+from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_descriptors, is_out_of_space
 from respkv.fileio.removal import remove_tree
 from respkv.net.schema import BadMessage
 from respkv.raft.messages import (
@@ -45,7 +44,6 @@ SYNC_BYTES = 1 << 20  # the limit on unsynced data; a single sync at the end wou
 WINDOW = 8
 STALLED_S = 10.0
 INCOMING = ".incoming"  # the suffix of a receiver's directory
-_NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class Source(Protocol):
@@ -342,7 +340,7 @@ class SnapshotReceiver:
 
         Sync errors never come here: it is unknown what a failed sync lost, so they always propagate.
         """
-        if not is_out_of_space(error) and error.errno not in _NO_DESCRIPTORS:
+        if not is_out_of_space(error) and not is_out_of_descriptors(error):
             raise error
         self._refuse(incoming, str(error))
         if is_out_of_space(error):

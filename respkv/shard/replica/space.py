@@ -17,13 +17,12 @@ that it lacks are applied again. That blocks the node for as long as the replica
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Callable
 from typing import Final
 
 import structlog
 
-from respkv.fileio.disk import Disk, is_out_of_space
+from respkv.fileio.disk import Disk, is_out_of_descriptors, is_out_of_space
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
 from respkv.raft.timing import NEVER
@@ -165,7 +164,7 @@ class SpaceGuard:
                 disk.close(fd)
                 disk.unlink(path)
         except OSError as error:
-            if is_out_of_space(error) or error.errno in (errno.EMFILE, errno.ENFILE):
+            if is_out_of_space(error) or is_out_of_descriptors(error):
                 return False
             raise
         return True

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from respkv.fileio import checkedfile
-from respkv.fileio.disk import Disk, is_out_of_space
+from respkv.fileio.disk import Disk, is_out_of_descriptors, is_out_of_space
 from respkv.storage import directory
 from respkv.storage.engine import PendingSync, Snapshot
 from respkv.storage.errors import Damaged, Failed, Locked, OnDamage, ignore_damage
@@ -430,9 +430,13 @@ class RocksDB(RocksDBReader):
             yield self._repair_copies
 
     def _repair_copies(self) -> None:
-        with self._sync_lock:
-            checkedfile.repair(self._database.path / files.STATE_NAME, self._disk)
-            self._manifest_copy.update(always=True)
+        try:
+            with self._sync_lock:
+                checkedfile.repair(self._database.path / files.STATE_NAME, self._disk)
+                self._manifest_copy.update(always=True)
+        except OSError as error:
+            if not is_out_of_descriptors(error):  # otherwise the next verification repairs them
+                raise
 
     @property
     def corrupt_files(self) -> list[Path]:

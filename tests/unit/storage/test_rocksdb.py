@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import resource
 import shutil
 import subprocess
 import sys
@@ -445,3 +446,15 @@ def test_a_corrupt_value_at_the_start_of_a_section_does_not_prevent_opening(tmp_
         Damage.BIT.apply(table, table.read_bytes().index(value[4000:4100]))
     with open_rocksdb(tmp_path) as engine:
         assert engine.get(b"0").value == values[b"0"]
+
+
+def test_the_second_copies_wait_for_a_free_descriptor(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        put_every_kind(engine)
+        *_, repair_copies = engine.verify()
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            repair_copies()
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
