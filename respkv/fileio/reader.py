@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 AHEAD_BYTES = 256 << 10
-_BLOCK_BYTES: Final = 4096
+BLOCK_BYTES: Final = 4096  # the unit in which a disk loses data
 
 Read = Callable[[int, int, int], bytes]
 """The signature of `os.pread`: descriptor, number of bytes, offset."""
@@ -32,9 +32,9 @@ def read_or_zeros(fd: int, size_bytes: int, offset: int) -> bytes:
         if not is_unreadable(error):
             raise
     end = min(offset + size_bytes, os.fstat(fd).st_size)
-    if size_bytes <= _BLOCK_BYTES:
+    if size_bytes <= BLOCK_BYTES:
         return bytes(max(0, end - offset))
-    return b"".join(read_or_zeros(fd, min(_BLOCK_BYTES, end - at), at) for at in range(offset, end, _BLOCK_BYTES))
+    return b"".join(read_or_zeros(fd, min(BLOCK_BYTES, end - at), at) for at in range(offset, end, BLOCK_BYTES))
 
 
 class Contents:

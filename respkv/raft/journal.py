@@ -34,13 +34,13 @@ from pathlib import Path
 import structlog
 
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
+from respkv.fileio.reader import BLOCK_BYTES
 from respkv.raft.journal_files import Segment, SegmentFiles
 from respkv.raft.journal_reader import Reading, read_frames, refuse_gaps, replay
 from respkv.raft.journal_resizer import Resizer
 from respkv.raft.log import ShardLog, Tombstone, VoterStatus
 from respkv.raft.outline import outline_record
 from respkv.raft.segment import (
-    BLOCK_BYTES,
     FRAME,
     Frame,
     JournalCorrupt,

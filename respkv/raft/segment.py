@@ -47,7 +47,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from respkv.fileio.checksum import crc32
-from respkv.fileio.reader import AHEAD_BYTES, Contents, Read, read_or_zeros
+from respkv.fileio.reader import AHEAD_BYTES, BLOCK_BYTES, Contents, Read, read_or_zeros
 from respkv.raft.receipt import Receipt, read_receipt
 from respkv.system import platform
 
@@ -70,7 +70,6 @@ MISSING = 8  # like ENTRY, for a missing entry; it has no payload
 RESTORED = 9  # the command of a missing entry; the entries after it stay
 
 SUFFIX = ".journal"
-BLOCK_BYTES = 4096  # the unit in which a disk loses data
 
 _VERIFY_SLICE_BYTES = 256 << 10
 _VERIFY_SLICE_FRAMES = 200
