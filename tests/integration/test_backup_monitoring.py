@@ -28,6 +28,7 @@ def test_a_backup_is_shown_from_its_first_report_until_it_is_forgotten(capsys: p
             assert main(["status", "--url", server.url]) == 0
             return capsys.readouterr().out
 
+        assert client.dbsize() == 0  # waits for the first election, before which the status fails
         assert backup_metrics(port) == {}
         client.execute_command(*report(restorable_ms=1_600_000_000_000, problem="the disk is full"))
         metrics = backup_metrics(port)

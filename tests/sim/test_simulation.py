@@ -49,7 +49,7 @@ FAMILIES = {
     "cross-shard": (
         CROSS_SHARD_FROM + 47,
         10,
-        ("fault after", "fault after prepare", "fault after decision", "fault after settle", "abort_proposed"),
+        ("prepare_committed", "fault after prepare", "fault after decision", "fault after settle", "abort_proposed"),
     ),
     "migrations": (
         MIGRATIONS_FROM + 6,
