@@ -49,7 +49,7 @@ class StandbyNodes:
             self._standby.is_checked = False
             raise StandbyError(
                 "the target may evict keys; set its maxmemory-policy to noeviction, also in its configuration file, "
-                "and start the archive follower again"
+                "and start the archive follower again, with --resync if keys were evicted"
             )
 
     def _read(self, *, with_peers: bool) -> list[NodeStatus]:

@@ -99,7 +99,8 @@ def warnings(plan: RecoveryPlan, survivors: Sequence[Survivor]) -> list[str]:
     elif has_majorities:
         lines.append(
             "the survivors are a majority of every shard, so they need no recovery: start them, and use"
-            " `respkv node replace` or `respkv node remove` for the lost nodes"
+            " `respkv node replace` or `respkv node remove` for the lost nodes; continue only if a survivor refuses"
+            " to start"
         )
     return lines
 

@@ -2,7 +2,7 @@
 
 CANNOT_REPAIR = (
     "The node cannot repair its data. Keep the directory and check the disk; if no other node has the data, restore a"
-    " backup."
+    " backup, or try `respkv recover` on a copy of the directory."
 )
 
 

@@ -35,7 +35,7 @@ def _losses(directory: Path, files: list[DataFile]) -> Iterator[tuple[Damaged, i
         if file.key_log is not None and file.key_log.end > file.length:
             frames = [each for each in _listed(file.key_log_path, file.seed) if each.offset >= file.length]
             if following is None or any(frame.keys for frame in frames):
-                reason = f"it had been synced up to byte {file.key_log.end}"
+                reason = f"its valid data ends here, but had been synced up to byte {file.key_log.end}"
                 yield Damaged(file.path, file.length, reason), file.index, frames
     salt, file_id, index = (files[-1].head.salt, files[-1].name.last_id + 1, files[-1].index) if files else (0, 1, 0)
     path = directory / f"{Name(file_id, file_id, 0)}{DATA_SUFFIX}"

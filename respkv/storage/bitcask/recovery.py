@@ -366,7 +366,7 @@ class Recovery:
         if not file.sealed and _ends_in_seal(file.contents(), file.seed):
             return "the file is sealed"
         if file.key_log is not None and file.key_log.end > file.length:
-            return f"it had been synced up to byte {file.key_log.end}"
+            return f"its valid data ends here, but had been synced up to byte {file.key_log.end}"
         for frame in self._headers_after(position):
             if frame.synced_index > self._index:
                 return f"good up to index {self._index}, but index {frame.synced_index} had been synced"
