@@ -31,6 +31,16 @@ def definitions(db: Db) -> list[Definition]:
     return [decode(record) for record in _records(db, index_key(b"")).values()]
 
 
+def index_names(db: Db) -> list[bytes]:
+    """The names of all indexes in order, including those whose definitions are unreadable."""
+    return _names(db, index_key(b""))
+
+
+def alias_names(db: Db) -> list[bytes]:
+    """All aliases in order, including the unreadable ones."""
+    return _names(db, alias_key(b""))
+
+
 def aliases(db: Db) -> dict[bytes, bytes]:
     """The name of the index of each alias, ordered by alias."""
     return _records(db, alias_key(b""))
@@ -41,8 +51,12 @@ def aliases_of(db: Db, definition: Definition) -> list[bytes]:
 
 
 def _records(db: Db, prefix: bytes) -> dict[bytes, bytes]:
+    return {name: db.system_value(prefix + name) or b"" for name in _names(db, prefix)}
+
+
+def _names(db: Db, prefix: bytes) -> list[bytes]:
     _require_database_0(db)
-    return {key[len(prefix) :]: db.system_value(key) or b"" for key in sorted(db.system_keys(prefix))}
+    return sorted(key.removeprefix(prefix) for key in db.system_keys(prefix))
 
 
 def _require_database_0(db: Db) -> None:

@@ -17,7 +17,6 @@ from respkv.commands.core.table import command
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC
 from respkv.keyspace.suspension import map_in_chunks
-from respkv.keyspace.system import alias_key, index_key
 from respkv.reply import OK, Reply, RespError
 from respkv.search import catalog
 from respkv.search.declaring import checked_name, parse_alter, parse_create, version_4_feature
@@ -129,7 +128,7 @@ def _has_option(args: list[bytes], option: bytes) -> bool:
 
 
 def _drop(db: Db, args: list[bytes], ctx: Context, *, deletes_documents: bool) -> Reply:
-    needs_definition = deletes_documents or not _has(db, index_key(args[1]))
+    needs_definition = deletes_documents or args[1] not in catalog.index_names(db)
     definition = _to_change(db, args[1], args, ctx) if needs_definition else _to_remove(db, args, ctx)
     if deletes_documents:
         _delete_documents(db, definition, ctx)
@@ -170,7 +169,7 @@ def ft_aliasupdate(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 @_change("FT.ALIASDEL", arity=2, flags="write module noscript", summary="Delete an alias", syntax="alias")
 def ft_aliasdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    if not _has(db, alias_key(args[1])) and args[1] not in catalog.aliases(db):
+    if args[1] not in catalog.alias_names(db):
         raise errors.KnownError.NO_SUCH_ALIAS.error()
     _to_remove(db, args, ctx)
     catalog.remove_alias(db, args[1])
@@ -182,11 +181,6 @@ def _to_change(db: Db, name: bytes, args: list[bytes], ctx: Context) -> Definiti
     definition = catalog.find(db, name, args[0])
     ctx.indexes.authorize(definition, args, writes=True)
     return definition
-
-
-def _has(db: Db, key: bytes) -> bool:
-    """Whether database 0 is selected and has the record, which may be unreadable."""
-    return not db.number and db.has_record(key)
 
 
 def _to_remove(db: Db, args: list[bytes], ctx: Context) -> Definition:

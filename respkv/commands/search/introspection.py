@@ -14,11 +14,9 @@ from respkv.commands.core.table import command
 from respkv.commands.search.reads import IndexHeader, IndexRead, check_version, definition_to_read, final_reply
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, sorted_in_chunks
-from respkv.keyspace.system import index_key
 from respkv.reply import OrderedSet, Reply, Simple
 from respkv.search import catalog, describing
 from respkv.search.schema import Definition
-from respkv.storage.errors import Damaged
 
 TAG_VALUES_MAX: Final = 100_000
 """The most tags that FT.TAGVALS returns."""
@@ -80,10 +78,7 @@ _read = partial(command, flags="readonly module", group="search", routing="is_po
 
 @_read("FT._LIST", arity=1, fan_out=_Listing(), summary="List the search indexes", complexity="O(N) for N indexes")
 def ft_list(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    try:
-        return OrderedSet(definition.name for definition in catalog.definitions(db))
-    except Damaged:  # dropping a lost definition on several shards begins with this command
-        return OrderedSet(key.removeprefix(index_key(b"")) for key in sorted(db.system_keys(index_key(b""))))
+    return OrderedSet(catalog.index_names(db))
 
 
 @_read("FT.ALIASLIST", arity=2, fan_out=EVERYWHERE, summary="List the aliases of a search index", syntax="index")
