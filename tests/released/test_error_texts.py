@@ -8,7 +8,7 @@ from respkv.reply import RespError
 from respkv.shard.protocol.cross_shard import asks_for_coordinator, unavailable_cause
 from respkv.shard.protocol.runs import QUERY_RUNNING
 
-# As 0.3.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
+# As 0.4.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
 RELEASED = {
     "UNKNOWN_COMMAND": "unknown command x",
     "UNKNOWN_SUBCOMMAND": "unknown subcommand 'x'. Try x HELP.",
@@ -23,6 +23,9 @@ RELEASED = {
     "ONLY_ONE_SHARD": "the cluster has only one shard; use BACKUP BEGIN 0",
     "CUT_NEEDS_VERSION_2": "BACKUP CUT needs cluster version 2; run `respkv change upgrade`",
     "NEEDS_DOCUMENTS": "JSON and search need cluster version 3; x",
+    "NEEDS_VERSION_4": "x needs cluster version 4; upgrade every node, then run `respkv change upgrade`",
+    "NO_SUCH_LIBRARY": "Library not found",
+    "CORRUPT_VALUE": "the value is corrupt on disk and there is no other replica that can supply it: x",
     "INDEX_EXISTS": "Index already exists",
     "ALIAS_EXISTS": "Alias already exists",
     "NAME_TAKEN_BY_INDEX": "Alias conflicts with an existing index name",

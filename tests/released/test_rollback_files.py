@@ -1,9 +1,12 @@
-"""A release that maintains neither the receipt nor the second copies leaves no stale ones."""
+"""A release that maintains neither the receipt nor the second copies leaves no stale ones that could cost data."""
 
 import pytest
 
 from respkv.cli import check
-from tests.released.version import Version, single
+from respkv.keyspace.system import LAYOUT
+from respkv.storage.errors import Damaged
+from respkv.storage.opening import open_engine
+from tests.released.version import CURRENT, Version, single
 
 
 @pytest.mark.parametrize("version", [Version("47b943e")], ids=str)
@@ -21,3 +24,20 @@ def test_a_rollback_deletes_them_and_an_upgrade_writes_them_again(released, tmp_
         assert node.call("INCR", "key") == 3
         assert "replica_damaged" not in node.log()
     assert set(data.glob("journal/*.spare")) == files
+
+
+@pytest.mark.parametrize("version", [Version("47b943e")], ids=str)
+def test_rocksdb_does_not_return_to_a_manifest_from_before_a_rollback(released, tmp_path):
+    data = tmp_path / "data"
+    for count, program in enumerate((CURRENT, released), 1):
+        with single(data, program, ENGINE="rocksdb") as node:
+            assert node.call("INCR", "key") == count
+            node.stop()
+    (manifest,) = data.glob("shard-0/rocksdb-*/MANIFEST-*")
+    intact = manifest.read_bytes()
+    manifest.write_bytes(bytes(len(intact)))
+    with pytest.raises(Damaged, match=manifest.name):
+        open_engine(data / "shard-0", **LAYOUT)
+    manifest.write_bytes(intact)
+    with single(data, ENGINE="rocksdb") as node:
+        assert node.call("INCR", "key") == 3
