@@ -52,7 +52,7 @@ class Contents:
         path: Path,
         fd: int,
         size: int,
-        make_error: Callable[[Path, int, str], Exception],
+        make_error: type[Exception],
         *,
         ahead_bytes: int = AHEAD_BYTES,
         read: Read = os.pread,
@@ -78,7 +78,7 @@ class Contents:
                 return self._fetch(start, stop)
             try:
                 self._ahead = self._fetch(start, min(start + self._ahead_bytes, self._size))
-            except Exception:  # noqa: BLE001 - of `make_error`; the fault may lie beyond the slice
+            except self._make_error:  # the fault may lie beyond the slice
                 self._ahead_bytes = 0  # each read of a bad sector can take seconds
                 return self._fetch(start, stop)
             self._ahead_at, at = start, 0

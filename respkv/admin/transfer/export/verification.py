@@ -113,4 +113,6 @@ class _Window:
                 return b""
             if at + size <= len(self._buffer):
                 return bytes(memoryview(self._buffer)[at : at + size])
-            self._buffer += next(self._parts)
+            if (part := next(self._parts, None)) is None:  # the stream has failed in an earlier read
+                return b""
+            self._buffer += part
