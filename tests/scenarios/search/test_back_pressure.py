@@ -143,8 +143,8 @@ def test_a_held_write_does_not_blame_an_index_that_has_caught_up(sim: Sim) -> No
     sim.kill("a")
     sim.kill("c")
     resume()
-    sim.run(8)
-    assert not sim.handle("b").pending_bytes
+    sim.run(1)
+    sim.run_until(lambda: not sim.handle("b").pending_bytes, "the held write has timed out after the others", 8)
     assert str(wires[-1].reply()).startswith("CLUSTERDOWN")
 
 
