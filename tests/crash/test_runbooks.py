@@ -366,12 +366,14 @@ def test_undo_a_flushall(tmp_path: Path) -> None:
     run_isolated(undo_a_flushall, tmp_path)
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("scenario", [undo_one_write, fail_over, move_back_to_redis])
 def test_runbooks_that_follow_the_archive(scenario: Callable[[Path], None], tmp_path: Path) -> None:
     require("bash", "redis-cli", "redis-server")
     run_isolated(scenario, tmp_path)
 
 
+@pytest.mark.campaign
 def test_restore_a_lost_key(tmp_path: Path) -> None:
     require("bash", "redis-cli")
     run_isolated(restore_a_lost_key, tmp_path)
