@@ -273,6 +273,14 @@ def test_queries_agree_with_a_scan(seed: int, monkeypatch: pytest.MonkeyPatch) -
             step()
             run.compare()
         assert run.matches > len(steps)
-        assert sum(each["documents"] for each in sim.events("index_loaded")) > 50
+
+        def has_loaded_enough() -> bool:
+            return sum(each["documents"] for each in sim.events("index_loaded")) > 50
+
+        for _ in range(6):  # by chance, the restarts so far may have found few intact index files
+            if not has_loaded_enough():
+                run.restart()
+                run.compare()
+        assert has_loaded_enough()
         assert sim.events("index_file_ignored")
         assert not sim.events("index_failed") + sim.events("index_save_failed")
