@@ -154,8 +154,11 @@ class SpaceGuard:
 
     def _can_write(self) -> bool:
         """Tests whether `PROBE_BYTES` can be written. The reported free space does not reflect a quota."""
-        disk, path = self._disk, self._journal.directory / "probe.tmp"  # the journal deletes a leftover at startup
+        directory = self._engine().path  # it may have a quota or a volume of its own
+        disk, path = self._disk, (directory if directory.is_dir() else self._journal.directory) / "probe.tmp"
         try:
+            if path.exists():  # left by a crash
+                disk.unlink(path)
             fd = disk.create(path)
             try:
                 disk.allocate(fd, PROBE_BYTES)

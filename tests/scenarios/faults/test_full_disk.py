@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from random import Random
 
 import pytest
@@ -283,6 +284,23 @@ def test_a_node_at_its_quota_postpones_founding_a_shard() -> None:
         remove_limit(sim["a"].disk)
         sim.wait_for_change()
         assert (sim.leaders, sim.call("a", "GET key0")) == ("aa", VALUE)
+
+
+@pytest.mark.slow
+def test_a_replica_stays_halted_while_only_its_own_directory_is_full() -> None:
+    def refuse(call) -> None:
+        if is_full and call.path.parent.name == "shard-0":
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    with Sim(engine="bitcask", **SMALL_DISK) as sim:
+        write(sim, 1)
+        is_full = True
+        sim["c"].disk.before("write allocate", refuse)
+        write(sim, 1)
+        sim.run(5)
+        assert (is_halted(sim, "c"), sim.call("c", "GET key0")) == (True, VALUE)
+        is_full = False
+        recover(sim, "c")
 
 
 @finds("needed_follower_halts")
