@@ -17,6 +17,7 @@ from respkv.storage.bitcask import check as bitcask_check
 from respkv.storage.bitcask import formats as bitcask_formats
 from respkv.storage.bitcask import snapshot_check
 from respkv.storage.bitcask.bitcask import Bitcask
+from respkv.storage.bitcask.placeholder import Placeholder
 from respkv.storage.directory import BITCASK, ROCKSDB, ROCKSDB_PREFIX, engine_of, require_engine
 from respkv.storage.engine import BucketLayout, Engine, EngineOptions, LogPosition, SnapshotFile
 from respkv.storage.errors import EngineUnavailable, OnDamage, ignore_damage
@@ -26,6 +27,7 @@ from respkv.storage.rocksdb.rows import Layout
 __all__ = [
     "DEFAULT_ENGINE",
     "ENGINES",
+    "Placeholder",
     "check_directory",
     "count_files",
     "engine_of",

@@ -97,13 +97,14 @@ class Repair:
             is_readable(self._engine(), key)
 
     def on_opened(self) -> None:
-        """Handles the loss of all data, if opening it has found that."""
-        if (loss := self._store.loss) is None:
+        """Resumes applying entries to data that has been opened, or handles its loss."""
+        if self._store.shortage is not None:
             return
-        if self._group.lacks_data:
+        loss = self._store.loss
+        if loss is not None and self._group.lacks_data:
             self.replacement.require(loss, Condition.EMPTY)
             self._handle.stop_following_log()
-        else:  # the log has all entries
+        elif loss is not None:  # the log has all entries
             self.replacement.complete()
             self._log_repaired()
         self.hold_data(is_replacing=False)

@@ -113,7 +113,8 @@ class Replica:
 
         known = prepare_start(journal.logs[shard.id], identity, shard.replicas if epoch == 1 else None, invitation)
         self.store = store = self._make_store(disk, known.configuration.voters.keys() == {node})
-        self.engine = store.open()
+        may_halt = invitation is None and len(known.configuration.voters) > 1  # otherwise the caller handles it
+        self.engine = store.open_if_space(store.open) if may_halt else store.open()
         self._large_index = 0  # of a chunk of the latest large command
         self.indexing = IndexingTask(handle, worker, hooks.announce_stall, fatal)
         machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
@@ -190,6 +191,11 @@ class Replica:
         found, self._early_corruption = self._early_corruption, None
         self._start_fetching()
         self.repair.start(found or [])
+        self._halt_unless_opened()
+
+    def _halt_unless_opened(self) -> None:
+        if self.store.shortage is not None:
+            self.space.on_error(self.store.shortage)
 
     def _start_fetching(self) -> None:
         if self.fetch_pool is not None:
@@ -460,8 +466,9 @@ class Replica:
             self._close_files(discard=True)
             self.group.start_over()
             self.voter_recovery.lost()
-            self._use(open_empty())
+            self._use(self.store.open_if_space(open_empty))
             self.repair.on_replaced([])
+            self._halt_unless_opened()
         except Exception as error:  # noqa: BLE001 - the node must not continue with partial state
             self._fatal(error)
 
@@ -490,9 +497,11 @@ class Replica:
     def _reopen(self) -> None:
         """Recovers a storage engine that has failed on a full disk."""
         self._close_files(discard=True)
-        self._use(self.store.open())
+        self._use(self.store.open_if_space(self.store.open))
         self.group.apply_after(self.engine.applied)
+        self.group.learn_committed(self.store.configuration)
         self.repair.on_opened()
+        self._halt_unless_opened()
 
     def _use(self, engine: Engine) -> None:
         self.engine = engine

@@ -12,7 +12,8 @@ snapshot that fits, and its node forwards commands as if it had no replica. A re
 
 Nothing acknowledged is lost. A follower acknowledges only what its journal has stored, and the log is trimmed only as
 far as the engine has synced. A failed engine is therefore recovered as after a crash: it is reopened, and the entries
-that it lacks are applied again. That blocks the node for as long as the replica takes to open at startup.
+that it lacks are applied again. That blocks the node for as long as the replica takes to open at startup. Opening
+needs space too. Without it, the replica stays halted, with an empty placeholder for its engine.
 """
 
 from __future__ import annotations
@@ -149,8 +150,8 @@ class SpaceGuard:
             return
         self._reopen_at = self._now() + PROBE_EVERY_S
         if self._can_write():
-            self._reopen()
             self._reopened_at = self._now()
+            self._reopen()
 
     def _can_write(self) -> bool:
         """Tests whether `PROBE_BYTES` can be written. The reported free space does not reflect a quota."""

@@ -11,7 +11,7 @@ import structlog
 
 from respkv.config import Config
 from respkv.fileio import checkedfile
-from respkv.fileio.disk import Disk
+from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.system import INTENT_KEY, LAYOUT, RECORDS_BUCKET, TYPE, SystemRecord, pack, system_key, unpack
 from respkv.raft.chunking import LAST
 from respkv.raft.configuration import CONFIGURATION, UNKNOWN, Configuration, Indexed
@@ -32,7 +32,7 @@ from respkv.storage.batch import Batch, Columns
 from respkv.storage.conversion import open_snapshot
 from respkv.storage.engine import Engine, EngineOptions, Reader, Statistics
 from respkv.storage.errors import Damaged, OnDamage
-from respkv.storage.opening import open_engine, refuse_newer
+from respkv.storage.opening import Placeholder, open_engine, refuse_newer
 from respkv.storage.rebuilding import Remains, rebuild
 from respkv.storage.record import Record
 from respkv.storage.unreadable import replace
@@ -105,6 +105,7 @@ class ReplicaStore:
         path: the data directory.
         incoming_path: the directory in which a snapshot is received.
         loss: why `open` has last returned an empty engine, if it has.
+        shortage: the error for which `open_if_space` has returned a placeholder, until the directory is opened.
         repairs: how often corruption was found that the other replicas have to repair.
         is_only_replica: whether no other voter could refill this replica. The caller keeps it up to date.
         configuration: the Raft configuration in the data, at the time when the engine was opened.
@@ -130,6 +131,7 @@ class ReplicaStore:
         self._incoming_markers: list[Damaged] = []
         self._installed_markers: list[Damaged] | None = None
         self.loss: Damaged | None = None
+        self.shortage: OSError | None = None
         self.repairs = 0
         self._shard_id = shard
         self.config = config
@@ -169,6 +171,17 @@ class ReplicaStore:
             return engine
         engine.close()
         return self.quarantine()
+
+    def open_if_space(self, open_directory: Callable[[], Engine]) -> Engine:
+        """Calls `open`, `quarantine` or `delete`. On a full disk, sets `shortage` and returns an empty placeholder."""
+        self.shortage = None
+        try:
+            return open_directory()
+        except OSError as error:
+            if not is_out_of_space(error):
+                raise
+            self.shortage = error.with_traceback(None)
+            return Placeholder(self.path, **self._options(lambda: None))
 
     def _report_loss(self, loss: Damaged) -> None:
         self.loss = loss
@@ -249,11 +262,12 @@ class ReplicaStore:
         quarantine: they may hold those values.
         """
         unreadable = self.incoming_markers
-        if unreadable and has_data:
+        if unreadable and (has_data or self.shortage is not None):
             self.keep(file for file in self.path.rglob("*") if file.is_file())
         if copies:
             replace(engine, copies)
         engine.move_to(self.path)
+        self.shortage = None
         engine.merge_dead_ratio = self.config.merge_dead_ratio  # CONFIG SET may have changed it during the load
         self.configuration, self._installed_markers = self._incoming_configuration, self._incoming_markers
         return [key for key in unreadable if key not in copies]

@@ -151,17 +151,21 @@ class Bitcask(KeydirQueries):
         """Set under heavy write load: maintenance skips the newest sealed file, most of which may soon be dead."""
         self.is_loading = False
         """Set while a conversion fills a new directory: a commit may then repeat the index `applied`."""
-        self._lock_fd = directory.acquire(self.path, directory.BITCASK, disk)
+        self._open(pause, required_index)
+        self._maintenance = BitcaskMaintenance(self)
+        if repairs_files:
+            self.on_damage = partial(_report, self._maintenance, on_damage)
+
+    def _open(self, pause: Callable[[], None], required_index: int) -> None:
+        path, disk = self.path, self.disk
+        self._lock_fd = directory.acquire(path, directory.BITCASK, disk)
         try:
-            recovery = Recovery(self.path, self._keydir, segment_bytes, disk, pause, repairs_files=repairs_files)
+            recovery = Recovery(path, self._keydir, self.segment_bytes, disk, pause, repairs_files=self.repairs_files)
             recovery.run(required_index)
             self._start(recovery)
         except BaseException:
             os.close(self._lock_fd)
             raise
-        self._maintenance = BitcaskMaintenance(self)
-        if repairs_files:
-            self.on_damage = partial(_report, self._maintenance, on_damage)
 
     def _start(self, recovery: Recovery) -> None:
         self.files: list[DataFile] = recovery.files

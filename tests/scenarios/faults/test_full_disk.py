@@ -10,12 +10,14 @@ import pytest
 from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
 from respkv.server.limits.degradation import CONFIRM_S
 from respkv.shard.protocol.messages import FORWARDED
+from respkv.shard.replica import store
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import wait_for_progress, writing
 from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
 from tests.sim.degraded import degrade, free_disk
 from tests.sim.mutations import finds
+from tests.sim.storage import SMALL_FILES, trim_logs
 from tests.support.write_log import assert_no_errors, on_other_nodes
 
 KIB = 1 << 10
@@ -23,6 +25,7 @@ HEADROOM_BYTES = 1024 * KIB
 SMALL_DISK = {"disk_headroom_bytes": HEADROOM_BYTES, "journal_segment_bytes": 64 * KIB, "segment_bytes": 64 * KIB}
 SMALL_WINDOW = Tunables(replication_window_bytes=64 * KIB, replication_message_bytes=16 * KIB)
 VALUE = Random(0).randbytes(16 * KIB)
+QUOTA_EXCEEDED = OSError(errno.EDQUOT, "Disk quota exceeded")
 FORWARDS_AFTER_S = CONFIRM_S + 0.5  # until then, a degraded node rejects writes
 
 
@@ -301,6 +304,63 @@ def test_a_replica_stays_halted_while_only_its_own_directory_is_full() -> None:
         assert (is_halted(sim, "c"), sim.call("c", "GET key0")) == (True, VALUE)
         is_full = False
         recover(sim, "c")
+
+
+def refuse_opening(sim: Sim, name: str, patch: pytest.MonkeyPatch) -> None:
+    """Leaves no space for opening an engine. `Capacity` cannot do that to RocksDB."""
+    open_engine = store.open_engine
+
+    def refuse(path, *args, **options):
+        if path.parent == sim[name].disk.root:
+            raise QUOTA_EXCEEDED
+        return open_engine(path, *args, **options)
+
+    patch.setattr(store, "open_engine", refuse)
+
+
+@pytest.mark.ci_cases(4)
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+@pytest.mark.parametrize("action", ["restarts", "reopens", "deletes"])
+@pytest.mark.parametrize("awaits_snapshot", [False, True])
+def test_a_replica_without_space_to_open_its_files_halts(engine, action, awaits_snapshot, monkeypatch) -> None:
+    with Sim(engine=engine, **SMALL_FILES) as sim:
+        write(sim, 1)
+        sim.call("a", "ACL SETUSER alice on >secret +@all")
+        trim_logs(sim)
+        replica = sim.replica("c")
+        with monkeypatch.context() as patch:
+            refuse_opening(sim, "c", patch)
+            if action == "restarts":
+                sim.restart("c")
+            elif action == "reopens":
+                sim.act("c", lambda: replica.space.on_error(QUOTA_EXCEEDED))
+            else:
+                sim.act("c", lambda: replica._start_over(replica.store.delete))
+            sim.run(FORWARDS_AFTER_S + 0.5)
+            assert is_halted(sim, "c") or sim.events("snapshot_installed")
+            assert sim.info("c")["degraded"] == "disk"
+            assert sim.connect("c").pipeline("GET key0", "INCR counter", "AUTH alice secret") == [VALUE, 1, b"OK"]
+            if awaits_snapshot:
+                sim.run_until("snapshot_installed", on="c")
+        recover(sim, "c")
+        sim.kill("a")
+        assert sim.call("c", "INCR counter") == 2
+
+
+def test_a_single_node_without_space_to_reopen_its_files_keeps_its_data_and_users(monkeypatch) -> None:
+    with Sim(nodes=1, **SMALL_FILES) as sim:
+        write(sim, 1)
+        sim.call("a", "ACL SETUSER alice on >secret +@all")
+        trim_logs(sim)
+        with monkeypatch.context() as patch:
+            refuse_opening(sim, "a", patch)
+            sim.act("a", lambda: sim.replica("a").space.on_error(QUOTA_EXCEEDED))
+            sim.run(3)
+            assert sim.send("a", "GET key0").outcome() == "CLUSTERDOWN"
+            assert sim.call("a", "AUTH alice secret") == b"OK"
+        recover(sim, "a")
+        assert sim.call("a", "GET key0") == VALUE
 
 
 @finds("needed_follower_halts")
