@@ -10,7 +10,7 @@
 - Leader completeness: a new leader has every entry that was applied anywhere before.
 - Lease exclusivity: while a lease is valid in true time, there is no other lease, no leader of a later term, and no
   replica that has applied more than the holder.
-- A read reflects everything that had been applied anywhere when it arrived.
+- A read or an unlogged batch reflects everything that had been applied anywhere when it arrived.
 - A log never ends before the applied index.
 - A follower has its match index on disk, unless it knows of a later term.
 - A shard's time advances at the rate of real clocks whatever they read, and one wrong wall clock cannot move it.

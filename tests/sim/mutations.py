@@ -76,6 +76,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     migration_mutations,
     repair_mutations,
     search_mutations,
+    unlogged_mutations,
 )
 from tests.sim.planting import MUTATIONS, Replace, mutation, wrap
 from tests.sim.simulation import Result, run
@@ -467,19 +468,6 @@ def deadlines_of_own_runs(replace: Replace) -> None:
             vars(self.deadlines)["_lower_bounds"] = lambda *_: None
         original(self, index, term, clock_ms, columns, written or {})
         vars(self.deadlines).pop("_lower_bounds", None)
-
-
-@mutation("a write that changes nothing gets no entry")
-def no_entry_for_nothing(replace: Replace) -> None:
-
-    @wrap(replace, LeaderRole, "_run")
-    def run_batches(original: Any, self: LeaderRole, now_ms: int, batches: list[ClientBatch]) -> Any:
-        ran = original(self, now_ms, batches)
-        if ran is None or len(ran.changes.batch) or not self._reads._leadership.has_lease:
-            return ran
-        for batch in batches:
-            self._inflight.complete(batch, batch.replies)
-        return None
 
 
 @mutation("replies are sent after execution instead of after commit")

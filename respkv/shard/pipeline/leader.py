@@ -4,6 +4,7 @@ The log replicates records, not commands. An execution starts only when the whol
 meanwhile are batched. A slow execution is suspended at the end of the loop iteration and resumed in the next one
 (`respkv.keyspace.suspension`). Other clients are served in between, and read the state from before the execution. So it
 is with an execution that needs data from the disk, unless that was prefetched (`respkv.shard.pipeline.cold_batches`).
+An execution that changes nothing needs no entry (`respkv.shard.pipeline.unlogged`).
 
 Plain SETs are already encoded as records and need no execution, so up to three entries of them may be in flight, each
 at least as large as the earlier ones together. Writes are also held back while clients are still sending, to form
@@ -33,6 +34,7 @@ from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderHint
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import LONG_WAIT_S, Reads
+from respkv.shard.pipeline.unlogged import UnloggedReplies, confirm_leadership, may_be_unlogged
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
 from respkv.shard.protocol.large_values import in_chunks
 from respkv.shard.protocol.operations import REFUSED_OP
@@ -49,22 +51,6 @@ from respkv.tunables import Tunables
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
 NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow execution after this long, and then once a second
 HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
-
-
-def _propose_changes(
-    group: Group, now_ms: int, origins: list[Origin], changes: Changes, large_bytes: int
-) -> tuple[int, Columns | None]:
-    """Proposes the records of an execution.
-
-    `changes` holds them, `now_ms` is the entry's timestamp, and `origins` are the replies that the entry carries to
-    other nodes and to blocked clients. Returns the entry's index and its records. The records are None if they
-    exceed `large_bytes` and are proposed in chunks.
-    """
-    if changes.value_bytes <= large_bytes:
-        columns = changes.batch.columns()
-        return group.propose(encode_entry(now_ms, origins, [written(columns)])), columns
-    columns, body = in_chunks(*changes.batch.in_parts())
-    return group.propose_large(body, encode_entry(now_ms, origins, [written(columns)])[1:]), None
 
 
 def served_origins(result: Result, tunables: Tunables) -> list[Origin]:
@@ -139,10 +125,12 @@ class LeaderRole:
         self._acknowledged = 0  # the last entry that was acknowledged but is not yet applied
         self._needs_corrupt_record = False  # the next commands need a record that is corrupt here
         self.is_suspended = False
-        """Whether an execution is suspended: it is slow, or waits for a shard or the disk. `pump` resumes it."""
+        """Whether an execution is suspended: it is slow, or waits for other nodes or the disk. `pump` resumes it."""
         self.is_slow = False
         """Whether the execution was suspended for taking too long, and not only to wait for another shard."""
         self._running: list[ClientBatch] = []  # the batches of the suspended execution
+        self._unlogged: list[ClientBatch] = []  # answered as soon as their execution has ended
+        self._unlogged_replies = UnloggedReplies()
         self._suspended_at = 0.0
         self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
 
@@ -223,7 +211,7 @@ class LeaderRole:
     def _change_role(self, leads_in: int) -> None:
         """Discards the earlier leader state. `leads_in` is the term in which this node leads, or -1."""
         has_led, self._led_in, self._needs_corrupt_record = self._led_in >= 0, leads_in, False
-        self._rewrite, self._batcher.is_cold = None, False
+        self._rewrite, self._batcher.is_cold, self._unlogged_replies = None, False, UnloggedReplies()
         self.abandon_execution()
         if has_led:
             self._stepped_down()
@@ -374,10 +362,22 @@ class LeaderRole:
         if not needs_execution:
             writes = [run for batch in batches for run in batch.runs]
             columns = columns_of(writes)
-            index = group.propose(encode_entry(now_ms, self._origins(batches), writes))
+            index = group.propose(
+                encode_entry(now_ms, self._unlogged_replies.take_with(self._origins(batches)), writes)
+            )
             self._proposed(index, now_ms, batches, columns, None)
         else:
             self.begin_execution(partial(self._run_and_propose, now_ms, batches), batches)
+            if self._unlogged:
+                self._answer_unlogged()
+
+    def _answer_unlogged(self) -> None:
+        """Must be called outside the execution, because a client that gets its reply may run further commands."""
+        batches, self._unlogged = self._unlogged, []
+        for batch in batches:
+            self._inflight.complete(batch, batch.replies)
+        if self.has_waiting_writes or self._is_in_round:
+            self._wake()
 
     def begin_execution(self, execute: Callable[[], None], batches: list[ClientBatch]) -> None:
         """Calls `execute`, which executes `batches` and may be suspended."""
@@ -390,7 +390,7 @@ class LeaderRole:
         self._on_suspended()
 
     def _on_suspended(self) -> None:
-        """Schedules a slow execution to resume. One that waits is woken by the other shard or by the fetch."""
+        """Schedules a slow execution to resume. One that waits is woken by a peer's message or by the fetch."""
         self._reader.scripts.running = self._machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
         if self._machine.suspender.is_waiting:
             return
@@ -420,12 +420,15 @@ class LeaderRole:
         """
         is_large = len(columns.records) > self._tunables.large_value_bytes
         if is_large:  # replicas write it to their data files on another thread
-            head = encode_entry(now_ms, origins, [written(columns._replace(records=b""))])[1:]
+            head = self._encode(now_ms, origins, columns._replace(records=b""))[1:]
             index = self._group.propose_large(Body([len(columns.records)], [columns.records]), head)
         else:
-            index = self._group.propose(encode_entry(now_ms, origins, [written(columns)]))
+            index = self._group.propose(self._encode(now_ms, origins, columns))
         if result is not None:
             self._proposed(index, now_ms, [], None if is_large else columns, result)
+
+    def _encode(self, now_ms: int, origins: list[Origin], columns: Columns) -> bytes:
+        return encode_entry(now_ms, self._unlogged_replies.take_with(origins), [written(columns)])
 
     def rewrite(self, read_records: Callable[[], Columns | None]) -> None:
         """Proposes stored records again, to repair other replicas. That entry goes ahead of the waiting batches.
@@ -458,12 +461,12 @@ class LeaderRole:
         if result is None:
             return
         origins = self._origins(batches)
+        if not result.changes.batch.changes and self._skip_entry(batches, origins, result):
+            return
         if result.served:
             origins += served_origins(result, self._tunables)
         try:
-            index, columns = _propose_changes(
-                self._group, now_ms, origins, result.changes, self._tunables.large_value_bytes
-            )
+            index, columns = self._propose_changes(now_ms, origins, result.changes)
         except Damaged:  # a patched string had to be read whole; without patches the next execution finds the command
             self._machine.discard_execution()
             self._machine.db.patches = False
@@ -474,6 +477,27 @@ class LeaderRole:
         if columns is None:  # a chunked entry needs more time to replicate
             seconds = self._batcher.timeout_s + result.changes.value_bytes / TRANSFER_BYTES_PER_S
             self._inflight.postpone(self._batcher.now() + seconds)
+
+    def _skip_entry(self, batches: list[ClientBatch], origins: list[Origin], result: Result) -> bool:
+        """Completes the execution of `batches` as a read, if it needs no entry. Returns whether it did."""
+        machine = self._machine
+        if not all(map(may_be_unlogged, batches)) or machine.needs_entry(result):
+            return False
+        confirm_leadership(self._group, machine.suspender)
+        if self.is_suspended and not all(map(may_be_unlogged, batches)):  # a delay was reported meanwhile
+            return False
+        machine.keep_effects(result)
+        self._unlogged_replies.add(origins)
+        self._unlogged = batches
+        return True
+
+    def _propose_changes(self, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
+        """Proposes the records of an execution. Returns the entry's index, and the records unless it is chunked."""
+        if changes.value_bytes <= self._tunables.large_value_bytes:
+            columns = changes.batch.columns()
+            return self._group.propose(self._encode(now_ms, origins, columns)), columns
+        columns, body = in_chunks(*changes.batch.in_parts())
+        return self._group.propose_large(body, self._encode(now_ms, origins, columns)[1:]), None
 
     def _proposed(
         self, index: int, now_ms: int, batches: list[ClientBatch], columns: Columns | None, result: Result | None
@@ -488,6 +512,8 @@ class LeaderRole:
             return False
         self._end_execution()
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
+        if self._unlogged:
+            self._answer_unlogged()
         return True
 
     def tick(self) -> None:

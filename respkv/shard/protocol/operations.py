@@ -31,6 +31,8 @@ SYSTEM_OP: Final = b"\0system"
 REFUSED_OP: Final = b"\0refused"
 TRANSACTIONS: Final = (EXEC_OP, CROSS_OP, STAMPED_OP)
 """The operations whose argument is an encoded MULTI/EXEC transaction: its watched keys and its commands."""
+LOGGED_OPS: Final = frozenset((STAGE_OP, SLOTS_OP, SYSTEM_OP, OUTCOME_OP))
+"""These always get a log entry: they change the leader's memory, or their protocols rely on their place in the log."""
 VERSION_DIGITS_MAX: Final = 18
 _INSPECTING: Final = frozenset(("exists", "expiretime", "object", "pexpiretime", "pttl", "ttl", "type"))
 

@@ -18,10 +18,37 @@ from collections.abc import Callable
 from copy import copy
 from typing import Final
 
-from respkv.storage.engine import Statistics
+from respkv.keyspace.system import timed_key
+from respkv.storage.engine import Engine, ExpiryIndex, Statistics
+from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
 
 SLEW: Final = 0.01
+_DUE_WORK_MAX: Final = 64  # keys, and steps of the search for them
+
+
+def may_have_expired_since_entry(engine: Engine, now_ms: int) -> bool:
+    """Whether a key or hash field may have expired by `now_ms`, but not by the timestamp of the last applied entry."""
+    if not engine.expiring_count or now_ms <= engine.clock_ms:
+        return False
+    deadlines, buckets = engine.deadlines, range(engine.bucket_count)
+    due = _few_due(deadlines, buckets, now_ms)
+    if due is None or any(timed_key(key) is not None for key in due):  # a timer stands for later fields too
+        return True
+    return bool(due) and due != _few_due(deadlines, buckets, engine.clock_ms)
+
+
+def _few_due(deadlines: ExpiryIndex, buckets: range, at_ms: int) -> set[bytes] | None:
+    """Returns the stored keys that have expired by `at_ms`, or None if they cannot be listed quickly."""
+    due: set[bytes] = set()
+    try:
+        for steps, keys in enumerate(deadlines.due_in(buckets, at_ms)):
+            due.update(keys)
+            if steps + len(due) > _DUE_WORK_MAX:
+                return None
+    except Damaged:  # the engine has reported it to the replica
+        return None
+    return due
 
 
 class ShardTime:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache
 from itertools import filterfalse
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -115,6 +115,7 @@ class Result:
     observed: Observed | None = None  # the events that the shard's `Observer` collected
     hits: int = 0  # keyspace hits
     misses: int = 0
+    accessed: list[bytes] = field(default_factory=list)  # the keys whose use counts for LFU eviction
     slow: list[tuple[int, list[bytes], float]] = field(default_factory=list)  # (position, command, seconds)
     served: list[Served] = field(default_factory=list)  # the blocked clients that the execution served
     deliveries: Sequence[Delivery] = ()
@@ -305,9 +306,7 @@ class Executor:
             db.suspender.before_slow_step()
             commands = list(map(self._with_checks, commands))
         if db.usage is not None and db.usage.lfu:
-            db.when_applied(
-                partial(db.usage.note_all, [key for args in commands for key in keys_of(args, accessed=True)])
-            )
+            result.accessed += [key for args in commands for key in keys_of(args, accessed=True)]
         direct = _direct() if db.observer is None else {}
         written, ready, slow_s, now = db.written, db.ready, self._settings.slow_s, self._now
         written_bytes_max, after = self._written_bytes_max, now()

@@ -30,7 +30,7 @@ from respkv.shard.protocol.large_values import LARGE_READ_TIMES, Slices
 from respkv.shard.protocol.operations import is_access, keys_of
 from respkv.shard.protocol.runs import command_of
 from respkv.shard.protocol.transaction import Watched
-from respkv.shard.state.clock import ShardTime
+from respkv.shard.state.clock import ShardTime, may_have_expired_since_entry
 from respkv.shard.state.executor import Executor, Result, SharedState, may_check_arguments
 from respkv.shard.state.indexes import Indexes
 from respkv.shard.state.locks import Locks
@@ -196,6 +196,27 @@ class Machine:
         self.db.discard_transaction()
         self.engine.append(index, term, self.engine.clock_ms, Columns([], [], [], b""))
 
+    def needs_entry(self, result: Result) -> bool:
+        """Whether the last execution, which has `result`, may be answered only once a log entry has committed it.
+
+        That is so if it has records, or effects that must not be repeated, such as a served client or a published
+        message. It is also so if it may have seen a key expire, since only an entry's timestamp makes that final.
+        """
+        changes = result.changes
+        if changes.batch.changes or changes.batch.cleared or changes.after or changes.watch_versions or result.served:
+            return True
+        if result.observed is not None and any(result.observed):
+            return True
+        return may_have_expired_since_entry(self.engine, self.db.now_ms)
+
+    def keep_effects(self, result: Result) -> None:
+        """Makes the last execution's changes to the wait queues and the statistics final."""
+        self.wait_queues.applied()
+        self.lookups.hits += result.hits
+        self.lookups.misses += result.misses
+        if result.accessed and self.db.usage is not None:
+            self.db.usage.note_all(result.accessed)
+
     def reset_leader_state(self) -> None:
         """Discards what only a leader keeps, such as WATCH state and blocked clients, after a role or term change."""
         self.watches.clear()
@@ -235,9 +256,7 @@ class Machine:
     def _applied(self, term: int, columns: Columns, result: Result | None) -> None:
         self._read_at = _NEVER
         if result is not None:
-            self.wait_queues.applied()
-            self.lookups.hits += result.hits
-            self.lookups.misses += result.misses
+            self.keep_effects(result)
         if self.watches.watch_versions or (result is not None and result.changes.watch_versions):
             self.watches.applied(columns.keys, None if result is None else result.changes)
         cross_shard = self.settings.cross_shard

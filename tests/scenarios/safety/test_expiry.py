@@ -7,7 +7,7 @@ from tests.sim.cluster import Sim
 from tests.sim.mutations import finds
 
 
-@finds("expiry_by_one_clock", "no_entry_for_nothing")
+@finds("expiry_by_one_clock", "expiry_not_logged")
 def test_an_expiry_is_reported_only_when_an_entry_has_recorded_its_time():
     """A new leader whose clock is behind would otherwise bring the key back."""
     for command, reply in (("GET key", None), ("SET key other XX", None)):

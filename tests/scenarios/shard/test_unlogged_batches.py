@@ -1,0 +1,148 @@
+"""Writes that change nothing are answered like reads. `a` leads."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from respkv.shard.protocol.messages import FORWARDED
+from tests.sim.cluster import Sim
+from tests.sim.mutations import finds
+
+DATA = ["SET lock owner EX 900", "HSET hash f v", "SADD set m", "ZADD zset 5 m", "RPUSH list e", "XADD stream 5 f v"]
+UNCHANGING = {
+    "RPOP jobs": None,
+    "BRPOP jobs 0.05": None,
+    "LMOVE jobs list LEFT LEFT": None,
+    "SET lock other NX PX 1000": None,
+    "SETNX lock other": 0,
+    "MSETNX lock other free 1": 0,
+    "DEL missing": 0,
+    "EXPIRE missing 5": 0,
+    "EXPIRE lock 5 NX": 0,
+    "HSETNX hash f w": 0,
+    "HDEL hash g": 0,
+    "SADD set m": 0,
+    "SREM set n": 0,
+    "ZADD zset NX 6 m": 0,
+    "ZREM zset n": 0,
+    "ZREMRANGEBYSCORE zset 0 1": 0,
+    "ZPOPMIN jobs": [],
+    "LREM list 0 x": 0,
+    "XTRIM stream MAXLEN 5": 0,
+    "XREAD BLOCK 50 STREAMS stream $": None,
+}
+UNLOCK = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
+
+
+def last_index(sim: Sim) -> int:
+    return sim.replica("a").group.log.last_index
+
+
+@pytest.mark.parametrize(
+    ("through", "options"),
+    [
+        ("a", {"nodes": 1, "read_mode": "readindex"}),
+        ("b", {"notify_keyspace_events": "KEA"}),
+        ("b", {"read_mode": "readindex", "engine": "rocksdb"}),
+        ("d", {"nodes": 4, "engine": "bitcask", "max_data_bytes": 1 << 30, "maxmemory_policy": "allkeys-lfu"}),
+    ],
+)
+def test_commands_that_change_nothing_write_no_entry(through, options):
+    with Sim(**options) as sim, sim.connect(through) as client:
+        sim.send("a", "PSUBSCRIBE *")
+        client.pipeline(*DATA, ["SCRIPT", "LOAD", UNLOCK])
+        sim.run(1)
+        before = last_index(sim)
+        for command, reply in UNCHANGING.items():
+            assert (client(command), last_index(sim)) == (reply, before), command
+        assert client(["EVAL", UNLOCK, 1, "lock", "other"]) == 0
+        assert client.pipeline("MULTI", "RPOP jobs", "GET lock", "EXEC")[-1] == [None, b"owner"]
+        assert last_index(sim) == before
+        assert client(["EVAL", UNLOCK, 1, "lock", "owner"]) == 1
+        assert last_index(sim) == before + 1
+
+
+def test_a_script_that_only_publishes_has_an_entry(sim):
+    publish = ["EVAL", "return redis.call('PUBLISH', 'channel', 'm')", 1, "key"]
+    sim.call("b", publish)
+    subscriber, before = sim.send("a", "SUBSCRIBE channel"), last_index(sim)
+    sim.call("b", publish)
+    assert (subscriber.replies(2)[1][-1], last_index(sim)) == (b"m", before + 1)
+
+
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+def test_an_expiry_costs_one_entry(engine):
+    with Sim(nodes=1, engine=engine) as sim:
+        sim.handle("a").expires_actively = False
+        sim.call("a", "SET lock owner PX 100")
+        sim.run(1)
+        before = last_index(sim)
+        for _ in range(3):
+            assert (sim.call("a", "SET lock other XX"), last_index(sim)) == (None, before + 1)
+            sim.run(0.1)
+
+
+@finds("unlogged_without_confirmation")
+def test_a_deposed_leader_does_not_answer():
+    for read_mode in ("lease", "readindex"):
+        with Sim(read_mode=read_mode) as sim:
+            sim.call("a", "SET lock owner")
+            deposed = sim.replica("a").group
+            with patch.object(deposed, "tick"):  # it does not notice that its followers are silent
+                sim.isolate("a")
+                sim.elect("b")
+                assert sim.connect("b").pipeline("DEL lock", "LPUSH jobs job") == [1, 1]
+                client = sim.send("a", "SET lock other NX", "RPOP jobs")
+                assert not client.socket.wait(0.5)
+                assert deposed.leader
+            sim.heal()
+            assert client.replies(2) == [b"OK", b"job"]
+
+
+@finds("unlogged_replies_forgotten")
+def test_a_batch_whose_response_is_lost_is_not_repeated_after_a_later_write():
+    for through, write, reply in (("b", "LPUSH jobs a-long-job", 1), ("d", "SET jobs a-long-value", b"OK")):
+        with Sim(nodes=4) as sim:
+            sim.hold(FORWARDED, sources="a")
+            client, before = sim.send(through, "RPOP jobs"), last_index(sim)
+            sim.run(0.02)
+            client.send(write)
+            sim.run(0.1)
+            assert last_index(sim) == before + 1
+            sim.isolate("a")
+            assert client.replies(2) == [None, reply]
+
+
+@finds("unlogged_replies_forgotten")
+def test_a_client_that_is_served_before_its_node_knows_that_it_waits_takes_one_job():
+    for through in "bd":
+        with Sim(nodes=4) as sim:
+            sim.hold_from(FORWARDED, "a", through)
+            worker = sim.send(through, "BLPOP jobs 0")
+            sim.run(0.05)
+            assert sim.call("a", "RPUSH jobs first second") == 2
+            sim.kill("a")
+            assert worker.reply() == [b"jobs", b"first"]
+            sim.run(1)
+            assert sim.call("c", "LRANGE jobs 0 -1") == [b"second"]
+
+
+@pytest.mark.parametrize("through", ["b", "d"])
+@pytest.mark.parametrize("fault", ["link", "leader"])
+def test_a_batch_that_no_entry_follows_is_repeated(through, fault):
+    with Sim(nodes=4) as sim:
+        hold = sim.hold(FORWARDED, sources="a")
+        worker = sim.send(through, "RPOP jobs", "BLPOP jobs 0")
+        sim.run(0.05)
+        hold.messages.clear()
+        hold.release()
+        if fault == "leader":
+            sim.kill("a")
+        else:
+            sim.disconnect("a", through)
+            sim.reconnect("a", through)
+        assert worker.reply() is None
+        assert sim.call("c", "RPUSH jobs first second") == 2
+        assert (worker.reply(), sim.call("c", "LRANGE jobs 0 -1")) == ([b"jobs", b"first"], [b"second"])
