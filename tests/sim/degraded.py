@@ -80,6 +80,8 @@ def _is_served(world: World, shard: int, name: str, victim: SimNode) -> bool:
     topology, leader = world.cluster_map.topology, world.leader_of(shard)
     if not topology.slot_count(shard) or name not in world.nodes:
         return True
+    if name not in world.cluster_map.node_ids:  # it has yet to join, which needs a majority of shard 0
+        return True
     voters = set(world.cluster_map.placement[shard] if leader is None else leader.group.configuration.voters)
     healthy = {replica.node for replica in world.replicas_of(shard) if replica.group.votes} - {victim.name}
     if 2 * len(voters & healthy) <= len(voters):  # a small shard, or one with a lost machine or disk
