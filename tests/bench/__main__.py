@@ -31,6 +31,7 @@ from tests.bench import (
     engines,
     machine,
     maintenance,
+    queues,
     steps,
 )
 from tests.bench import large as large_values
@@ -61,7 +62,7 @@ from tests.bench.plan import (
 from tests.bench.processes import PeerError
 from tests.bench.runs import Bench, Results
 from tests.bench.scaling import ScalingBench
-from tests.bench.sharding import ShardingBench, choose_parts
+from tests.bench.sharding import ShardingBench, choose_parts, markdown
 from tests.bench.standby import StandbyBench
 from tests.bench.table import build_command_table, build_report, build_table, summarize_cpu
 from tests.bench.wire import ServerError
@@ -766,6 +767,33 @@ def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) 
             for line in collections.measure(directory, name, items):
                 print(line, flush=True)
     return 0
+
+
+@app.command(name="queues")
+def measure_queues(
+    *, seconds: PositiveFloat = 5.0, nodes: Literal[1, 3] | None = None, code: ResolvedExistingDirectory = REPOSITORY
+) -> int:
+    """Measure idle workers, and the cost of a job for blocked workers, on one and three shards: about 3 minutes.
+
+    Parameters
+    ----------
+    seconds
+        Duration of each measurement.
+    nodes
+        Number of nodes; by default both.
+    code
+        The checkout to measure.
+    """
+    rows, problems = [], set()
+    with _scratch() as directory:
+        facts = machine.describe(directory)
+        for count in [nodes] if nodes else [1, 3]:
+            for shards in (1, 3):
+                try:
+                    rows.append(queues.measure(directory / f"{count}-{shards}", code, count, shards, seconds))
+                except (PeerError, ServerError) as error:
+                    problems.add(f"nodes {count}, shards {shards}: {error}")
+    return _print_tables([markdown("CPU time and log entries", queues.HEADINGS, rows)], facts, problems)
 
 
 @app.command(name="documents")
