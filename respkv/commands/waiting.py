@@ -11,15 +11,18 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from respkv import errors
-from respkv.commands.core.args import double
+from respkv.commands.core.args import double, pop_count
 from respkv.commands.core.table import resolve, spec_keys
-from respkv.commands.streams.stream_ids import format_id, parse_id
+from respkv.commands.streams.stream_ids import after, format_id, parse_id
 from respkv.commands.streams.streams import read_from, reading_of
+from respkv.keyspace.collections.lists import ListValue
+from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.values import LIST, SORTED_SET, STREAM
 from respkv.reply import PairMap, RespError
 
+UNLIMITED: Final = 1 << 63
 _SECONDS_END: Final = (1 << 63) / 1000
 _TIMEOUT_FIRST: Final = frozenset(("blmpop", "bzmpop"))  # their timeout is the first argument, not the last
 _KEY_COUNT_AT: Final = {"lmpop": 1, "zmpop": 1, "blmpop": 2, "bzmpop": 2}  # the index of `numkeys`
@@ -103,6 +106,32 @@ class Condition(NamedTuple):
             last_read = group.last_id
         last = next(stream.entries_backwards(), None)
         return last is not None and last.id > last_read
+
+    def supply(self, db: Db, key: bytes) -> int | None:
+        """Returns how many elements or new entries `key` has for a pop or XREADGROUP, or None if the group is gone."""
+        if db.type_of(key) != self.type:
+            return 0 if self.group is None else None
+        if self.group is None:
+            value = db.collection(ListValue, key) if self.type == LIST else db.collection(SortedSetValue, key)
+            return len(value or ())
+        stream = db.collection(StreamValue, key)
+        assert stream is not None
+        group = stream.group(self.group)
+        if group is None:
+            return None
+        start = after(group.last_id) if stream.last_id > group.last_id else None
+        return 0 if start is None else len(stream) - stream.count_before(start)
+
+
+def demand_of(args: Sequence[bytes]) -> int:
+    """Returns the most elements or entries that a blocking command consumes from one key. XREAD consumes none."""
+    spec = resolve(args)
+    if spec.routing.reads_streams:
+        return (reading_of(args).limit or UNLIMITED) if spec.is_write else 0
+    try:
+        return pop_count(args[4 + int(args[2]) :]) if spec.name in _TIMEOUT_FIRST else 1
+    except RespError:  # the command fails when it is executed
+        return 0
 
 
 def conditions_of(args: Sequence[bytes], wait: Wait) -> dict[bytes, Condition]:

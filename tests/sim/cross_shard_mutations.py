@@ -9,7 +9,9 @@ from unittest.mock import Mock
 
 from msgspec.structs import replace as changed
 
+from respkv.commands.waiting import UNLIMITED, Condition
 from respkv.reply import NULL_ARRAY
+from respkv.server.dispatch.cross_shard.waiting import CrossShardWait
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.multi_step import MultiStepCall
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
@@ -21,11 +23,12 @@ from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.protocol import operations
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, OUTCOME_OP, VALIDATE_OP
-from respkv.shard.state import locks, recent_writes
+from respkv.shard.state import locks, recent_writes, wait_queues
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.recent_writes import RecentWrites
+from respkv.shard.state.wait_queues import WaitQueues
 from tests.sim.planting import Replace, mutation, wrap
 
 # --- holding a participant ---
@@ -321,3 +324,36 @@ def commands_after_exec_not_held(replace: Replace) -> None:
 def _hold_only_if(replace: Replace, condition: Callable[[MultiStepCall], bool]) -> None:
     is_holding = MultiStepCall.is_holding.fget
     replace(MultiStepCall, "is_holding", property(lambda self: condition(self) and is_holding(self)))
+
+
+# --- blocking commands ---
+
+
+@mutation("one element wakes all peeks")
+def element_wakes_all_peeks(replace: Replace) -> None:
+    wrap(replace, Condition, "supply")(lambda original, *args: original(*args) and UNLIMITED)
+
+
+@mutation("a burst of elements wakes one peek at a time")
+def burst_wakes_one_peek(replace: Replace) -> None:
+    replace(wait_queues, "demand_of", lambda _args: UNLIMITED)
+
+
+@mutation("a woken client that leaves the element does not tell the leader")
+def wake_up_is_not_passed_on(replace: Replace) -> None:
+    replace(CrossShardWait, "_pass_on", lambda self: None)
+
+
+@mutation("the leader does not replace the woken peeks of a failed node")
+def woken_peeks_are_not_reviewed(replace: Replace) -> None:
+    replace(WaitQueues, "_stalled", lambda self: [])
+
+
+@mutation("the leader waits forever for a woken client")
+def woken_peek_is_never_overdue(replace: Replace) -> None:
+    replace(WaitQueues, "_is_overdue", lambda self, peek: False)
+
+
+@mutation("a blocked client times out although its keys were never empty together")
+def registrations_are_not_validated(replace: Replace) -> None:
+    replace(CrossShardWait, "_validate", lambda self: setattr(self, "has_checked_keys", True))

@@ -78,10 +78,13 @@ class ShardWait:
         command: list[bytes],
         arrival: Arrival,
         answer: Callable[[Reply], None],
+        on_queued: Callable[[int], None] | None = None,
     ) -> None:
         handle.command_counts[connection.session.cluster_view] += 1
         self._blocked = blocked = handle.blocked
-        self._waiter = blocked.block(connection, arrival.unix_ms, command, answer, is_rerouted=arrival.is_rerouted)
+        self._waiter = blocked.block(
+            connection, arrival.unix_ms, command, answer, is_rerouted=arrival.is_rerouted, on_queued=on_queued
+        )
 
     @property
     def args(self) -> list[bytes]:
@@ -92,6 +95,9 @@ class ShardWait:
 
     def leave(self) -> None:
         self._blocked.leave(self._waiter)
+
+    def pass_on(self) -> None:
+        self._blocked.pass_on(self._waiter)
 
 
 def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:

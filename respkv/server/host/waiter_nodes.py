@@ -10,6 +10,8 @@ that the reply has arrived. If the link closes first, the leader logs the elemen
 back, because the client may have received them.
 
 Nodes that do not support cluster version 4 are not probed.
+
+The same tick times the peeks that the leader has woken (`respkv.shard.state.wait_queues`).
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.undelivered import log_unconfirmed
+from respkv.shard.protocol.blocking import REVIEW
 from respkv.shard.state.wait_queues import Delivery
 
 log = structlog.get_logger()
@@ -94,8 +97,12 @@ class WaiterNodes(Service):
                     log_unconfirmed(each)
 
     def tick(self) -> None:
-        machines = [handle.machine for handle in self._handles if handle.leads and handle.machine is not None]
-        nodes = {node for machine in machines for node in machine.wait_queues.count_by_node}
+        nodes: set[str] = set()
+        for handle in self._handles:
+            if handle.leads and handle.machine is not None:
+                nodes.update(handle.machine.wait_queues.count_by_node)
+                if handle.machine.wait_queues.tick():
+                    handle.submit(list(REVIEW))
         nodes.update(node for node, peer in self._peers.items() if peer.silent_ticks > SILENT_TICKS)
         for node in sorted(nodes - {self._messenger.node}):
             if self._messenger.can_send(node, WaiterProbe):

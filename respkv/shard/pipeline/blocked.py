@@ -61,6 +61,7 @@ class BlockedClient:
         is_withdrawing: its removal from the wait queues has been requested.
         is_abandoned: it has disconnected or received an error, and takes no further reply.
         timeout_reply: the reply that it gets if it times out.
+        on_queued: gets the log index after which its first registration found no data.
     """
 
     __slots__ = (
@@ -72,17 +73,25 @@ class BlockedClient:
         "is_withdrawing",
         "known",
         "number",
+        "on_queued",
         "timeout_reply",
     )
 
     def __init__(
-        self, client: Any, number: int, arrived_ms: int, command: list[bytes], answer: Callable[[Reply], None]
+        self,
+        client: Any,
+        number: int,
+        arrived_ms: int,
+        command: list[bytes],
+        answer: Callable[[Reply], None],
+        on_queued: Callable[[int], None] | None,
     ) -> None:
         self.client = client
         self.number = number
         self.arrived_ms = arrived_ms
         self.command = command
         self.answer = answer
+        self.on_queued = on_queued
         self.timeout_reply: Reply = None
         self.known = -1
         self.is_withdrawing = self.is_abandoned = False
@@ -136,6 +145,7 @@ class BlockedClients:
         answer: Callable[[Reply], None],
         *,
         is_rerouted: bool = False,
+        on_queued: Callable[[int], None] | None = None,
     ) -> BlockedClient:
         """Submits a command that may block, which arrived at the Unix time `arrived_ms`.
 
@@ -143,7 +153,7 @@ class BlockedClients:
         already waited on another shard, so it keeps waiting if its key now has another type.
         """
         self._number += 1
-        blocked = BlockedClient(client, self._number, arrived_ms, command, answer)
+        blocked = BlockedClient(client, self._number, arrived_ms, command, answer, on_queued)
         if is_rerouted:
             blocked.known = REROUTED
         self._clients[self._number] = blocked
@@ -161,6 +171,11 @@ class BlockedClients:
         blocked.is_abandoned = True
         if not blocked.is_withdrawing:
             self._withdraw(blocked)
+
+    def pass_on(self, peek: BlockedClient) -> None:
+        """Tells the leader that the client of a woken peek takes no more data. The leader's timer covers a failure."""
+        if peek.known >= 0:  # otherwise it has found data without being queued
+            submit(self._batcher.write, Withdraw(self._node, peek.number, peek.known).encode(), None, peek.client)
 
     # -- requests to the leader
 
@@ -198,6 +213,8 @@ class BlockedClients:
                 self.unresolved.pop(blocked.number, None)
                 if is_stale:
                     self._register(blocked)
+                if known < 0 and blocked.on_queued is not None and blocked.number in self._clients:
+                    blocked.on_queued(reply[1])
         elif known < 0 and blocked.number not in self._clients:  # the reply has come after the withdrawal
             self._undo_pop(blocked, reply)
         elif reply != UNKNOWN:

@@ -20,7 +20,8 @@ PEEK_OP: Final = b"\0peek"
 """`PEEK_OP, command...` replies 1 if the blocking command would not wait, and otherwise null. It changes nothing.
 
 A client that waits for keys of several shards sends each shard a `Block` with this as its command. The client's node
-thus learns when a key has data, and nothing is popped yet.
+thus learns when a key has data, and nothing is popped yet. After it has acted on that, it sends a `Withdraw`, so that
+the leader wakes the next client if data is left.
 """
 REROUTED: Final = -2
 """The `known` of a client that has waited on another shard, until a migration moved its key here."""
@@ -70,6 +71,10 @@ class Withdraw(NamedTuple):
     def decode(cls, args: list[bytes]) -> Withdraw:
         _, node, number, known = args
         return cls(node.decode(), int(number), int(known))
+
+
+REVIEW: Final = Withdraw("", 0, 0).encode()
+"""Makes the leader replace the woken clients that have not acted. It names no client, so older leaders ignore it."""
 
 
 def detach_blocks(runs: Iterable[Run]) -> bool:

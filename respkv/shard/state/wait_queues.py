@@ -10,6 +10,12 @@ The queues are merged in arrival order, and the rest of a queue is skipped as so
 The cost of a write therefore depends on the number of conditions and of clients served, not on the number of clients
 that keep waiting.
 
+A client that waits for keys of several shards cannot be served here. Its waiter is a *peek*, which is only *woken*: its
+node then attempts the command. Peeks are woken for what the other waiters have left, in arrival order, until their
+combined demand covers it. A woken peek counts towards that until the data is gone or its node withdraws it. It reserves
+nothing, so a wrong count costs only an attempt or a delay. If the data is still there after `WOKEN_TICKS_MAX`, all
+peeks are woken, because whatever holds up that client may also hold up the next ones.
+
 Waiters exist only in the leader's memory; `respkv.shard.pipeline.blocked` registers them again with the next leader.
 Every replica remembers the last `_SERVED_MAX` clients that entries have served, so that no leader serves a client
 twice. A leader that cannot tell from this history whether a client was served replies `UNKNOWN`.
@@ -20,38 +26,70 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Sequence
+from enum import IntEnum, auto
 from heapq import heapify, heappop, heappush
 from typing import Any, Final, NamedTuple
 
 from respkv import errors
-from respkv.commands.waiting import Condition, conditions_of, for_key, group_deleted_error, resolve_stream_ids, wait_of
+from respkv.commands.waiting import (
+    Condition,
+    conditions_of,
+    demand_of,
+    for_key,
+    group_deleted_error,
+    resolve_stream_ids,
+    wait_of,
+)
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import client_key, prefix_of
 from respkv.keyspace.values import STREAM
 from respkv.reply import NULL_ARRAY, Reply, RespError
-from respkv.shard.protocol.blocking import DETACHED, PEEK_OP, REROUTED, UNKNOWN, WAITING, Block, Withdraw, without_peek
+from respkv.shard.protocol.blocking import (
+    DETACHED,
+    PEEK_OP,
+    REROUTED,
+    REVIEW,
+    UNKNOWN,
+    WAITING,
+    Block,
+    Withdraw,
+    without_peek,
+)
 from respkv.shard.protocol.entry import decode_replies
 from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of, wrap_like
 
 _SERVED_MAX: Final = 10_000
+WOKEN_TICKS_MAX: Final = 10
 
 Name = tuple[str, int]
 """Identifies a waiter by the client's node and a number that this node never reuses."""
+
+
+class Role(IntEnum):
+    """What the leader does with a waiter when its key has data. Each role has its own queues."""
+
+    EXECUTE = auto()  # includes the peek of an XREAD, which competes with no other
+    WAKE = auto()
+    WOKEN = auto()
 
 
 class Waiter(NamedTuple):
     """A blocked client in the wait queues.
 
     `conditions` has the keys that it waits for, with their database prefix. Waiters sort by arrival time, which is the
-    order in which they are served.
+    order in which they are served. `demand` is the most elements that a peek's client takes, and `overdue_at` is the
+    tick by which a woken one should have taken them.
     """
 
     arrived_ms: int
     name: Name
     command: list[bytes]
     conditions: dict[bytes, Condition]
+    role: Role = Role.EXECUTE
+    demand: int = 0
+    overdue_at: int = 0
 
 
 Served = tuple[Name, Any]
@@ -80,14 +118,18 @@ class WaitQueues:
     """The wait queues of one shard. `applied` is the log index at which this replica starts to record served clients.
 
     Attributes:
-        of_key: the waiters of each key by condition, in the order in which they are served.
-        count_by_node: the number of waiters of each node that has any.
+        of_key: the waiters of each key by condition and role, in the order in which they are served.
+        count_by_node: the number of waiters of each node that has any, without woken peeks.
         known_from: the last entry that may have served clients without this replica remembering it.
     """
 
     def __init__(self, applied: int) -> None:
-        self.of_key: dict[bytes, dict[Condition, list[Waiter]]] = {}
+        self.of_key: dict[bytes, dict[tuple[Condition, Role], list[Waiter]]] = {}
         self._waiters: dict[Name, Waiter] = {}
+        self._woken: dict[Name, Waiter] = {}  # not in `_waiters`, because they have been served
+        self._lost: set[Name] = set()  # the woken peeks of nodes that may have failed
+        self._ticks = 0
+        self._ready: dict[bytes, None] = {}  # `Db.ready`, once a peek has been woken
         self.count_by_node: Counter[str] = Counter()
         self.known_from = applied
         self._served: dict[Name, tuple[int, bytes]] = {}  # entry index and encoded reply; oldest first
@@ -123,7 +165,7 @@ class WaitQueues:
         name, is_new = (node, number), known < 0
         if name in self._waiters:
             return [WAITING, db.engine.applied, *self._waiters[name].command]
-        if not is_new:
+        if not is_new or name in self._woken:
             served = self._reply_to(name, known)
             if served is not None:
                 known_reply: Reply = served if served is UNKNOWN else served[0]
@@ -132,9 +174,11 @@ class WaitQueues:
                 return outdated_routing()
             if arrived_ms == DETACHED:  # nothing is popped for a node that may have failed
                 return [WAITING, db.engine.applied, *command]
-        reply = run(command)
         database, sent = command_of(command)
         words = without_peek(sent)
+        demand = 0 if words is sent else demand_of(words)
+        waits_for_turn = demand > 0 and not is_new  # otherwise a leader change would wake all peeks for one element
+        reply = None if waits_for_turn else run(command)
         wait = wait_of(words)
         assert wait is not None
         has_waited = not is_new or known == REROUTED
@@ -149,15 +193,26 @@ class WaitQueues:
             command = wrap_like(command, words)
         if arrived_ms != DETACHED:
             conditions = {prefix_of(database) + key: condition for key, condition in conditions_of(words, wait).items()}
-            waiter = Waiter(arrived_ms, name, command, conditions)
-            self._enqueue(waiter)
-            self._undo_log.append((waiter, True))
+            self._add(Waiter(arrived_ms, name, command, conditions, Role.WAKE if demand else Role.EXECUTE, demand))
+            if waits_for_turn:
+                db.ready.update(dict.fromkeys(conditions))
         return [WAITING, db.engine.applied, *command]
 
     def withdraw(self, args: list[bytes]) -> Reply:
-        """Dequeues a client that timed out or disconnected. For one that is not queued, replies as `_reply_to` does."""
+        """Dequeues a client that timed out or disconnected. For one that is not queued, replies as `_reply_to` does.
+
+        For a woken peek, the next one is woken if data is left. `REVIEW` does that for the lost and overdue ones.
+        """
         node, number, known = Withdraw.decode(args)
         name = node, number
+        if name in self._woken:
+            self._ready.update(dict.fromkeys(self._woken[name].conditions))
+            self._remove(self._woken[name])
+        elif args == REVIEW:
+            for peek in self._stalled():
+                self._ready.update(dict.fromkeys(peek.conditions))
+                if peek.name in self._lost:
+                    self._remove(peek)
         if name in self._waiters:
             self._remove(self._waiters[name])
             return None
@@ -169,6 +224,8 @@ class WaitQueues:
 
         `known` is the log index up to which the client's node knows that it was not served.
         """
+        if name in self._woken:
+            return [1]
         if name in self._now_served:
             return [self._now_served[name]]
         if name in self._served:
@@ -189,7 +246,7 @@ class WaitQueues:
     def _serve_key(self, db: Db, key: bytes, run: Callable[[list[bytes]], Reply]) -> None:
         """Serves the waiters of `key` in arrival order. If their commands write `key`, it re-enters `db.ready`."""
         queues = self.of_key.get(key, {})
-        heads = [queue[0] for queue in queues.values()]
+        heads = [queue[0] for (_, role), queue in queues.items() if role is Role.EXECUTE]
         heapify(heads)
         while heads:
             waiter = heappop(heads)
@@ -207,8 +264,38 @@ class WaitQueues:
             self._remove(waiter)
             self._now_served[waiter.name] = reply
             self._deliveries.append(Delivery(waiter.name[0], waiter.command, reply))
-            if condition in queues:
-                heappush(heads, queues[condition][0])
+            if queue := queues.get((condition, Role.EXECUTE)):
+                heappush(heads, queue[0])
+        for condition in dict.fromkeys(condition for condition, role in queues if role is not Role.EXECUTE):
+            self._wake_peeks(db, key, condition)
+
+    def _wake_peeks(self, db: Db, key: bytes, condition: Condition) -> None:
+        """Wakes as many peeks as the data at `key` needs, and forgets the woken ones whose data is gone."""
+        supply = condition.supply(db, key)  # first, because the queues may change during a cold read
+        queues, self._ready = self.of_key.get(key, {}), db.ready
+        woken = queues.get((condition, Role.WOKEN), [])
+        demand = sum(peek.demand for peek in woken)
+        while woken and demand - woken[0].demand >= (supply or 0):
+            demand -= woken[0].demand
+            self._remove(woken[0])
+        if supply is None or any(map(self._is_overdue, woken)):
+            supply = None
+            for peek in woken[::-1]:
+                self._remove(peek)
+        asleep, overdue_at = queues.get((condition, Role.WAKE), []), self._ticks + WOKEN_TICKS_MAX
+        while asleep and (supply is None or demand < supply):
+            peek = asleep[0]
+            self._remove(peek)
+            self._now_served[peek.name] = 1
+            if supply is not None:
+                demand += peek.demand
+                self._add(peek._replace(conditions={key: condition}, role=Role.WOKEN, overdue_at=overdue_at))
+
+    def _is_overdue(self, peek: Waiter) -> bool:
+        return peek.overdue_at <= self._ticks
+
+    def _stalled(self) -> list[Waiter]:
+        return [peek for peek in self._woken.values() if peek.name in self._lost or self._is_overdue(peek)]
 
     def take_served(self) -> list[Served]:
         """Returns the clients that the execution has served, and resets the list. Call it after the last command."""
@@ -220,11 +307,19 @@ class WaitQueues:
         deliveries, self._deliveries = self._deliveries, []
         return deliveries
 
+    def _add(self, waiter: Waiter) -> None:
+        """Adds a waiter during an execution, and records that in the undo log."""
+        self._enqueue(waiter)
+        self._undo_log.append((waiter, True))
+
     def _enqueue(self, waiter: Waiter) -> None:
-        self._waiters[waiter.name] = waiter
-        self.count_by_node[waiter.name[0]] += 1
+        if waiter.role is Role.WOKEN:
+            self._woken[waiter.name] = waiter
+        else:
+            self._waiters[waiter.name] = waiter
+            self.count_by_node[waiter.name[0]] += 1
         for key, condition in waiter.conditions.items():
-            insort(self.of_key.setdefault(key, {}).setdefault(condition, []), waiter)
+            insort(self.of_key.setdefault(key, {}).setdefault((condition, waiter.role), []), waiter)
 
     def _remove(self, waiter: Waiter) -> None:
         """Removes a waiter during an execution, and records that in the undo log."""
@@ -232,22 +327,29 @@ class WaitQueues:
         self._undo_log.append((waiter, False))
 
     def _dequeue(self, waiter: Waiter) -> None:
-        if self._waiters.pop(waiter.name, None) is None:
+        is_woken, node = waiter.role is Role.WOKEN, waiter.name[0]
+        if (self._woken if is_woken else self._waiters).pop(waiter.name, None) is None:
             return
-        node = waiter.name[0]
-        self.count_by_node[node] -= 1
-        if not self.count_by_node[node]:
-            del self.count_by_node[node]
+        if not is_woken:
+            self.count_by_node[node] -= 1
+            if not self.count_by_node[node]:
+                del self.count_by_node[node]
         for key, condition in waiter.conditions.items():
             queues = self.of_key[key]
-            queue = queues[condition]
+            queue = queues[condition, waiter.role]
             del queue[bisect_left(queue, waiter)]
             if not queue:
-                del queues[condition]
+                del queues[condition, waiter.role]
             if not queues:
                 del self.of_key[key]
 
     # -- outside an execution
+
+    def tick(self) -> bool:
+        """Counts a tick of the node's timer. Returns whether the leader should submit `REVIEW`."""
+        self._ticks += 1
+        self._lost.intersection_update(self._woken)
+        return bool(self._stalled())
 
     def note(self, index: int, name: Name, reply: bytes) -> None:
         """Records that entry `index` has served a client. `reply` is its encoded reply, or empty if too large."""
@@ -262,6 +364,7 @@ class WaitQueues:
     def clear(self) -> None:
         """Drops all waiters, after this node's role or term has changed."""
         self._waiters.clear()
+        self._woken.clear()
         self.of_key.clear()
         self.count_by_node.clear()
         self.applied()
@@ -271,6 +374,7 @@ class WaitQueues:
 
         That includes the waiters that an execution has removed, and would queue again if it were rolled back.
         """
+        self._lost.update(name for name in self._woken if name[0] == node)
         had_any = node in self.count_by_node or any(waiter.name[0] == node for waiter, _ in self._undo_log)
         if had_any:
             self._drop(lambda waiter: waiter.name[0] == node)
@@ -286,6 +390,9 @@ class WaitQueues:
         self._drop(names_moved_key)
 
     def _drop(self, is_dropped: Callable[[Waiter], bool]) -> None:
+        """Drops waiters. Woken peeks stay, because only an execution can wake others in their place."""
         for waiter in list(filter(is_dropped, self._waiters.values())):
             self._dequeue(waiter)
-        self._undo_log = [(waiter, added) for waiter, added in self._undo_log if not is_dropped(waiter)]
+        self._undo_log = [
+            (waiter, added) for waiter, added in self._undo_log if waiter.role is Role.WOKEN or not is_dropped(waiter)
+        ]
