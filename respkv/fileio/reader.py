@@ -92,6 +92,10 @@ class Contents:
             self._ahead_at, at = start, 0
         return self._ahead[at : at + stop - start]
 
+    def buffered(self, start: int) -> bytes:
+        """Returns what has been read ahead from `start` on, without reading the file."""
+        return self._ahead[start - self._ahead_at :] if start >= self._ahead_at else b""
+
     def _fetch(self, start: int, stop: int) -> bytes:
         """Reads from the file, repeating short reads (one read returns at most about 2 GiB)."""
         data = b""

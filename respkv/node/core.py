@@ -62,6 +62,8 @@ from respkv.system.threads import Worker
 from respkv.tunables import Tunables
 
 SLOW_TICK_EVERY: Final = 4  # Raft runs on every tick, the server and the handles on every fourth
+COMPACT_FRAMES_MIN: Final = 10_000
+FRAME_COST_BYTES: Final = 256  # reading a frame takes about as long as rewriting this many bytes
 MAINTENANCE_S: Final = 0.5
 
 
@@ -505,6 +507,19 @@ class NodeCore:
         self.scheduler.is_running = False
         self.server.cross_shard.cuts.close()
         self.server.migrations.close()
+        self._compact_journal()
         self.journal.close(outline=True)
         for replica in self.replicas.values():
             replica.close()
+
+    def _compact_journal(self) -> None:
+        """Spares the next start the frames of many small writes, unless rewriting the logs would take longer."""
+        journal = self.journal
+        if journal.frame_count < COMPACT_FRAMES_MIN:
+            return
+        for replica in self.replicas.values():
+            # A repair may take records from the log.
+            if not (replica.engine.closed or replica.repair.is_needed or replica.installer.is_loading):
+                replica.maintenance.trim_unneeded()
+        if sum(each.bytes for each in journal.logs.values()) <= journal.frame_count * FRAME_COST_BYTES:
+            journal.rewrite()

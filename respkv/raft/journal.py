@@ -42,9 +42,9 @@ from respkv.raft.log import ShardLog, Tombstone, VoterStatus
 from respkv.raft.outline import outline_record
 from respkv.raft.segment import (
     FRAME,
-    Frame,
     JournalCorrupt,
     list_segments,
+    scan,
 )
 from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
@@ -380,6 +380,11 @@ class Journal:
         return sum(segment.size for segment in self._files.segments)
 
     @property
+    def frame_count(self) -> int:
+        """The number of frames that a start would read, including those of trimmed entries."""
+        return self.sequence - self._files.freed
+
+    @property
     def has_old_segments(self) -> bool:
         return len(self._files.segments) > 1
 
@@ -458,6 +463,7 @@ class Journal:
             log.warning("torn_tail_cut", file=str(torn[0]), offset=torn[1])
         self.logs, self.tombstones = replay(frames, self._new_log, shards)
         self._last_write = self.sequence = frames[-1].sequence if frames else 0
+        del frames  # the compaction needs their memory
         for shard in shards or ():
             if shard not in self.logs and shard not in self.tombstones:
                 self.logs[shard] = self._new_log(shard)
@@ -466,7 +472,7 @@ class Journal:
         refuse_gaps(self.directory, self.logs)
         self.has_missing_records = any(shard_log.missing for shard_log in self.logs.values())
         if self.corruption is None:
-            self._compact(frames, torn=torn is not None)
+            self._compact(torn=torn is not None)
         else:  # salvaged frames cannot be continued in place
             keep_corrupt([path for _, path in list_segments(self.directory)])
             self._files.compact(self.sequence + 1, *self._contents(), may_skip=False)
@@ -480,11 +486,14 @@ class Journal:
             parts += shard_log.entries_as_records()
         return parts, {shard: shard_log.last_index for shard, shard_log in self.logs.items()}
 
-    def _compact(self, frames: list[Frame], *, torn: bool) -> None:
-        """Writes the needed journal records to a fresh segment, then deletes the old segments, which hold `frames`."""
-        if self._files.compact(self.sequence + 1, *self._contents(), may_skip=bool(frames)):
+    def _compact(self, *, torn: bool) -> None:
+        """Writes the needed journal records to a fresh segment, then deletes the old segments."""
+        if self._files.compact(self.sequence + 1, *self._contents(), may_skip=self.sequence > 0):
             self.synced = self.sequence = self.sequence + 1
             return
+        frames, _ = scan(self.directory)
+        if frames[-1].sequence != self.sequence:
+            raise OSError(f"{self.directory}: two reads of the journal differ. Check the disk, and start again.")
         self._files.continue_in_place(frames)
         if torn:  # a torn tail is never appended to, so the next frame starts a new segment
             self._files.segments[-1].size = self._files.offset

@@ -25,13 +25,13 @@ from respkv.raft.receipt import FIELDS, ReceiptFile
 from respkv.raft.segment import (
     ENTRY,
     FRAME,
-    HEAD_BYTES,
     SALT_BYTES,
     TOMBSTONE,
     Frame,
     FrameKey,
     Head,
     encode_frame,
+    encode_opening,
     head_of,
     list_segments,
     segment_path,
@@ -93,6 +93,7 @@ class SegmentFiles:
         segments: the open segments, oldest first. The last one is the active segment.
         unsynced: the segments that the next sync must cover. They reach from that of the newest synced frame to the
             active segment.
+        freed: the sequence number of the newest frame that was freed or compacted.
         offset: where the next frame starts in the active segment.
         spare, spare_bytes: the path and size of the spare segment, if there is one.
     """
@@ -103,7 +104,7 @@ class SegmentFiles:
         self.disk = disk
         self.segments: list[Segment] = []
         self.unsynced: list[Segment] = []
-        self.offset = 0
+        self.freed = self.offset = 0
         self.spare: Path | None = None
         self.spare_bytes = 0
         self.receipt = ReceiptFile(directory, disk)
@@ -140,7 +141,7 @@ class SegmentFiles:
         old = list_segments(self.directory)
         number = old[-1][0] + 1 if old else 1
         head = Head(os.urandom(SALT_BYTES), number, fresh=True)
-        opening = head.encode() + encode_frame(head.frame_key, HEAD_BYTES, sequence, sequence - 1, parts)
+        opening = encode_opening(head, sequence, sequence - 1, parts)
         path = segment_path(self.directory, number)
         temporary = path.with_suffix(".tmp")
         try:
@@ -158,7 +159,7 @@ class SegmentFiles:
             self.disk.sync(fd)
             self.disk.rename(temporary, path)
             self.disk.sync_dir(self.directory)
-        self.offset = len(opening)
+        self.freed, self.offset = sequence - 1, len(opening)
         segment = Segment(number, head.frame_key, path, fd, size, last=sequence, top=top)
         self._salt = head.salt
         self._superseded += self.segments
@@ -249,7 +250,7 @@ class SegmentFiles:
         """
         number = self.segments[-1].number + 1
         head = Head(self._salt, number, fresh=False)
-        opening = head.encode() + encode_frame(head.frame_key, HEAD_BYTES, sequence, synced, parts)
+        opening = encode_opening(head, sequence, synced, parts)
         needed = len(opening) + frame_bytes
         path = segment_path(self.directory, number)
         if self.spare is not None and needed <= self.spare_bytes:
@@ -343,6 +344,7 @@ class SegmentFiles:
     def free_oldest(self) -> None:
         """Closes the oldest segment, and keeps its file as the spare or deletes it."""
         segment = self.segments.pop(0)
+        self.freed = segment.last
         self.disk.close(segment.fd)
         self.commit_receipt()
         if not segment.path.exists():  # lost, but no longer needed

@@ -37,7 +37,7 @@ class Reading(NamedTuple):
 def read_frames(directory: Path) -> Reading:
     """Reads a journal's frames. Raises JournalCorrupt if it is corrupt and cannot be salvaged."""
     try:
-        return Reading(*scan(directory), None)
+        return Reading(*scan(directory, join=True), None)
     except JournalCorrupt as corruption:
         if (frames := salvage(directory)) is None:
             raise

@@ -22,6 +22,9 @@ Entry = tuple[bytes, int, int]
 NO_OP = b"\x01"
 PLACEHOLDER = b"\x11\xff\xff\xff\xff"
 """The command of a missing entry. It ends a large command whose chunks cannot exist, so every reader rejects it."""
+ENTRY_OVERHEAD_BYTES = 176
+"""An entry's memory besides its command: a list slot, a tuple, two integers and the header of a bytes object."""
+_JOINED_ENTRIES = 1000
 _UNKNOWN = -1
 _pack = RECORD.pack
 
@@ -74,6 +77,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         dirty: called with this log at its first change since the journal last wrote a frame.
 
     Attributes:
+        bytes: the total size of the commands.
         state_durable: whether the current term, vote and voter status, and all restored entries, are durable.
         durable_base: the index of the newest base whose record has been synced.
         missing: the indexes of the missing entries (`respkv.raft.salvage`).
@@ -145,6 +149,10 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
     @property
     def base_index(self) -> int:
         return self[0][1]
+
+    @property
+    def memory_bytes(self) -> int:
+        return self.bytes + ENTRY_OVERHEAD_BYTES * (len(self) - 1)
 
     def term_at(self, index: int) -> int | None:
         """Returns the term of entry `index`, or None if it is not in the log."""
@@ -221,13 +229,17 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         ]
 
     def entries_as_records(self) -> list[bytes]:
-        records: list[bytes] = []
-        for command, index, term in self[1:]:
-            if index in self.missing:
-                records.append(_pack(MISSING, self.shard, index, term, 0))
-            else:
-                records += (_pack(ENTRY, self.shard, index, term, len(command)), command)
-        return records
+        """Returns the records of all entries, joined in groups, because small ones take far more memory apart."""
+        groups: list[bytes] = []
+        for start in range(1, len(self), _JOINED_ENTRIES):
+            records: list[bytes] = []
+            for command, index, term in self[start : start + _JOINED_ENTRIES]:
+                if index in self.missing:
+                    records.append(_pack(MISSING, self.shard, index, term, 0))
+                else:
+                    records += (_pack(ENTRY, self.shard, index, term, len(command)), command)
+            groups.append(b"".join(records))
+        return groups
 
     def written(self, sequence: int) -> None:
         """Notes that all records buffered so far were written in frame `sequence`."""
@@ -270,6 +282,11 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         Raises:
             ValueError: the record is inconsistent with the log.
         """
+        if kind == ENTRY and index == self[-1][1] + 1:  # nearly every record
+            self.append((payload, index, term))
+            self.bytes += len(payload)
+            self.durable = index
+            return
         if kind in (ENTRY, MISSING):
             if index <= self[0][1] and not self.has_gap:
                 return  # a rollover writes the newest base before the records that were pending

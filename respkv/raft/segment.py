@@ -154,6 +154,16 @@ def encode_frame(frame_key: FrameKey, offset: int, sequence: int, synced: int, p
     return FRAME.pack(mark, crc, len(body), sequence, synced) + body
 
 
+def encode_opening(head: Head, sequence: int, synced: int, parts: list[bytes]) -> bytes:
+    """Encodes a segment's header and first frame. It copies `parts`, which may hold whole logs, only once."""
+    mark, seed = head.frame_key
+    fields = sum(map(len, parts)), sequence, synced
+    crc = crc32(FRAME_REST.pack(*fields), seed + HEAD_BYTES & 0xFFFFFFFF)
+    for part in parts:
+        crc = crc32(part, crc)
+    return b"".join([head.encode(), FRAME.pack(mark, crc, *fields), *parts])
+
+
 def segment_path(directory: Path, number: int) -> Path:
     return directory / f"{number:016d}{SUFFIX}"
 
@@ -164,8 +174,11 @@ def list_segments(directory: Path) -> list[tuple[int, Path]]:
     return sorted(found)
 
 
-def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
+def scan(directory: Path, *, join: bool = False) -> tuple[list[Frame], tuple[Path, int] | None]:
     """Returns all frames since the newest fresh segment, and the file and offset of a torn tail if there is one.
+
+    With `join`, consecutive frames may be returned as one, which has the offset of the first and the header fields of
+    the last. That is enough for a replay, and takes a fraction of the time and memory if the frames are small.
 
     Raises:
         JournalCorrupt: a synced frame is corrupt, or a segment is missing, too short or unreadable.
@@ -176,7 +189,7 @@ def scan(directory: Path) -> tuple[list[Frame], tuple[Path, int] | None]:
     frames: list[Frame] = []
     for position, (number, path) in enumerate(segments):
         missing = frames[-1].sequence + 1 if frames else None
-        got, end = _frames_of(path, frame_key_of(salt, number), missing)
+        got, end = _frames_of(path, frame_key_of(salt, number), missing, join=join)
         frames += got
         if not frames:
             raise JournalCorrupt(path, end, "the oldest segment's first frame is corrupt")
@@ -244,16 +257,35 @@ def _continues(number: int, path: Path, salt: bytes, sequence: int) -> bool:
     return frame is not None and frame.sequence == sequence
 
 
-def _frames_of(path: Path, frame_key: FrameKey, expected: int | None) -> tuple[list[Frame], int]:
+def _frames_of(path: Path, frame_key: FrameKey, expected: int | None, *, join: bool) -> tuple[list[Frame], int]:
     """Returns the consecutive valid frames at the start of a segment and the offset after them."""
     frames: list[Frame] = []
     at = HEAD_BYTES
     with _opened(path) as data:
         while (frame := _read_frame(path, data, frame_key, at)) is not None and expected in (None, frame.sequence):
             frames.append(frame)
-            expected = frame.sequence + 1
             at += FRAME.size + len(frame.body)
+            if join and (joined := _join_frames(path, data.buffered(at), frame_key, at, frame.sequence)) is not None:
+                frames.append(joined)
+                at += FRAME.size * (joined.sequence - frame.sequence) + len(joined.body)
+            expected = frames[-1].sequence + 1
     return frames, at
+
+
+def _join_frames(path: Path, data: bytes, frame_key: FrameKey, offset: int, previous: int) -> Frame | None:
+    """Joins the valid frames that follow frame `previous` at the start of `data`, which was read at `offset`."""
+    own_mark, seed = frame_key
+    bodies, at, size, last_synced = [], 0, len(data), 0
+    while (start := at + FRAME.size) <= size:
+        mark, crc, body_bytes, sequence, synced = FRAME.unpack_from(data, at)
+        end = start + body_bytes
+        if mark != own_mark or sequence != previous + 1 or end > size:
+            break
+        if crc32(data[at + 8 : end], seed + offset + at & 0xFFFFFFFF) != crc:
+            break
+        bodies.append(data[start:end])
+        at, previous, last_synced = end, sequence, synced
+    return Frame(path, offset, previous, last_synced, b"".join(bodies)) if bodies else None
 
 
 def _classify_tail(segments: list[tuple[int, Path]], salt: bytes, end: int, missing: int) -> tuple[Path, int] | None:

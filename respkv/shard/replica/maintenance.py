@@ -5,9 +5,9 @@ trims the shard's Raft log up to the *synced index*, the last entry whose writes
 the data files if a follower needs them as a snapshot, and runs the engine's own maintenance (Bitcask hint files and
 merges).
 
-Trimming normally leaves a tail of `journal-keep-bytes` for followers. If few writes are arriving and that tail keeps an
-old segment from being deleted, the entries that all members of the shard have are trimmed too. Entries that the
-archiver of a continuous backup has not stored are exempt from both, up to a limit.
+Trimming normally leaves a tail for followers that takes `journal-keep-bytes` of memory. If few writes are arriving and
+that tail keeps an old segment from being deleted, the entries that all members of the shard have are trimmed too.
+Entries that the archiver of a continuous backup has not stored are exempt from both, up to a limit.
 
 Blocking work runs as jobs in the worker thread. Each job holds the lock `files`, and so does the code that closes the
 engine.
@@ -22,6 +22,7 @@ from collections.abc import Callable
 from respkv.config import Config
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
+from respkv.raft.log import ENTRY_OVERHEAD_BYTES
 from respkv.storage.engine import BUSY_PASSES, Maintenance
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
@@ -29,6 +30,7 @@ from respkv.system.threads import Worker
 KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
 ARCHIVE_TIMES_MAX = 4  # the same for a lagging archiver; less, so that snapshot transfers have room
 SCRUB_EVERY_S = 6 * 3600  # a lost key makes comparisons fail, and they are then repeated every hour
+OVERSHOOT_BYTES_MIN = 1 << 20  # so that a very short log does not cause a sync at each step of a merge
 RELEASE_ENTRIES = 50_000  # per pass, of those that were kept for an archiver: trimming millions would block the loop
 
 
@@ -130,15 +132,22 @@ class ReplicaMaintenance:
     def _exceeds_sync_bytes(self) -> bool:
         return self.engine.written_bytes - self._synced_bytes >= self._tunables.data_sync_every_bytes
 
+    @property
+    def _unsynced_log_bytes(self) -> int:
+        """Estimates the memory of the applied entries that cannot be trimmed before the next sync."""
+        engine = self.engine
+        return engine.written_bytes - self._synced_bytes + ENTRY_OVERHEAD_BYTES * (engine.applied - engine.synced)
+
     def _should_sync(self) -> bool:
         if self.engine.synced >= self.engine.applied or not self.group.follower.may_apply:
             return False
         engine = self.engine
         due = self._exceeds_sync_bytes or self._now() - self._synced_at >= self._tunables.data_sync_every_s
         if engine.has_keys_in_memory:  # Bitcask's syncs are cheap
-            return due or self.group.log.bytes > self._keep_bytes // 2 or self.group.shard in self._journal.pinned()
+            fills_log = self.group.log.memory_bytes > self._keep_bytes // 2
+            return due or fills_log or self.group.shard in self._journal.pinned()
         # Only unsynced entries keep the log from being trimmed, and each sync costs RocksDB a table file.
-        fills_log = engine.written_bytes - self._synced_bytes >= self._keep_bytes // 2
+        fills_log = self._unsynced_log_bytes >= self._keep_bytes // 2
         return due or fills_log or self._journal.pinned().get(self.group.shard, 0) > engine.synced
 
     async def _sync(self, engine: Maintenance) -> None:
@@ -159,7 +168,7 @@ class ReplicaMaintenance:
     async def _step(self, engine: Maintenance, task: Callable[[], None] | None) -> None:
         """Runs `task` in the worker thread, or only yields to the event loop if it is None.
 
-        Then syncs the engine if `data_sync_every_bytes` were written since the last sync.
+        Then syncs the engine and trims the log if much was written, because a pass can take hours.
         """
         if task is not None:
             await self._run_job(engine, task)
@@ -167,7 +176,8 @@ class ReplicaMaintenance:
             await self._worker.pause_unless_idle(self._now)
         else:  # a clock that has not advanced cannot tell whether the event loop is idle
             await self._worker.pause()
-        if self._exceeds_sync_bytes:
+        overshoots = self._unsynced_log_bytes >= max(self._keep_bytes // 4, OVERSHOOT_BYTES_MIN)
+        if self._exceeds_sync_bytes or (overshoots and self.group.follower.may_apply):
             await self._sync(engine)
             self._trim()
         self._slice_began_at = self._now()
@@ -195,7 +205,7 @@ class ReplicaMaintenance:
         be kept for an archiver counts as the usual size, so that a stopped one does not hurry the transfers.
         """
         config = self._config
-        log_share = self.group.log.bytes / max(1, KEEP_TIMES_MAX * self._keep_bytes)
+        log_share = self.group.log.memory_bytes / max(1, KEEP_TIMES_MAX * self._keep_bytes)
         journal_bytes = self._journal.file_bytes - 2 * config.journal_segment_bytes
         used = max(log_share, journal_bytes / max(1, KEEP_TIMES_MAX * config.journal_keep_bytes))
         if self._held_after is None:
@@ -229,6 +239,11 @@ class ReplicaMaintenance:
         if index > shard_log.base_index:
             shard_log.trim(index)
 
+    def trim_unneeded(self) -> None:
+        """Trims the synced entries that no member and no archiver needs, as in an idle journal."""
+        stored = self._stored_by_all if self.group.nodes else self.group.applied
+        self.group.log.trim(self._archived(self._trimmable(min(self.engine.synced, self.group.applied, stored))))
+
     def _archived(self, limit: int) -> int:
         """Returns the index, at most `limit`, up to which no entry is kept for an archiver."""
         base = self.group.log.base_index
@@ -246,10 +261,10 @@ class ReplicaMaintenance:
         For the journal, that size is `journal-keep-bytes` multiplied by `times`. Each shard's log gets an equal share.
         """
         shard_log, config = self.group.log, self._config
-        index, excess = shard_log.base_index, shard_log.bytes - times * self._keep_bytes
+        index, excess = shard_log.base_index, shard_log.memory_bytes - times * self._keep_bytes
         while excess > 0 and index < limit:
             index += 1
-            excess -= len(shard_log[index - shard_log.base_index][0])
+            excess -= ENTRY_OVERHEAD_BYTES + len(shard_log[index - shard_log.base_index][0])
         if self._journal.file_bytes > times * config.journal_keep_bytes + 2 * config.journal_segment_bytes:
             index = max(index, min(self._journal.pinned().get(self.group.shard, 0), limit))
         return index

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from respkv.raft.journal import Journal
+from respkv.raft.log import ENTRY_OVERHEAD_BYTES
 from respkv.shard.replica import maintenance
 from respkv.shard.replica.replica import Replica
 from respkv.storage import Damaged
@@ -131,7 +132,7 @@ def write_entry(replica: Replica) -> None:
     """Writes a frame and its Raft entry. The first call writes an extra frame for the base of the empty log."""
     write(replica, 1 if replica.engine.applied else 2)
     applied = replica.engine.applied
-    replica.group.log.add(bytes(ENTRY_BYTES), applied, 1)
+    replica.group.log.add(bytes(ENTRY_BYTES - ENTRY_OVERHEAD_BYTES), applied, 1)
     replica.group.core.jump_to(applied)
 
 
@@ -201,6 +202,7 @@ def test_many_entries_that_were_kept_for_an_archiver_are_trimmed_in_steps(
     shard_log, last = replica.group.log, 2 * maintenance.RELEASE_ENTRIES
     shard_log.extend((b"", index, 1) for index in range(2, last + 1))
     replica.group.core.jump_to(last)
+    monkeypatch.setattr(maintenance.ReplicaMaintenance, "_keep_bytes", shard_log.memory_bytes)
     monkeypatch.setattr(replica.maintenance, "engine", SimpleNamespace(synced=last))
     monkeypatch.setattr(replica.maintenance, "_stored_by_all", last)
     monkeypatch.setattr(replica._journal, "pinned", lambda: {0: last})
