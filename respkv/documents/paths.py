@@ -21,6 +21,7 @@ Match: TypeAlias = tuple[Location, Any]
 
 PATH_BYTES_MAX: Final = 8192
 _PATHS_CACHED: Final = 512
+_CACHED_TEXT_BYTES: Final = 128 << 10  # a compiled path takes up to 60 times the size of its text
 _STEP: Final = re.compile(rf"""\.({NAME})|\.?\[(?:(-?[0-9]{{1,19}})|"([^"\\]*)"|'([^'\\]*)')\]""")
 
 
@@ -73,6 +74,17 @@ def follow(document: Json, steps: tuple[str | int, ...]) -> Match | None:
     return tuple(location), value
 
 
+_compiled_bytes = 0  # the text of the paths that were compiled since the cache was last emptied
+
+
+def _make_room(text_bytes: int) -> None:
+    global _compiled_bytes
+    _compiled_bytes += text_bytes
+    if _compiled_bytes > _CACHED_TEXT_BYTES:
+        _compiled_bytes = text_bytes
+        compile_path.cache_clear()
+
+
 @lru_cache(maxsize=_PATHS_CACHED)
 def compile_path(text: bytes) -> Path:
     """Compiles a JSONPath or a legacy path. Raises RespError."""
@@ -90,6 +102,7 @@ def compile_path(text: bytes) -> Path:
         from respkv.documents.grammar import parse_selectors  # not at start: lark takes long to import
 
         selectors = parse_selectors(path)
+    _make_room(len(text))
     return Path(selectors, is_legacy=is_legacy)
 
 

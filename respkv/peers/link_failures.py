@@ -16,6 +16,7 @@ from respkv.net.resolver import LookupFailed
 
 log = structlog.get_logger()
 
+REFUSED_REASONS_MAX = 100
 REFUSED_LOG_INTERVAL_S = 1.0
 BROKEN_LOG_INTERVAL_S = 60.0
 DIAL_LOG_DELAY_S = 3.0  # a peer that restarts refuses connections for a moment
@@ -98,6 +99,8 @@ class FailureLog:
             return
         log.warning("peer_refused", reason=reason, address=address, untold_before=suppressed)
         self._refused[reason] = (now, 0)
+        if len(self._refused) > REFUSED_REASONS_MAX:  # a reason may quote what a port scanner has sent
+            del self._refused[next(iter(self._refused))]
 
     def broken(self, peer: str | None, reason: str, *, once: bool) -> None:
         """Logs why the link to `peer` failed.

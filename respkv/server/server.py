@@ -210,7 +210,7 @@ class Server(ServerComponents):
         observe_load(self.handles)
         if not self.debug_flags.cron_paused:
             self.evictor.poll()
-            self.tracking.evict()
+            self.tracking.tick()
             self.remove_expired()
         view = self.changes.view()
         self.degradation.tick(view)

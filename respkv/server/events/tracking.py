@@ -15,7 +15,7 @@ with the changed key. The writer gets no invalidation, and the key stays tracked
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -29,6 +29,7 @@ from respkv.server.session.subscriptions import TrackingState
 
 _CHANNEL: Final = b"__redis__:invalidate"
 _EVICTION_BATCH: Final = 100  # tracked keys evicted per call, at most
+_CLEANUP_BATCH: Final = 2000  # items of departed clients removed per tick, besides as many as were added
 
 Keys = list[bytes] | None
 """The keys to invalidate, or None for all keys."""
@@ -74,6 +75,9 @@ class Tracking:
         self._outbox = outbox
         self._shard_of_slot = shard_of_slot
         self._tables: list[OrderedDict[bytes, set[int]]] = [OrderedDict() for _ in range(shards)]
+        self._keys_of: list[defaultdict[int, set[bytes]]] = [defaultdict(set) for _ in range(shards)]  # by client
+        self._departed: set[int] = set()  # clients that have stopped tracking, and may still be in the tables
+        self._items_at_tick = 0
         self._incarnation = incarnation.encode()
         self._prefixes: dict[bytes, dict[int, None]] = {}
         self._prefix_lengths: Counter[int] = Counter()  # the number of prefixes of each length
@@ -86,6 +90,7 @@ class Tracking:
         Those keys are tracked under their former shard, which no longer reports their changes.
         """
         self._tables += [OrderedDict() for _ in range(shards - len(self._tables))]
+        self._keys_of += [defaultdict(set) for _ in range(shards - len(self._keys_of))]
         before, self._shard_of_slot = self._shard_of_slot, shard_of_slot
         if before is not shard_of_slot:
             for shard in sorted({old for old, new in zip(before, shard_of_slot, strict=True) if old != new}):
@@ -100,6 +105,7 @@ class Tracking:
         """Enables tracking for a client, replacing its previous tracker if it has one."""
         client = tracker.connection.session.id
         self.trackers[client] = tracker
+        self._departed.discard(client)
         tracker.connection.session.tracker = tracker
         for prefix in prefixes:
             tracker.prefixes[prefix] = None
@@ -107,12 +113,13 @@ class Tracking:
             self._prefixes.setdefault(prefix, {})[client] = None
 
     def turn_off(self, connection: Connection) -> None:
-        """Disables tracking for a client. Its table entries are removed lazily, when their keys are invalidated."""
+        """Disables tracking for a client. `tick` removes its table entries, of which there may be millions."""
         session = connection.session
         tracker = self.trackers.pop(session.id, None)
         session.tracker = None
         if tracker is None:
             return
+        self._departed.add(session.id)
         for prefix in tracker.prefixes:
             del self._prefixes[prefix][session.id]
             if not self._prefixes[prefix]:
@@ -121,6 +128,30 @@ class Tracking:
                 self._prefix_lengths[len(prefix)] -= 1
                 if not self._prefix_lengths[len(prefix)]:
                     del self._prefix_lengths[len(prefix)]
+
+    def tick(self) -> None:
+        """Removes table entries of departed clients, faster than others add theirs, and enforces `keys_max`."""
+        target = min(self.items, self._items_at_tick) - _CLEANUP_BATCH
+        self._departed = {client for client in self._departed if not self._remove_items(client, target)}
+        self.evict()
+        self._items_at_tick = self.items
+
+    def _remove_items(self, client: int, target: int) -> bool:
+        """Removes a client's table entries while `items` exceeds `target`. Returns whether all are gone."""
+        for table, keys_of in zip(self._tables, self._keys_of, strict=True):
+            keys = keys_of[client]
+            while keys:
+                if self.items <= target:
+                    return False
+                holders = table[key := keys.pop()]
+                holders.remove(client)
+                self.items -= 1
+                if not holders:
+                    del table[key]
+            del keys_of[client]
+            if not table:
+                table.clear()  # frees the hash table
+        return True
 
     def invalidate_client(self, connection: Connection, keys: Keys = None) -> None:
         """Invalidates `keys`, or the whole cache, of a client whose reads the tracking table does not cover."""
@@ -147,6 +178,7 @@ class Tracking:
                 holders = table[key] = set()
             if client not in holders:
                 holders.add(client)
+                self._keys_of[shard][client].add(key)
                 self.items += 1
             tracker.holds.add(shard)
         tracker.fresh = True
@@ -157,10 +189,11 @@ class Tracking:
         if not self.keys_max or self.keys_count() <= self.keys_max:
             return
         for _ in range(_EVICTION_BATCH):
-            table = max(self._tables, key=len)
+            table, keys_of = max(zip(self._tables, self._keys_of, strict=True), key=lambda each: len(each[0]))
             key, holders = table.popitem(last=False)
             self.items -= len(holders)
             for client in holders:
+                keys_of[client].remove(key)
                 self._invalidate(client, [key])
             if self.keys_count() <= self.keys_max:
                 break
@@ -182,20 +215,20 @@ class Tracking:
                 continue
             holders = table.pop(key, None)
             if holders is not None:
-                self._invalidate_holders(table, key, holders, mark)
+                self._invalidate_holders(shard, key, holders, mark)
             if self._prefix_lengths:
                 self._broadcast(key, mark)
 
-    def _invalidate_holders(
-        self, table: OrderedDict[bytes, set[int]], key: bytes, holders: set[int], mark: bytes
-    ) -> None:
+    def _invalidate_holders(self, shard: int, key: bytes, holders: set[int], mark: bytes) -> None:
         self.items -= len(holders)
         for client in sorted(holders):
+            self._keys_of[shard][client].remove(key)
             tracker = self.trackers.get(client)
             if tracker is None or tracker.bcast:
                 continue
             if tracker.noloop and tracker.mark == mark:
-                table.setdefault(key, set()).add(client)
+                self._tables[shard].setdefault(key, set()).add(client)
+                self._keys_of[shard][client].add(key)
                 self.items += 1
             else:
                 self._invalidate(client, [key])
@@ -216,6 +249,7 @@ class Tracking:
         table = self._tables[shard]
         self.items -= sum(map(len, table.values()))
         table.clear()
+        self._keys_of[shard].clear()
         for client, tracker in list(self.trackers.items()):
             if not (tracker.bcast or shard in tracker.holds or (everybody and tracker.fresh)):
                 continue

@@ -16,6 +16,9 @@ from respkv.server.metrics.histograms import LatencyHistogram
 from respkv.system.clock import Clock
 
 RATE_S: Final = 0.9  # shortest interval over which a rate is computed
+# Scripts can invent error codes. Errors beyond these limits count only toward the total.
+ERROR_CODES_MAX: Final = 128
+ERROR_CODE_LENGTH_MAX: Final = 256
 
 # Errors returned before execution. They count as rejected calls, not as failed calls.
 _REJECTIONS: Final = frozenset(("CLUSTERDOWN", "CROSSSLOT", "EXECABORT", "MISCONF", "MOVED", "NOAUTH", "NOPERM", "OOM"))
@@ -77,7 +80,9 @@ class Stats:
         code = error.code
         if not error.is_counted:
             self.errors += 1
-            self.error_codes[code] += 1
+            codes = self.error_codes
+            if code in codes or (len(codes) < ERROR_CODES_MAX and len(code) <= ERROR_CODE_LENGTH_MAX):
+                codes[code] += 1
         if spec is None:
             return
         stats = self.by_command[spec]

@@ -37,7 +37,9 @@ if TYPE_CHECKING:
 TEXTS_BYTES_MAX: Final = 16 << 20
 """The limit on the total size of a shard's scripts. Beyond it, the least recently run scripts are evicted."""
 _CALLS: Final = re.compile(rb"\bp?call\b(?:\s*\(\s*['\"](\w+)['\"])?")  # captures a literal command name
-TEXT_BYTES: Final = 100  # the overhead counted for each script
+TEXT_BYTES: Final = 1024  # the memory of a short script besides its text: its record, cache entry and Lua function
+UNSTORED_BYTES_MAX: Final = 2 << 20
+"""The part of `TEXTS_BYTES_MAX` for scripts without a record, such as those of EVAL_RO, which cannot evict others."""
 _NAMES: Final = frozenset((b"EVAL", b"EVALSHA", b"EVAL_RO", b"EVALSHA_RO", b"FCALL", b"FCALL_RO"))
 
 
@@ -126,7 +128,8 @@ class Scripts:
         self._now = clock.now
         self._engine: ScriptEngine | None = None
         self._texts: dict[bytes, CachedScript] | None = None
-        self._bytes = 0
+        self._bytes = self._unstored_bytes = 0
+        self._unstored: dict[bytes, int] = {}  # the sizes of the cached scripts without a record, oldest first
 
     @property
     def engine(self) -> ScriptEngine:
@@ -152,9 +155,19 @@ class Scripts:
         if text.function is None:
             text.compile(body, self.engine)
             if sha not in self._cache():
-                self._bytes += text.bytes
-                self._cache()[sha] = text
+                self._cache_unstored(sha, text)
         return sha
+
+    def _cache_unstored(self, sha: bytes, text: CachedScript) -> None:
+        while self._unstored_bytes > UNSTORED_BYTES_MAX:
+            self._uncache(next(iter(self._unstored)))
+        self._cache()[sha], self._unstored[sha] = text, text.bytes
+        self._bytes += text.bytes
+        self._unstored_bytes += text.bytes
+
+    def _uncache(self, sha: bytes) -> None:
+        self._bytes -= self._cache().pop(sha).bytes
+        self._unstored_bytes -= self._unstored.pop(sha, 0)
 
     def add(self, body: bytes, *, broadcast: bool = False) -> bytes:
         """Compiles and stores a script, and returns its SHA-1. `broadcast` also loads a new one on other shards.
@@ -169,6 +182,8 @@ class Scripts:
             self._db.written.put(script_key(sha), body, TYPE)
             if broadcast:
                 self._db.when_applied(partial(self._settings.script_server.load_on_other_shards, body))
+        if sha in self._unstored and len(body) < TEXTS_BYTES_MAX:
+            self._unstored_bytes -= self._unstored.pop(sha)
         return sha
 
     def counts(self) -> tuple[int, int, int]:
@@ -243,6 +258,7 @@ class Scripts:
         for key in self._db.system_keys(script_key(b"")):
             self._db.written.delete(key)
         self._texts, self._bytes, self._engine = {}, 0, None
+        self._unstored, self._unstored_bytes = {}, 0
 
     def invalidate(self) -> None:
         """Invalidates the script and library caches when they may differ from storage, as after a leader change."""
@@ -262,6 +278,7 @@ class Scripts:
             sizes = {key: len(self._readable_body(key) or b"") for key in keys}
             self._texts = {key.removeprefix(prefix): CachedScript(TEXT_BYTES + size) for key, size in sizes.items()}
             self._bytes = sum(text.bytes for text in self._texts.values())
+            self._unstored, self._unstored_bytes = {}, 0
         return self._texts
 
     def _evict(self, sha: bytes) -> None:
@@ -270,7 +287,7 @@ class Scripts:
         for old in [old for old in texts if old != sha]:
             if self._bytes <= TEXTS_BYTES_MAX * 3 // 4:
                 break
-            self._bytes -= texts.pop(old).bytes
+            self._uncache(old)
             if self.is_loaded(old):
                 self._db.written.delete(script_key(old))
 
