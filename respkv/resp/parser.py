@@ -129,6 +129,10 @@ class Parser:
             return self._validate(data, commands, payload, complete=bool(command))
         return commands
 
+    def free_buffer(self) -> None:
+        """Frees the fast tier's copy of the last chunk, which hiredis would keep until the next one."""
+        self._reader = hiredis.Reader()
+
     def _validate(self, data: bytes, commands: list[list[bytes]], payload: bytes, complete: bool) -> list[list[bytes]]:
         """Verifies the `commands` that hiredis parsed from `data`, and reparses unverified bytes strictly.
 

@@ -279,7 +279,7 @@ class ServerComponents:
             probe_response=probes.response_when_full,
         )
         self.client_limits = ClientLimits(self.clients, self._tunables)
-        self.traffic = Traffic(self.clients, self.peers, self.clock)
+        self.traffic = Traffic(self.clients.activity, self.peers, self.clock)
         self.channels = Channels(self.outbox.push)
         self.access = Access(
             self.config,
@@ -444,7 +444,7 @@ class ServerComponents:
 
     def _release(self, connection: Connection) -> None:
         self.outbox.forget(connection)
-        self.traffic.gone(connection.socket)
+        self.traffic.gone(connection)
         self.snapshots.release(connection.session.id)
         self.access.passwords.forget(connection.session)
         self.gate.forget(connection)

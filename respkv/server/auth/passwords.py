@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Final
 
 from respkv.commands.core.table import resolve
@@ -37,4 +38,5 @@ class RecentPasswords:
     def expire(self) -> None:
         """Forgets the passwords that are older than `KEPT_S`."""
         now = self._clock.now()
-        self._kept = {client: kept for client, kept in self._kept.items() if kept[2] > now}
+        for client in list(takewhile(lambda each: self._kept[each][2] <= now, self._kept)):  # oldest first
+            del self._kept[client]

@@ -33,6 +33,7 @@ log = structlog.get_logger()
 
 WRITE_BUFFER_BYTES: Final = 1 << 20
 SMALL_READ_BYTES: Final = 4096  # a larger read is executed immediately
+KEPT_INPUT_BYTES: Final = 16 << 10  # the most that the parser of an idle client keeps allocated
 
 
 class Executor(Protocol):
@@ -65,6 +66,8 @@ class Registry(Protocol):
     slow_path_reasons: int
 
     def admit(self, connection: Connection, transport: asyncio.Transport, *, protected: bool) -> None: ...
+
+    def activate(self, connection: Connection) -> None: ...
 
     def unsubscribe(self, connection: Connection) -> None: ...
 
@@ -115,6 +118,7 @@ class Connection(asyncio.Protocol):
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
         half_closed: the client has closed its side but is still owed replies.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
+        is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).
     """
 
     def __init__(
@@ -144,7 +148,8 @@ class Connection(asyncio.Protocol):
         self.direct_fd = -1
         self.chunk = b""
         self._has_large_request = False
-        self.blocked: BlockedCommand | None = None
+        self._blocked: BlockedCommand | None = None
+        self.is_quiet = False
         self.protocol_error: str | None = None
         self.closing = self.half_closed = self.flush_scheduled = self.batchable = self.has_defaults = False
         self.slow_path_reasons = registry.slow_path_reasons
@@ -178,17 +183,23 @@ class Connection(asyncio.Protocol):
         self.transport = self.flow.transport = None
         if self.blocked is not None:
             self.blocked.cancel()
+        if self.is_held and self.reply_queue:
+            self.reply_queue.clear()  # a cancelled command never completes, and its batch refers to this connection
 
     def data_received(self, data: bytes) -> None:
         executor = self.executor
         if self.chunk:
             executor.run_input_of(self)
+        if self.is_quiet:
+            self._registry.activate(self)
         if not executor.arrived:
             self.writer.wake()
         self.chunk = data
         executor.arrived.append(self)
         if len(data) > SMALL_READ_BYTES:
             executor.run_arrived()
+            if len(data) > KEPT_INPUT_BYTES:
+                self.parser.free_buffer()
 
     def eof_received(self) -> bool:
         """Keeps the connection open until a client that has closed its side has received its replies."""
@@ -209,6 +220,16 @@ class Connection(asyncio.Protocol):
 
     # -- commands
 
+    @property
+    def blocked(self) -> BlockedCommand | None:
+        return self._blocked
+
+    @blocked.setter
+    def blocked(self, command: BlockedCommand | None) -> None:
+        if self.is_quiet:
+            self._registry.activate(self)
+        self._blocked = command
+
     def parse(self, data: bytes) -> list[list[bytes]]:
         """Returns the commands that `data` completes. After a protocol error, the client gets their replies first."""
         if self.closing:
@@ -223,6 +244,8 @@ class Connection(asyncio.Protocol):
         """Executes the commands from one socket read of `size` bytes, or adds them to the backlog while paused."""
         flow = self.flow
         if flow.reasons:
+            if self.is_quiet:
+                self._registry.activate(self)
             flow.defer(commands)
             if flow.read_ahead_bytes > self._limits.query_buffer_bytes:
                 log.warning("client_query_buffer_limit", client=self.session.id, bytes=flow.read_ahead_bytes)
@@ -268,6 +291,8 @@ class Connection(asyncio.Protocol):
                 rest = self.executor.execute(self, commands, size)
         finally:
             self._executing = False
+        if self.is_quiet:  # an INFO has measured the client after its input was parsed
+            self._registry.activate(self)
         if rest and not self.closing:
             self.flow.backlog, self._has_large_request = rest, is_large
             self.flow.pause(BUSY)
@@ -345,6 +370,8 @@ class Connection(asyncio.Protocol):
         transport = self.transport
         if transport is None:
             return
+        if self.is_quiet:
+            self._registry.activate(self)
         transport.write(data)
         limit = self.writer.output_bytes_max
         if limit and transport.get_write_buffer_size() > limit:
@@ -353,6 +380,8 @@ class Connection(asyncio.Protocol):
 
     def push(self, data: bytes) -> None:
         """Writes a push message, such as a Pub/Sub message, after the replies that are in flight."""
+        if self.is_quiet:
+            self._registry.activate(self)
         if self.reply_queue:
             self.reply_queue.add_message(data)
         else:
@@ -360,10 +389,10 @@ class Connection(asyncio.Protocol):
 
     def push_ahead_of_blocked(self, data: bytes) -> None:
         """Writes a push message as `push` does, but does not wait for a blocking command, which may never end."""
-        if self.blocked is None or self.closing:
+        if self._blocked is None or self.closing:
             self.push(data)
             return
-        self.blocked.is_overtaken = True
+        self._blocked.is_overtaken = True
         blocked_batch = self.reply_queue.pop()  # a blocking command is alone in the last batch
         self.push(data)
         self.reply_queue.append(blocked_batch)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, ValuesView
 from typing import Final, Protocol
 
 import structlog
 
 from respkv.config.live import Live
+from respkv.server.clients.activity import ClientActivity
 from respkv.server.clients.buffers import Buffers, measure
 from respkv.server.clients.capacity import ClientCapacity, ProbeResponse
 from respkv.server.clients.connection import Connection
@@ -63,6 +65,9 @@ class ClientRegistry(Mapping[int, Connection]):
         self._writer = writer
         self.reply_memory = writer.memory
         self._message_bytes = message_bytes
+        self.activity = ClientActivity(self.buffers)
+        # While `timeout` is set, a heap of when each client was last known not to be idle, with its ID.
+        self._seen: list[tuple[float, int]] | None = None
 
     def __getitem__(self, client_id: int) -> Connection:
         return self._connections[client_id]
@@ -90,6 +95,12 @@ class ClientRegistry(Mapping[int, Connection]):
         self._stats.connections += 1
         session.created_at = session.last_at = self.clock.now()
         self._connections[session.id] = connection
+        self.activate(connection)
+        if self._seen is not None:
+            heapq.heappush(self._seen, (session.last_at, session.id))
+
+    def activate(self, connection: Connection) -> None:
+        self.activity.activate(connection)
 
     def unsubscribe(self, connection: Connection) -> None:
         """Stops all push messages to a client that has disconnected, has lost its permissions or has sent RESET."""
@@ -98,6 +109,7 @@ class ClientRegistry(Mapping[int, Connection]):
     def remove(self, connection: Connection) -> None:
         """Forgets a client that has disconnected."""
         self._connections.pop(connection.session.id, None)
+        self.activity.forget(connection)
         self.capacity.forget(connection.session)
         self.unsubscribe(connection)
         self._on_remove(connection)
@@ -110,18 +122,10 @@ class ClientRegistry(Mapping[int, Connection]):
             for connection in self.values():
                 connection.set_slow_path(reason, on)
 
-    @property
-    def blocked_count(self) -> int:
-        """The number of clients that are waiting for a key."""
-        return sum(connection.blocked is not None for connection in self.values())
-
-    def buffers(self, connections: Iterable[Connection] | None = None) -> list[Buffers]:
-        """Returns the input and output buffer sizes of each of `connections`, by default of all connections."""
+    def buffers(self, connections: Iterable[Connection]) -> list[Buffers]:
+        """Returns the input and output buffer sizes of each of `connections`."""
         queued = self._writer.queued_bytes()
-        return [
-            measure(connection, queued[connection] + self._message_bytes(connection))
-            for connection in (self.values() if connections is None else connections)
-        ]
+        return [measure(connection, queued[connection] + self._message_bytes(connection)) for connection in connections]
 
     def retained_bytes(self, connection: Connection) -> int:
         """Returns the memory that is buffered for a client, excluding replies that are about to be written."""
@@ -131,12 +135,21 @@ class ClientRegistry(Mapping[int, Connection]):
         """Closes the connections that have been idle for longer than `timeout`, unless their ID is in `exempt`."""
         limit = self._config.config.timeout_s
         if not limit:
+            self._seen = None
             return
-        oldest = self.clock.now() - limit
-        for connection in list(self.values()):
+        if self._seen is None or len(self._seen) > 2 * len(self):  # mostly clients that have left
+            self._seen = sorted((each.session.last_at, each.session.id) for each in self.values())
+        now = self.clock.now()
+        while self._seen and self._seen[0][0] < now - limit:
+            if (connection := self._connections.get(heapq.heappop(self._seen)[1])) is None:
+                continue
             session = connection.session
             is_waiting = connection.reply_queue or connection.is_held or session.id in exempt
-            if session.last_at < oldest and not (is_waiting or session.subscriptions is not None or session.monitors):
+            if session.last_at >= now - limit:
+                heapq.heappush(self._seen, (session.last_at, session.id))
+            elif is_waiting or session.subscriptions is not None or session.monitors:
+                heapq.heappush(self._seen, (now, session.id))
+            else:
                 connection.abort()
 
     def close_surplus(self) -> None:

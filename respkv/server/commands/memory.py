@@ -45,7 +45,7 @@ def memory_stats(
     used, keys = memory.used, sum(len(replica.engine) for replica in replicas)
     main = sum(replica.engine.index_bytes() for replica in replicas)
     expires = sum(replica.engine.expiry_index_bytes for replica in replicas)
-    client_bytes = sum(each.total for each in clients.buffers())
+    client_bytes = clients.activity.totals().buffer_bytes
     links = sum(link.waiting_bytes for link in peers.links.values())
     overhead = process.startup_bytes + main + expires + client_bytes + links
     dataset = max(0, used - overhead)
@@ -54,7 +54,7 @@ def memory_stats(
         b"peak.allocated": memory.peak,
         b"total.allocated": used,
         b"startup.allocated": process.startup_bytes,
-        b"replication.backlog": sum(replica.group.log.bytes for replica in replicas),
+        b"replication.backlog": sum(replica.group.log.memory_bytes for replica in replicas),
         b"clients.slaves": 0,
         b"clients.normal": client_bytes,
         b"cluster.links": links,
@@ -106,14 +106,14 @@ def _databases(replicas: LocalReplicas) -> dict[bytes, Reply]:
 
 @_memory("MEMORY|DOCTOR", arity=2, summary="Report memory problems")
 def memory_doctor(call: Call, clients: ClientRegistry) -> Reply:
-    buffers, memory = clients.buffers(), process_memory()
+    memory = process_memory()
     found = []
     if memory.peak > _PEAK_RATIO * memory.used:
         found.append(
             "Peak memory: this node's peak usage was more than 150% of its current usage. Retained memory is reused "
             "when needed; MEMORY PURGE releases as much of it as possible."
         )
-    if sum(each.total for each in buffers) > _CLIENT_BYTES * max(1, len(buffers)):
+    if clients.activity.totals().buffer_bytes > _CLIENT_BYTES * max(1, len(clients)):
         found.append(
             "Big client buffers: clients use more than 200K each on average. CLIENT LIST shows which of them send "
             "very long pipelines or do not read their replies."

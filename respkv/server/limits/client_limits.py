@@ -41,15 +41,16 @@ class ClientLimits:
         self._reply_memory.poll()
         if self._soft.soft_bytes and self._soft.soft_s:
             self._close_slow_clients()
-        if self._total_limit_bytes:
+        if self._total_limit_bytes and self._clients.activity.totals().buffer_bytes > self._total_limit_bytes:
             self._evict()
 
     def _close_slow_clients(self) -> None:
         """Closes clients that were above their soft limit for too long."""
         now, over = self._clients.clock.now(), {}
-        for client_id, connection in list(self._clients.items()):
+        for connection in self._clients.activity.measure_active():
             if connection.output_bytes <= self._soft.soft_bytes:
                 continue
+            client_id = connection.session.id
             over[client_id] = self._over_since.get(client_id, now)
             if now - over[client_id] > self._soft.soft_s:
                 log.warning("client_output_soft_limit", client=client_id, address=connection.session.address)

@@ -71,14 +71,14 @@ def _compiler_version() -> str:
 
 
 def clients(sources: MetricSources) -> Fields:
-    held = sources.clients.buffers()
+    totals = sources.clients.activity.totals()
     return {
-        "connected_clients": len(held),
+        "connected_clients": len(sources.clients),
         "cluster_connections": len(sources.peers.links),
         "maxclients": sources.config.config.maxclients,
-        "client_recent_max_input_buffer": max((each.query + each.arguments for each in held), default=0),
-        "client_recent_max_output_buffer": max((each.replies + each.output for each in held), default=0),
-        "blocked_clients": sources.clients.blocked_count + sources.acks.waiting + len(sources.pause.held),
+        "client_recent_max_input_buffer": totals.largest_input_bytes,
+        "client_recent_max_output_buffer": totals.largest_output_bytes,
+        "blocked_clients": totals.blocked + sources.acks.waiting + len(sources.pause.held),
         "tracking_clients": len(sources.tracking.trackers),
         "clients_in_timeout_table": 0,
     }
@@ -95,8 +95,8 @@ def memory(sources: MetricSources) -> Fields:
     resident, used, peak = found.resident, found.used, found.peak
     total, keys_bytes = usable_bytes(), sources.evictor.key_bytes()
     collection_bytes, index_bytes = sources.evictor.collection_bytes(), sources.evictor.index_bytes()
-    log_bytes = sum(replica.group.log.bytes for replica in sources.replicas)
-    clients_bytes = sum(each.total for each in sources.clients.buffers())
+    log_bytes = sum(replica.group.log.memory_bytes for replica in sources.replicas)
+    clients_bytes = sources.clients.activity.totals().buffer_bytes
     links_bytes = sum(link.waiting_bytes for link in sources.peers.links.values())
     cursors_bytes = sources.cursors.used_bytes
     overhead = min(used, sources.process.startup_bytes + log_bytes + clients_bytes + links_bytes + cursors_bytes)

@@ -2,15 +2,15 @@
 
 Client byte counts come from the kernel (Linux's TCP_INFO), so reads and writes need no counting. Bytes sent exclude
 those that the client has not yet acknowledged. The counts are zero for non-TCP sockets and on systems without TCP_INFO.
-Peer links count their own traffic.
+Only the sockets of recently active clients are read. Peer links count their own traffic.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from respkv.peers.peers import Peers
+from respkv.server.clients.activity import ClientActivity
 from respkv.server.clients.connection import Connection
 from respkv.system import platform
 from respkv.system.clock import Clock
@@ -35,19 +35,33 @@ _ZERO: Final = Flow(0, 0, 0, 0)
 class Traffic:
     """The total traffic of a node's client connections and peer links, including closed ones."""
 
-    def __init__(self, clients: Mapping[int, Connection], peers: Peers, clock: Clock) -> None:
+    def __init__(self, clients: ClientActivity, peers: Peers, clock: Clock) -> None:
         self._now = clock.now
         self._clients = clients
         self._peers = peers
-        self._closed_bytes: Bytes = (0, 0)
+        self._received_bytes = self._sent_bytes = 0
+        self._counted: dict[Connection, Bytes] = {}
+        self._changing: set[Connection] = set()  # read again, because their last replies may be acknowledged later
         self._baseline = _ZERO
         self._read_at = float("-inf")
         self._total = _ZERO
         self.kib_per_s = _ZERO  # the throughput between the last two refreshes by `total`
 
-    def gone(self, sock: Any) -> None:
+    def gone(self, connection: Connection) -> None:
         """Adds the final byte counts of a client connection that is closing."""
-        self._closed_bytes = _sum([self._closed_bytes, platform.tcp_bytes(sock)])
+        self._count(connection)
+        self._counted.pop(connection, None)
+        self._changing.discard(connection)
+
+    def _count(self, connection: Connection) -> bool:
+        """Adds a client's traffic since it was last counted, and returns whether there was any."""
+        before, now = self._counted.get(connection, (0, 0)), platform.tcp_bytes(connection.socket)
+        if now <= before:  # a closed socket gives zeros
+            return False
+        self._received_bytes += now[0] - before[0]
+        self._sent_bytes += now[1] - before[1]
+        self._counted[connection] = now
+        return True
 
     def total(self) -> Flow:
         """Returns the bytes since startup or the last `reset`. The counts are refreshed at most once per second."""
@@ -60,16 +74,9 @@ class Traffic:
 
     def _read(self) -> Flow:
         counts = self._peers.counts
-        clients = _sum(
-            [self._closed_bytes, *(platform.tcp_bytes(connection.socket) for connection in self._clients.values())]
-        )
-        return Flow(*clients, counts.received_bytes, counts.sent_bytes)
+        self._changing = set(filter(self._count, self._changing.union(self._clients.take_recent())))
+        return Flow(self._received_bytes, self._sent_bytes, counts.received_bytes, counts.sent_bytes)
 
     def reset(self) -> None:
         self._baseline = self._total = self._read()
         self._read_at = self._now()
-
-
-def _sum(pairs: Iterable[Bytes]) -> Bytes:
-    received, sent = zip(*pairs, strict=True)
-    return sum(received), sum(sent)
