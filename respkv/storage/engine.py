@@ -461,8 +461,20 @@ class Reader(Statistics, Protocol):
         """The current state as open files, copies of which form a directory that can be opened. Raises `OSError`."""
 
 
+class ReplacementListener(Protocol):
+    """Learns which keys of the record `types` an entry deletes or gives a new base. Clears are not reported."""
+
+    types: Container[int]
+
+    def before_replacing(self, new_types: dict[bytes, int], columns: Columns) -> None:
+        """Takes the new type of each such key, or 0 if `columns` deletes it. The old values can still be read."""
+
+
 class Writer(Reader, Protocol):
     """Applies Raft entries to an engine."""
+
+    replacement_listener: ReplacementListener | None
+    """Used only with `reads_when_writing`. `fetch_for_write` then also fetches the values of the listener's types."""
 
     def append(
         self, index: int, term: int, clock_ms: int, columns: Columns, written: Mapping[bytes, object] = ...

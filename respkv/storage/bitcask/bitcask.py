@@ -53,7 +53,7 @@ from respkv.storage.bitcask.slices import FileScan, Task, in_task
 from respkv.storage.bitcask.syncing import SyncPoint
 from respkv.storage.bitcask.write_times import WriteTimes
 from respkv.storage.columns import SIZE_MASK, Records
-from respkv.storage.engine import PendingSync, Snapshot
+from respkv.storage.engine import PendingSync, ReplacementListener, Snapshot
 from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
 from respkv.storage.fetching import Pool
 from respkv.storage.record import (
@@ -109,6 +109,7 @@ class Bitcask(KeydirQueries):
 
     has_keys_in_memory = True
     reads_when_writing = False
+    replacement_listener: ReplacementListener | None = None
 
     def __init__(
         self,

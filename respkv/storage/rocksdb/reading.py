@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from respkv.storage import record
 from respkv.storage.cache import ReadCache
-from respkv.storage.engine import Measure, StoredRecord
+from respkv.storage.engine import Measure, ReplacementListener, StoredRecord
 from respkv.storage.errors import Damaged, OnDamage
 from respkv.storage.fetching import Fetch, NotCached
 from respkv.storage.record import MARKER, STRING, Record, make_record
@@ -36,6 +36,7 @@ class RocksDBReader:
     tunables: Tunables
     on_damage: OnDamage
     reads_when_writing = True
+    replacement_listener: ReplacementListener | None = None
 
     def __init__(self, database: Database, layout: Layout, cache_bytes: int) -> None:
         self._database = database
@@ -90,7 +91,9 @@ class RocksDBReader:
         return self._database.begin_fetch(rows.head_row(self.bucket_of(key), key))
 
     def fetch_for_write(self, key: bytes) -> None:
-        self._head(key)
+        head, listener = self._head(key), self.replacement_listener
+        if head is not None and listener is not None and head.type in listener.types:
+            self.fetch(key)
 
     def _marked(self, key: bytes) -> Damaged:
         corruption = marker_error(self.path, key)

@@ -242,6 +242,8 @@ class RocksDB(RocksDBReader):
 
     def _commit(self, update: Update, columns: Columns, written: Mapping[bytes, object]) -> None:
         summary, size_bytes = update.summary, sum(columns.sizes)
+        if update.replaced and (listener := self.replacement_listener) is not None:
+            listener.before_replacing({key: new for key, old, new in update.replaced if old in listener.types}, columns)
         self._metadata.write(update.batch, summary)
         try:
             if summary.cleared:

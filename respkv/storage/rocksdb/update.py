@@ -41,6 +41,7 @@ class Update:
         summary: the entry's metadata.
         deadlines: the row keys that the entry adds to the expiry index.
         freed_bytes: the size of the records that the entry overwrites or deletes.
+        replaced: the key, old type and new type (0 if deleted) of each replaced base that is not a string.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Update:
         self.summary = Summary(last.sequence + 1, index, term, clock_ms, last.next_id, last.data_bytes.copy())
         self.deadlines: list[bytes] = []
         self.freed_bytes = 0
+        self.replaced: list[tuple[bytes, int, int]] = []
         self._database = database
         self._layout = layout
         self._metadata = metadata
@@ -103,6 +105,8 @@ class Update:
                 data_bytes[section_of[bucket]] += new_bytes
             if old is not None:
                 self._release(bucket, key, row_key, old, new)
+                if old.type != STRING and (field >= 0 or new is None):
+                    self.replaced.append((key, old.type, 0 if new is None else new.type))
             elif new is not None:
                 added.append(bucket)
                 if new.expire_ms:
