@@ -19,7 +19,17 @@ from math import isqrt
 from operator import contains
 from typing import Any, Final
 
-from respkv.storage.bitcask.table import Leaf, Positions, SplitTable, Table, bounded, leaves_of, select
+from respkv.storage.bitcask.table import (
+    SHRINK_AT,
+    Leaf,
+    Positions,
+    SplitTable,
+    Table,
+    bounded,
+    leaves_of,
+    select,
+    shrink,
+)
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NEVER: Final = 1 << 62
@@ -105,6 +115,8 @@ class Deadlines:
             if not at_ms:
                 if table.pop(key, None):
                     count -= 1
+                    if len(table) in SHRINK_AT:
+                        shrink(table)
                 continue
             size = len(table)
             if not size:
@@ -135,8 +147,11 @@ class Deadlines:
         self._lower_bounds(bucket, keys[deadlines.index(earliest_ms)], earliest_ms)
 
     def remove(self, bucket: int, key: bytes) -> None:
-        if self.tables[bucket].pop(key, None):
+        table = self.tables[bucket]
+        if table.pop(key, None):
             self.count -= 1
+            if len(table) in SHRINK_AT:
+                shrink(table)
 
     def remove_all(self, buckets: Sequence[int], keys: Sequence[bytes]) -> None:
         """Removes the deadline of each key that has one."""

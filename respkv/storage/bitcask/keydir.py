@@ -23,6 +23,7 @@ from respkv.storage.bitcask.chain import extended
 from respkv.storage.bitcask.deadlines import Deadlines
 from respkv.storage.bitcask.table import (
     LEAF_KEYS_MAX,
+    SHRINK_AT,
     FrozenValues,
     Leaf,
     Table,
@@ -30,6 +31,7 @@ from respkv.storage.bitcask.table import (
     leaves_of,
     preserve,
     select,
+    shrink,
     walk,
 )
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
@@ -200,13 +202,18 @@ class Keydir:
             self.deadlines.remove_all(buckets, keys)
 
     def delete(self, bucket: int, key: bytes) -> None:
-        self.buckets[bucket].pop(key, None)
+        table = self.buckets[bucket]
+        table.pop(key, None)
+        if len(table) in SHRINK_AT:
+            shrink(table)
         self.deadlines.remove(bucket, key)
 
     def delete_all(self, buckets: list[int], keys: list[bytes]) -> None:
         """Does `delete` for each key, with the corresponding element of `buckets`."""
         for table, key in zip(select(self.buckets, buckets), keys, strict=True):
             table.pop(key, None)
+            if len(table) in SHRINK_AT:
+                shrink(table)
         self.deadlines.remove_all(buckets, keys)
 
     def load(

@@ -21,6 +21,9 @@ from respkv.storage.engine import SCAN_KEYS_MAX, hash_of
 
 LEAF_KEYS_MAX: Final = SCAN_KEYS_MAX
 _SAMPLE_RANGES: Final = 16
+SHRINK_AT: Final = frozenset((8, 32, 128, 512))
+"""Call `shrink` when a deletion leaves this many keys."""
+_SPARSE_BYTES_PER_KEY: Final = 200  # more than a dict takes after it has grown
 
 T = TypeVar("T")
 Leaf = dict[bytes, int]
@@ -59,6 +62,14 @@ def preserve(readers: list[FrozenValues], leaf: Leaf) -> None:
     for reader in readers:
         reader.preserve(leaf)
     readers[:] = [reader for reader in readers if reader.shares_leaves]
+
+
+def shrink(table: Table) -> None:
+    """Frees the memory of a leaf's deleted keys, which a dict keeps until as many keys have been added again."""
+    if isinstance(table, dict) and table.__sizeof__() > _SPARSE_BYTES_PER_KEY * len(table):
+        items = list(table.items())
+        table.clear()
+        table.update(items)
 
 
 class SplitTable(MutableMapping[bytes, int]):
@@ -111,7 +122,10 @@ class SplitTable(MutableMapping[bytes, int]):
         if self.readers:
             preserve(self.readers, leaf)
         self._count -= key in leaf
-        return leaf.pop(key, default)
+        value = leaf.pop(key, default)
+        if len(leaf) in SHRINK_AT:
+            shrink(leaf)
+        return value
 
     def __len__(self) -> int:
         return self._count
