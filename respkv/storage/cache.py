@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
@@ -12,53 +13,115 @@ Held = bytes | tuple[int, bytes]
 
 ENTRY_BYTES: Final = 180
 """The approximate memory overhead of a cache entry, beyond its key and value."""
+_EXPIRY_BYTES: Final = 96  # the tuple and its integer
+_LARGE_ENTRY_BYTES: Final = 400
+_VALUE_BYTES_MAX: Final = 4095  # the engines add only shorter values
 
 
 class ReadCache:
-    """A cache that is emptied whenever it reaches `limit_bytes`, which it may exceed by one entry. 0 disables it.
+    """A cache of `limit_bytes`, which it may exceed by one short string and one large one. 0 keeps only the latter.
+
+    The short strings are all dropped when it is full. Up to half of it holds large strings or their overlays, of which
+    the least recently used is evicted. Those are validated by a record version, so that writes need not look for them.
 
     Attributes:
-        get_cached: returns the cached value of a key, or None.
+        get_cached: returns the cached value of a short string, or None.
+        evictions: the number of large strings and overlays that were evicted to make room.
     """
 
     def __init__(self, limit_bytes: int) -> None:
-        self.limit_bytes = limit_bytes
+        self._limit_bytes = self._free_bytes = limit_bytes
         self._values: dict[bytes, Held] = {}
-        self._free_bytes = limit_bytes
+        self._large: OrderedDict[bytes, tuple[int, object, int]] = OrderedDict()  # the version, the item and its size
+        self._large_bytes = self.evictions = 0
         self.get_cached: Callable[[bytes], Held | None] = self._values.get
 
     def __len__(self) -> int:
         return len(self._values)
 
+    @property
+    def limit_bytes(self) -> int:
+        return self._limit_bytes
+
+    @limit_bytes.setter
+    def limit_bytes(self, limit_bytes: int) -> None:
+        self._free_bytes += limit_bytes - self._limit_bytes
+        self._limit_bytes = limit_bytes
+        self._evict()
+
     def add(self, key: bytes, value: Held) -> None:
         """Caches `value` as the current value of `key`, unless the cache is disabled."""
-        if self.limit_bytes:
+        if self._limit_bytes:
             if self._free_bytes <= 0:
-                self.clear()
+                if 2 * self._large_bytes > self._limit_bytes:  # one oversized overlay must not disable the cache
+                    self.clear()
+                self._drop_short()
             self._values[key] = value
-            self._free_bytes -= len(key) + len(value if isinstance(value, bytes) else value[1]) + ENTRY_BYTES
+            size_bytes = len(value) if isinstance(value, bytes) else len(value[1]) + _EXPIRY_BYTES
+            self._free_bytes -= len(key) + size_bytes + ENTRY_BYTES
 
     def changed(self, keys: Iterable[bytes], written: Mapping[bytes, object]) -> None:
         """Updates the cache after `keys` were written. `written` maps keys to their new values, where known.
 
-        A cached key is updated if its new value is a string, given as bytes or as a `Record` with an expiry. Otherwise
-        it is evicted.
+        A cached key is updated if its new value is a short string, given as bytes or as a `Record` with an expiry.
+        Otherwise it is evicted.
         """
         values, free_bytes = self._values, self._free_bytes
         for key in filter(values.__contains__, keys):
             new = written.get(key)
-            if type(new) is bytes:
+            if type(new) is bytes and (size := len(new)) < _VALUE_BYTES_MAX:
                 old, values[key] = values[key], new
-                free_bytes -= len(new)
-            elif type(new) is Record and new.type == STRING and new.expire_ms > 0:
+                free_bytes -= size
+            elif (
+                type(new) is Record
+                and new.type == STRING
+                and new.expire_ms > 0
+                and (size := len(new.value)) < _VALUE_BYTES_MAX
+            ):
                 old, values[key] = values[key], (new.expire_ms, new.value)
-                free_bytes -= len(new.value)
+                free_bytes -= size + _EXPIRY_BYTES
             else:
                 old = values.pop(key)
                 free_bytes += len(key) + ENTRY_BYTES
-            free_bytes += len(old if isinstance(old, bytes) else old[1])
+            free_bytes += len(old) if isinstance(old, bytes) else len(old[1]) + _EXPIRY_BYTES
         self._free_bytes = free_bytes
+        if free_bytes < 0:
+            self._drop_short()
+
+    def get_large(self, key: bytes, version: int | None) -> object:
+        """Returns what `add_large` has cached for this version of `key`, or None."""
+        found = self._large.get(key)
+        if found is None or found[0] != version:
+            return None
+        self._large.move_to_end(key)
+        return found[1]
+
+    def add_large(self, key: bytes, version: int, item: object, item_bytes: int) -> None:
+        """Caches a large string or its overlay."""
+        self.drop_large(key)
+        size_bytes = len(key) + version.bit_length() // 7 + item_bytes + _LARGE_ENTRY_BYTES
+        self._large[key] = version, item, size_bytes
+        self._large_bytes += size_bytes
+        self._free_bytes -= size_bytes
+        self._evict()
+
+    def drop_large(self, key: bytes) -> None:
+        if (found := self._large.pop(key, None)) is not None:
+            self._large_bytes -= found[2]
+            self._free_bytes += found[2]
+
+    def _evict(self) -> None:
+        while 2 * self._large_bytes > self._limit_bytes and len(self._large) > 1:
+            self.drop_large(next(iter(self._large)))
+            self.evictions += 1
+        if self._free_bytes < 0:
+            self._drop_short()
+
+    def _drop_short(self) -> None:
+        self._values.clear()
+        self._free_bytes = self._limit_bytes - self._large_bytes
 
     def clear(self) -> None:
-        self._values.clear()
-        self._free_bytes = self.limit_bytes
+        self._large.clear()
+        self._large_bytes = 0
+        self._drop_short()

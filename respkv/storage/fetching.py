@@ -29,6 +29,7 @@ _PROBES_PER_FETCH: Final = 16
 _LOOKUPS_PER_FETCH: Final = 3
 _UNSHARED_MAX: Final = 8
 _TOKENS_MAX: Final = 1 << 15
+_TOKEN_BYTES_MAX: Final = 4 << 20
 
 T = TypeVar("T")
 
@@ -98,7 +99,7 @@ class Fetcher:
         self._shared_fetch = Fetch()
         self._shared_job: Iterator[object] = iter(())
         self._cold_until = 0.0
-        self._blocks = self._deferred = 0
+        self._blocks = self._deferred = self._token_bytes = 0
 
     def start(self, pool: Pool, wake: Callable[[], None], *, can_probe: bool) -> None:
         self._pool, self._wake, self.can_probe = pool, wake, can_probe
@@ -120,8 +121,12 @@ class Fetcher:
         """Ends a cold period that is over. Call it a few times per second."""
         if self.is_cold and not (self._running or self._deferred) and self._pool.now() >= self._cold_until:
             self.is_cold = False
-            self._repeats.clear()
-            self._direct.clear()
+            self._forget_tokens()
+
+    def _forget_tokens(self) -> None:
+        self._repeats.clear()
+        self._direct.clear()
+        self._token_bytes = 0
 
     def defer(self, callback: Callable[[], None]) -> None:
         """Calls `callback` in the next loop iteration, as if a fetch had ended."""
@@ -226,11 +231,12 @@ class Fetcher:
         if not self.is_started:
             return
         now = self._pool.now()
-        if len(self._repeats) >= _TOKENS_MAX:
-            self._repeats.clear()
-            self._direct.clear()
+        if len(self._repeats) >= _TOKENS_MAX or self._token_bytes >= _TOKEN_BYTES_MAX:
+            self._forget_tokens()
         for token, began_at in tokens.items():
             del self._running[token]
+            if type(name := token[0] if type(token) is tuple else token) is bytes and token not in self._repeats:
+                self._token_bytes += len(name)
             count = 1 + self._fetches_in_a_row(token, began_at) if token in self._repeats else 1
             self._repeats[token] = count, now
             if count == 1 and (self.can_probe or has_read_disk):  # after a probe, the thread only waits

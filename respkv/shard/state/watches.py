@@ -2,7 +2,7 @@
 
 WATCH gets the versions from the leader, and EXEC sends them back. The transaction is aborted if the leader no longer
 has one of them: the key was written, another leader issued the version, it is older than `WATCH_S`, or more than
-`VERSIONS_MAX` keys are watched. Aborting is always safe, because clients retry.
+`VERSIONS_MAX` keys or `KEYS_BYTES_MAX` of keys are watched. Aborting is always safe, because clients retry.
 
 Versions exist only in the leader's memory. A key's expiry counts as a change; its later removal from storage does not.
 """
@@ -21,6 +21,7 @@ from respkv.shard.protocol.transaction import Watched
 from respkv.system.clock import Clock
 
 VERSIONS_MAX: Final = 65_536
+KEYS_BYTES_MAX: Final = 16 << 20
 WATCH_S: Final = 3600.0
 
 
@@ -35,6 +36,7 @@ class Watches:
         self._now = clock.now
         # A plain dict would find its first key more slowly with every key that is removed from the front.
         self.watch_versions: dict[bytes, tuple[int, float]] = OrderedDict()
+        self._added_bytes = 0  # of the keys that were watched since `_limit_bytes` last ran
         self._numbers = itertools.count(random.getrandbits(62))  # random, to differ from other leaders and restarts
 
     def clear(self) -> None:
@@ -57,9 +59,19 @@ class Watches:
             known = watch_versions.pop(key, None)
             version = next(self._numbers) if known is None else known[0]
             watch_versions[key] = version, now
+            self._added_bytes += len(key)
             found += (db.fingerprint(key), version)
+        if self._added_bytes > KEYS_BYTES_MAX // 8:
+            self._limit_bytes()
         self._drop_old(now)
         return found
+
+    def _limit_bytes(self) -> None:
+        self._added_bytes, excess_bytes = 0, sum(map(len, self.watch_versions)) - KEYS_BYTES_MAX
+        while excess_bytes > 0:
+            oldest = next(iter(self.watch_versions))
+            excess_bytes -= len(oldest)
+            del self.watch_versions[oldest]
 
     def _drop_old(self, now: float) -> None:
         watch_versions = self.watch_versions
