@@ -15,6 +15,7 @@ from respkv.keyspace.view import NO_EXPIRY, Found, length_of
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.storage.batch import Patch, is_expiry
 from respkv.storage.engine import Writer
+from respkv.storage.overlay import WHOLE_BYTES_MAX
 
 
 class StringOps(WriteTxn):
@@ -132,13 +133,25 @@ class StringOps(WriteTxn):
             return found
         if found is None or not self.patches or self.batch is None:
             return None
-        state = self.batch.changes.get(key)
-        if not (state is None or is_expiry(state)) or (not isinstance(found, bytes) and found.type != STRING):
+        if not isinstance(found, bytes) and found.type != STRING:
             return None
-        if (len(found) if isinstance(found, bytes) else length_of(found)) < self.tunables.large_string_bytes:
+        length = len(found) if isinstance(found, bytes) else length_of(found)
+        state = self.batch.changes.get(key)
+        if not (state is None or is_expiry(state)):
+            return self._patch_new(key) if length > WHOLE_BYTES_MAX else None
+        if length < self.tunables.large_string_bytes:
             return None
         changes = self._begin_write(key)
         changes.patched.append(key)
         patch = changes.batch.patch(key)
         patch.value = self._strings.take(key)
+        return patch
+
+    def _patch_new(self, key: bytes) -> Patch:
+        """Makes a string that this transaction has written mutable, so that further changes do not each copy it."""
+        value, expire_at_ms = self.string_and_expiry(key)
+        assert value is not None
+        if len(value) >= self.tunables.slow_load_bytes:
+            self.suspender.before_slow_step()
+        patch = self._begin_write(key).batch.changes[key] = Patch(expire_at_ms, len(value), bytearray(value))
         return patch

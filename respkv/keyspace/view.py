@@ -27,7 +27,9 @@ from respkv.keyspace.values import STRING, TREE_FLAG, ReadNeedsLog
 from respkv.reply import RespError
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch, Patch, is_expiry
+from respkv.storage.delta import with_pieces
 from respkv.storage.engine import ExpiryIndex, Measure, Reader
+from respkv.storage.overlay import WHOLE_BYTES_MAX, StoredString
 from respkv.storage.record import LargeRecord, Record
 
 NO_EXPIRY: Final = 0
@@ -133,8 +135,20 @@ class ReadView:
         return state.type & ~TREE_FLAG if isinstance(state, Record) else STRING
 
     def fingerprint(self, key: bytes) -> bytes:
-        """A checksum of the key's contents, the same on every replica; empty if it is absent."""
-        return self._source.fingerprint(key) if self.exists(key) else b""
+        """A checksum of the key's contents, the same on every replica; empty if it is absent.
+
+        If computing it would read a large value, the size of the key's records and its expiry take its place.
+        """
+        if not self.exists(key):
+            return b""
+        engine, state = self.engine, None if self.batch is None else self.batch.changes.get(key)
+        if engine.has_deltas(key) if state is None else isinstance(state, Patch) or is_expiry(state):
+            size_bytes = engine.stored_bytes(key)
+            if size_bytes > WHOLE_BYTES_MAX or (
+                isinstance(found := self._find(key), Patch | Measure) and length_of(found) > WHOLE_BYTES_MAX
+            ):
+                return b"%d %d" % (size_bytes, self.expire_at_ms(key))
+        return self._source.fingerprint(key)
 
     def expire_at_ms(self, key: bytes) -> int:
         """When `key` expires, in milliseconds on the clock of `now_ms`; `NO_EXPIRY` if it has no expiry or is
@@ -218,8 +232,7 @@ class ReadView:
         return length_of(found)
 
     def string_part(self, key: bytes, start: int, end: int) -> bytes:
-        """The slice `[start:end]` of a string; empty if the key is absent. A large string stays cached for the next
-        call. Raises RespError (WRONGTYPE)."""
+        """The slice `[start:end]` of a string; empty if the key is absent. Raises RespError (WRONGTYPE)."""
         found = self._find(key)
         if isinstance(found, bytes):
             return found[start:end]
@@ -228,13 +241,23 @@ class ReadView:
         if found.type != STRING:
             raise errors.wrong_type()
         if isinstance(found, Patch):
+            if found.value is None and found.length > WHOLE_BYTES_MAX:
+                part = self._stored_part(key, start, min(end, found.length))
+                return part and with_pieces(part, start, found.within(start, start + len(part)))
             assert self.batch is not None
             return bytes(self.batch.whole(key, found)[start:end])
-        string = self._strings.take(key)
+        if found.value_bytes > WHOLE_BYTES_MAX:
+            return self._stored_part(key, start, min(end, found.value_bytes))
+        string = self._strings.get(key)
         if string is None:
             string = bytearray(self.string(key) or b"")
-        self._strings.hold(key, string)
+            self._strings.hold(key, string)
         return bytes(string[start:end])
+
+    def _stored_part(self, key: bytes, start: int, end: int) -> bytes:
+        if end - start >= self.tunables.slow_load_bytes:
+            self.suspender.before_slow_step()
+        return StoredString(self.engine, key, self.suspender.check).read(start, end) if start < end else b""
 
     # --- system records
 

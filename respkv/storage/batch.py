@@ -17,11 +17,11 @@ buckets, keys and sizes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from respkv.storage import delta, record
 from respkv.storage.engine import Reader
+from respkv.storage.patch import Patch, delta_for
 from respkv.storage.record import (
     CLEAR_FIELD,
     HEADER_BYTES,
@@ -56,29 +56,6 @@ class Suspends(Protocol):
 
     def before_slow_step(self) -> None:
         """Called before a large string is rewritten."""
-
-
-class Patch:
-    """A batch's partial update of a large string: its expiry, its new `length`, and the (offset, data) `pieces` in
-    order.
-
-    `value` caches the complete string once it has been read.
-    """
-
-    __slots__ = ("expire_ms", "length", "pieces", "value")
-    type: Final = record.STRING
-
-    def __init__(self, expire_ms: int, length: int) -> None:
-        self.expire_ms = expire_ms
-        self.length = length
-        self.pieces: list[delta.Piece] = []
-        self.value: bytearray | None = None
-
-    def write(self, offset: int, data: bytes) -> None:
-        self.pieces.append((offset, data))
-        self.length = max(self.length, offset + len(data))
-        if self.value is not None:
-            delta.write_into(self.value, self.length, self.pieces[-1:])
 
 
 Written = bytes | Record | LargeRecord
@@ -397,28 +374,11 @@ class Batch:
         return [*self._clears, *changes], states
 
     def _record_for_patch(self, key: bytes, patch: Patch, budget_bytes: int) -> Record:
-        """Returns the record to write for a patch: a delta, a delta that joins all earlier ones, or the whole string.
-
-        Every read of a string also reads its deltas, so their cost (size plus `delta_cost_bytes` each) is kept to at
-        most half of the string's length. If the whole string would exceed `budget_bytes`, a plain delta is written
-        regardless.
-        """
-        tunables = self._engine.tunables
-        pieces = delta.join(patch.pieces)
-        value = delta.encode(patch.length, pieces) if patch.pieces else b""
-        if patch.expire_ms <= delta.EXPIRY_MAX:
-            before = self._engine.sizes_of_deltas(key)
-            weight = sum(before) + len(value) + tunables.delta_cost_bytes * (len(before) + 1)
-            is_light = not patch.pieces or (2 * weight <= patch.length and len(pieces) <= tunables.delta_pieces_max)
-            if patch.length > budget_bytes or (is_light and len(before) < tunables.string_deltas_max):
-                return Record(record.STRING, delta.flagged(patch.expire_ms, empty=not value), value)
-            if is_light:
-                with suppress(delta.BadDelta):  # if the deltas are corrupt, try writing the whole string
-                    pieces = delta.combine(0, [*self._engine.deltas_of(key), value])[1]
-                    if len(pieces) <= tunables.delta_pieces_max:
-                        value = delta.encode(patch.length, pieces)
-                        return Record(record.STRING, delta.flagged(patch.expire_ms, joined=True), value)
-        if patch.length >= tunables.slow_request_bytes and self._suspender is not None:
+        """Returns a delta for a patch or, unless that would exceed `budget_bytes`, perhaps the whole string."""
+        check = (lambda: None) if self._suspender is None else self._suspender.check
+        if found := delta_for(self._engine, key, patch, check, may_rewrite=patch.length <= budget_bytes):
+            return found
+        if patch.length >= self._engine.tunables.slow_request_bytes and self._suspender is not None:
             self._suspender.before_slow_step()
         return Record(record.STRING, patch.expire_ms, bytes(self.whole(key, patch)))
 

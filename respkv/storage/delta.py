@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
+from io import BytesIO
 from operator import itemgetter
 from struct import Struct
 from typing import TypeVar
@@ -41,6 +42,7 @@ Piece = tuple[int, bytes]
 
 _Buffer = TypeVar("_Buffer", bytes, memoryview)
 _LENGTH = Struct("<I")
+LENGTH_BYTES = _LENGTH.size
 _PIECE = Struct("<II")
 _GROWTH_BYTES = 1 << 20
 _OFFSET = itemgetter(0)
@@ -85,13 +87,19 @@ def length_of(value: bytes) -> int:
 
 def pieces_of(value: _Buffer, length: int) -> Iterator[tuple[int, _Buffer]]:
     """Yields the pieces of a delta in order. Raises `ValueError` unless they fit in `length` and fill `value`."""
+    for offset, start, stop in places_of(value, length):
+        yield offset, value[start:stop]
+
+
+def places_of(value: bytes | memoryview, length: int) -> Iterator[tuple[int, int, int]]:
+    """Works like `pieces_of`, but yields each piece's offset in the string, and its start and stop in `value`."""
     at, end = _LENGTH.size, len(value)
     while at + _PIECE.size <= end:
         offset, size = _PIECE.unpack_from(value, at)
         at += _PIECE.size
         if offset + size > length:
             break
-        yield offset, value[at : at + size]
+        yield offset, at, at + size
         at += size
     if at != end:
         raise ValueError(at)
@@ -117,22 +125,32 @@ def combine(length: int, deltas: Iterable[bytes]) -> tuple[int, list[Piece]]:
 
 def join(pieces: Iterable[Piece]) -> list[Piece]:
     """Returns equivalent pieces that are sorted and disjoint. Later pieces overwrite, and adjacent ones merge."""
-    starts: list[int] = []
-    spans: list[bytearray] = []
-    for offset, data in pieces:
-        end = offset + len(data)
-        at = bisect_right(starts, offset) - 1
-        if at >= 0 and offset <= starts[at] + len(spans[at]):
-            spans[at][offset - starts[at] : end - starts[at]] = data
-        elif data:
-            at += 1
-            starts.insert(at, offset)
-            spans.insert(at, bytearray(data))
-        after = bisect_right(starts, end, at + 1)
-        if after > at + 1:  # it overlaps later spans, and the end of the last may survive
-            spans[at] += spans[after - 1][end - starts[after - 1] :]
-            del starts[at + 1 : after], spans[at + 1 : after]
-    return list(zip(starts, map(bytes, spans), strict=True))
+    written = [piece for piece in pieces if piece[1]]
+    if len(written) < 2:
+        return written
+    joined: list[Piece] = []
+    touching: list[int] = []  # indexes of `written`
+    end = 0
+    for index in sorted(range(len(written)), key=list(map(_OFFSET, written)).__getitem__):
+        offset, data = written[index]
+        if offset > end and touching:
+            joined.append(_merged(written, touching, end))
+            touching = []
+        touching.append(index)
+        if offset + len(data) > end:
+            end = offset + len(data)
+    return [*joined, _merged(written, touching, end)]
+
+
+def _merged(pieces: list[Piece], indexes: list[int], end: int) -> Piece:
+    """Merges the `pieces` at `indexes`, which are ordered by offset and leave no gap before `end`."""
+    if len(indexes) == 1:
+        return pieces[indexes[0]]
+    start = pieces[indexes[0]][0]
+    span = bytearray(end - start)
+    for offset, data in map(pieces.__getitem__, sorted(indexes)):
+        span[offset - start : offset - start + len(data)] = data
+    return start, bytes(span)
 
 
 def changed(parts: Iterable[bytes], length: int, pieces: list[Piece]) -> Iterator[bytes]:
@@ -140,25 +158,25 @@ def changed(parts: Iterable[bytes], length: int, pieces: list[Piece]) -> Iterato
     string in chunks."""
     at = 0
     for part in parts:
-        yield _with_pieces(part, at, pieces)
+        yield with_pieces(part, at, pieces)
         at += len(part)
     while at < length:
         part = bytes(min(length - at, _GROWTH_BYTES))
-        yield _with_pieces(part, at, pieces)
+        yield with_pieces(part, at, pieces)
         at += len(part)
 
 
-def _with_pieces(part: bytes, at: int, pieces: list[Piece]) -> bytes:
-    """Applies `pieces` to the chunk `part`, which starts at offset `at` of the string."""
-    view, end, done = memoryview(part), at + len(part), at
-    found: list[memoryview] = []
-    first = max(0, bisect_right(pieces, at, key=_OFFSET) - 1)
+def with_pieces(part: bytes, at: int, pieces: list[Piece]) -> bytes:
+    """Applies sorted, disjoint `pieces` to the chunk `part`, which starts at offset `at` of the string."""
+    if not pieces:
+        return part
+    end, first = at + len(part), max(0, bisect_right(pieces, at, key=_OFFSET) - 1)
+    patched = BytesIO(part)  # unlike a bytearray, it copies the chunk at most once
     for offset, data in pieces[first : bisect_left(pieces, end, key=_OFFSET)]:
-        start, stop = max(at, offset), min(end, offset + len(data))
-        if start < stop:
-            found += (view[done - at : start - at], memoryview(data)[start - offset : stop - offset])
-            done = stop
-    return b"".join((*found, view[done - at :])) if found else part
+        start = max(at, offset)
+        patched.seek(start - at)
+        patched.write(data[start - offset : end - offset])
+    return patched.getvalue()
 
 
 def write_into(string: bytearray, length: int, pieces: Iterable[Piece]) -> None:

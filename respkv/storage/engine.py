@@ -42,6 +42,9 @@ BUSY_PASSES: Final = 240
 SCAN_KEYS_MAX: Final = 4096
 """The maximum number of keys that `Reader.scan` yields at once."""
 
+BASE: Final = -1
+"""The position of a base record (see `StringLayout`)."""
+
 hash_of: Final[Callable[[bytes], int]] = xxh3_64_intdigest
 """The 64-bit key hash by which `Reader.scan` splits a large bucket into ordered parts.
 
@@ -85,6 +88,18 @@ class Measure(NamedTuple):
     type: int
     expire_ms: int
     value_bytes: int
+
+
+class StringLayout(NamedTuple):
+    """The records of a string. Each delta, except a final empty one, has a *position* from 0 up to `end`.
+
+    Positions ascend, may have gaps, and stay valid until the key gets a new base or a joined delta. Both change
+    `version`, which is a record version that further deltas leave unchanged.
+    """
+
+    base_bytes: int
+    version: int
+    end: int
 
 
 class LogPosition(NamedTuple):
@@ -392,8 +407,26 @@ class Reader(Statistics, Protocol):
     def sizes_of_deltas(self, key: bytes) -> list[int]:
         """The lengths of the values of the deltas of `key`, newest first."""
 
+    def has_deltas(self, key: bytes) -> bool:
+        """Whether `key` is stored as more than one record."""
+
     def fingerprint(self, key: bytes) -> bytes:
-        """A short checksum of `key` and its contents, equal on all replicas; empty if it is absent."""
+        """A short checksum of `key` and its contents, equal on all replicas; empty if it is absent. It reads the
+        whole value if `key` has deltas."""
+
+    # --- reading parts of a stored string
+
+    def string_layout(self, key: bytes) -> StringLayout: ...
+
+    def read_deltas(self, key: bytes, position: int) -> tuple[dict[int, bytes], int]:
+        """The values of the deltas from `position` on, by position, and the position at which to continue. It stops
+        once it has `Tunables.value_chunk_bytes`."""
+
+    def read_parts(self, key: bytes, bounds: Mapping[int, tuple[int, int]]) -> dict[int, bytes]:
+        """Reads one range of the value of each of some records. `bounds` has its start and stop, by position.
+
+        An engine may have to verify a whole record first. It does so once, and `find` does it for the base.
+        """
 
     # --- detecting changes
 
@@ -546,6 +579,9 @@ class Engine(Writer, Maintenance, Protocol):
 
     def start_fetching(self, pool: Pool, wake: Callable[[], None]) -> None:
         """Lets cold reads use `pool`, until the engine is closed. `wake` is called whenever a fetch has ended."""
+
+    def limit_caches(self, cache_bytes: int) -> None:
+        """Changes the `cache_bytes` of `EngineOptions`, and evicts what exceeds it."""
 
     def export(self) -> Iterator[StoredRecord]:
         """Yields the records of all keys, including hidden and expired ones: each base, followed by its deltas.

@@ -21,6 +21,7 @@ from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
 
 _CHUNK_BYTES: Final = 1 << 18
+_READ_BYTES: Final = 4 << 20
 _NOT: Final = bytes(255 - byte for byte in range(256))
 _BIT_OPERATIONS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"AND": operator.and_,
@@ -151,11 +152,14 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, end = _clamp(start, end, length * 8 if in_bits else length)
     if start > end:
         return 0
-    if not in_bits:
-        return popcount(db.string_part(key, start, end + 1), db.suspender.check)
-    part = db.string_part(key, start >> 3, (end >> 3) + 1)
-    before, after = part[0] >> (8 - (start & 7)), part[-1] & (0x7F >> (end & 7))
-    return popcount(part, db.suspender.check) - before.bit_count() - after.bit_count()
+    first, stop = (start >> 3, (end >> 3) + 1) if in_bits else (start, end + 1)
+    count, part = 0, b""
+    for at in range(first, stop, _READ_BYTES):
+        part = db.string_part(key, at, min(at + _READ_BYTES, stop))
+        count += popcount(part, db.suspender.check)
+        if in_bits and at == first:
+            count -= (part[0] >> (8 - (start & 7))).bit_count()
+    return count - (part[-1] & (0x7F >> (end & 7))).bit_count() if in_bits else count
 
 
 @_bitmap_read(
@@ -177,7 +181,7 @@ def bitpos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     start, end = _bit_range(args, length)
     if start > end:
         return -1
-    found = _find_bit(_part_reader(db, args[1], length), target_bit, start, end, db.suspender.check)
+    found = _find_bit(partial(db.string_part, args[1]), target_bit, start, end, db.suspender.check)
     if found < 0 and not target_bit and len(args) <= 4:
         return end + 1  # without an explicit end, the string is treated as padded with zeros
     return found
@@ -197,17 +201,6 @@ def _bit_range(args: list[bytes], size: int) -> tuple[int, int]:
     end = integer(args[4]) if len(args) >= 5 else size - 1
     start, end = _clamp(start, end, size * 8 if in_bits else size)
     return (start, end) if in_bits or start > end else (start * 8, end * 8 + 7)
-
-
-def _part_reader(db: Db, key: bytes, length: int) -> Callable[[int, int], bytes]:
-    """Returns a function that reads bytes `start:end` of the string at `key`, which is `length` bytes long.
-
-    A string that is too large for the shard's cache is loaded once here, instead of from disk for every slice.
-    """
-    if length <= db.tunables.large_string_cache_bytes:
-        return partial(db.string_part, key)
-    value = db.string(key) or b""
-    return lambda start, end: value[start:end]
 
 
 def _find_bit(read: Callable[[int, int], bytes], target_bit: int, start: int, end: int, check: Check) -> int:

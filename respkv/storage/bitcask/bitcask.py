@@ -45,7 +45,7 @@ from respkv.storage.bitcask.data_meter import DataMeter
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, FileHead, encode_head
 from respkv.storage.bitcask.key_log import KeyLog
-from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, Keydir, locate, locate_all
+from respkv.storage.bitcask.keydir import FILE_BYTES_MAX, NUMBER_SHIFT, Keydir, locate, locate_all
 from respkv.storage.bitcask.maintenance import BitcaskMaintenance
 from respkv.storage.bitcask.queries import KeydirQueries
 from respkv.storage.bitcask.recovery import Recovery
@@ -230,6 +230,10 @@ class Bitcask(KeydirQueries):
         self._read_cached = self.disk.read_cached if can_probe else lambda _fd, _size_bytes, _offset: None
         self._pool = pool
         self.fetcher.start(pool, wake, can_probe=can_probe)
+
+    def limit_caches(self, cache_bytes: int) -> None:
+        """Changes the size of the read cache."""
+        self.cache.limit_bytes = cache_bytes
 
     def fetch_for_write(self, key: bytes) -> None:
         """Does nothing, because a write needs only the keydir."""
@@ -710,6 +714,8 @@ class Bitcask(KeydirQueries):
         record is dead by now."""
         if self._keydir.readers:
             self._keydir.preserve((self.bucket_of(key),))
+        if (known := self._checkpoints.get(old >> NUMBER_SHIFT)) and old in known:
+            self._checkpoints.setdefault(new >> NUMBER_SHIFT, {})[new] = known.pop(old)
         bucket = self.buckets[self.bucket_of(key)]
         entry = bucket.get(key)
         if entry == old:
@@ -721,6 +727,7 @@ class Bitcask(KeydirQueries):
         """Closes an input file of a merge, to which no location refers any more, once no pending sync needs it."""
         self.numbered[file.number] = None
         self._measured.clear()
+        self._checkpoints.pop(file.number, None)
         file.retire()
 
     def discard(self) -> bool:

@@ -30,7 +30,7 @@ def extended(before: int, location: int, field: int) -> int:
         elif ends_empty:
             before >>= 64
     link = location << _LINKS_SHIFT | (_ENDS_EMPTY if ~field & EMPTY else 0) | SIZE_MASK
-    return before << 64 + _LINKS_SHIFT | link  # each operation on `before` copies up to 650 bytes
+    return before << 64 + _LINKS_SHIFT | link  # each operation on `before` copies the whole chain
 
 
 def links(entry: int) -> list[int]:
@@ -51,6 +51,20 @@ def oldest(entry: int) -> int:
     if entry < CHAIN_MIN:
         return entry
     return entry >> _LINKS_SHIFT + (entry.bit_length() - _LINKS_SHIFT - 1) // 64 * 64
+
+
+def delta_count(entry: int) -> int:
+    """Returns the number of deltas in a keydir entry, without a final empty one."""
+    if entry < CHAIN_MIN:
+        return 0
+    return (entry.bit_length() - _LINKS_SHIFT - 1) // 64 - bool(entry & _ENDS_EMPTY)
+
+
+def link_at(entry: int, position: int) -> int:
+    """Returns the location of the delta at `position`, where 0 is the oldest, or for -1 that of the base."""
+    if entry < CHAIN_MIN:
+        return entry
+    return entry >> _LINKS_SHIFT + ((entry.bit_length() - _LINKS_SHIFT - 1) // 64 - position - 1) * 64 & CHAIN_MIN - 1
 
 
 def base_of(chain: int) -> int:

@@ -107,7 +107,9 @@ class DataMeter:
 
     def _entry_bytes(self, entry: int) -> int:
         size = entry & SIZE_MASK
-        return size if size < SIZE_MASK else sum(map(self._record_bytes, links(entry)))
+        if size < SIZE_MASK:
+            return size
+        return sum([size if (size := at & SIZE_MASK) < SIZE_MASK else self._record_bytes(at) for at in links(entry)])
 
     def _record_bytes(self, location: int) -> int:
         file = self._files[location >> NUMBER_SHIFT]

@@ -181,8 +181,11 @@ class FrozenView:
             if value:
                 length = delta.length_of(bytes(value[:HEADER_BYTES]))
                 try:
-                    for number, at, data in _split_by_chunk(delta.pieces_of(memoryview(value), length)):
+                    pieces = _split_by_chunk(delta.pieces_of(memoryview(value), length))
+                    for count, (number, at, data) in enumerate(pieces, 1):
                         patches[number].append((at, data))
+                        if not count % _SLICE_ENTRIES:
+                            yield b""
                 except ValueError:
                     raise self._corruption(self._files[location >> NUMBER_SHIFT].file, offset_of(location)) from None
         if not length:

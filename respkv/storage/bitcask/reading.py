@@ -1,4 +1,4 @@
-"""Reads values from a Bitcask's data files by key, either whole or, for large values, in chunks.
+"""Reads values from a Bitcask's data files by key, either whole or, for large values, in chunks or in part.
 
 The checksum of every record is verified before any of it is returned.
 
@@ -9,7 +9,7 @@ The keydir holds a record's location, or a chain of locations for a key with del
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial, wraps
 from pathlib import Path
@@ -21,13 +21,14 @@ from respkv.fileio.reader import AHEAD_BYTES, Contents, Read
 from respkv.storage import record
 from respkv.storage.bitcask import chain
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
+from respkv.storage.bitcask.checkpoints import Checkpoints, read_checkpoints
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.fetch_jobs import STEP_BYTES, read_extents
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK, Keydir, offset_of
 from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
-from respkv.storage.delta import BadDelta, Piece, changed, combine, expiry_of, length_of
-from respkv.storage.engine import Measure, StoredRecord
+from respkv.storage.delta import LENGTH_BYTES, BadDelta, Piece, changed, combine, expiry_of, length_of
+from respkv.storage.engine import Measure, StoredRecord, StringLayout
 from respkv.storage.errors import Damaged, Failed, OnDamage, ignore_damage
 from respkv.storage.fetching import Fetch, Fetcher, NotCached
 from respkv.storage.record import (
@@ -50,6 +51,14 @@ _Cause = OSError | Damaged | BadDelta
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
+class _PartsNotCached(NotCached):
+    """A cold read that needs only some extents of a key's records: each a descriptor, an offset and a size."""
+
+    def __init__(self, token: Hashable, extents: list[tuple[int, int, int]]) -> None:
+        self.token = token
+        self.extents = extents
+
+
 def _fetching(method: _Method) -> _Method:
     """Makes a method that reads a key start again after a cold read, because a merge may have moved its records."""
 
@@ -58,9 +67,12 @@ def _fetching(method: _Method) -> _Method:
         while True:
             try:
                 return method(self, key, *args, **options)
+            except _PartsNotCached as cold:
+                job = read_extents(self.disk, cold.extents)
+                wait = partial(self.fetcher.wait, cold.token, job, is_trusted=not self.fetcher.can_probe)
             except NotCached:
-                pass
-            self._wait(key)
+                wait = partial(self._wait, key)
+            wait()
 
     return cast("_Method", repeated)
 
@@ -96,6 +108,7 @@ class BitcaskReader:
         """Recently read strings."""
         self._cached, self._add_to_cache = self.cache.get_cached, self.cache.add
         self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
+        self._checkpoints: dict[int, dict[int, Checkpoints]] = {}  # of large strings, by file number and location
         self.closed = False
 
     def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
@@ -140,7 +153,7 @@ class BitcaskReader:
         if location >= CHAIN_MIN:
             location = chain.base_of(location)
         if location & SIZE_MASK == SIZE_MASK:
-            if before_read is not None and location not in self._measured:
+            if before_read is not None and not self._is_verified(chain.oldest(location)):
                 before_read(key)  # a merge may move the record meanwhile, so `location` is not used again
             return self.measure(key, bucket) or self.get(key, bucket)
         try:  # `_fetching` would add a call
@@ -169,7 +182,7 @@ class BitcaskReader:
         entry = self.buckets[self.bucket_of(key)].get(key)
         if entry is None:
             return 0
-        return STRING if self._cached(key) is not None else self._measure_at(links(entry)[-1], key)[0]
+        return STRING if self._cached(key) is not None else self._measure_at(chain.oldest(entry), key)[0]
 
     @_fetching
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:
@@ -276,10 +289,9 @@ class BitcaskReader:
         large_bytes = self.tunables.large_string_bytes
         if entry & SIZE_MASK < min(SIZE_MASK, large_bytes + OVERHEAD_BYTES + len(key)):
             return None
-        *deltas, base = links(entry)
-        record_type, value_bytes = self._measure_at(base, key)
+        record_type, value_bytes = self._measure_at(chain.oldest(entry), key)
         if record_type == STRING:
-            value_bytes = self._length_after(deltas, key) or value_bytes
+            value_bytes = self._length_after(entry, key) or value_bytes
         expire_ms = self._expiries[bucket].get(key, 0)
         return Measure(record_type, expire_ms, value_bytes) if value_bytes >= large_bytes else None
 
@@ -290,8 +302,11 @@ class BitcaskReader:
         """
         found = self._measured.get(location)
         if found is None:
-            one = self._record_at(location, key)
-            found = one.type, len(one.value)
+            if location & SIZE_MASK == SIZE_MASK and self._bound(location) > _ONE_READ_BYTES:
+                found = self._checkpoints_at(location, key)[:2]
+            if found is None or found[0] == MARKER:
+                one = self._record_at(location, key)
+                found = one.type, len(one.value)
             if location & SIZE_MASK == SIZE_MASK:
                 if len(self._measured) >= _MEASURED_MAX:
                     self._measured.clear()
@@ -319,11 +334,21 @@ class BitcaskReader:
             total += size
         return total
 
-    def _length_after(self, deltas: list[int], key: bytes) -> int:
-        """Returns the string's length after the deltas at the locations `deltas`, which are newest first; 0 if all of
-        them change only the expiry."""
-        values = (self._record_at(delta, key).value for delta in deltas)
-        return next((length_of(value) for value in values if value), 0)
+    def _length_after(self, entry: int, key: bytes) -> int:
+        """Returns the string's length after the deltas of a keydir entry; 0 if they change only the expiry."""
+        for position in reversed(range(chain.delta_count(entry))):
+            location = chain.link_at(entry, position)
+            if location & SIZE_MASK < SIZE_MASK and self._bound(chain.oldest(entry)) <= _ONE_READ_BYTES:
+                value = self._record_at(location, key).value  # one fetch gets the whole chain
+            else:
+                [value] = self._read_ranges(key, [(location, 0, LENGTH_BYTES)])
+            if value:
+                return length_of(value)
+        return 0
+
+    def has_deltas(self, key: bytes) -> bool:
+        """Whether `key` is stored as more than one record."""
+        return self.buckets[self.bucket_of(key)].get(key, 0) >= CHAIN_MIN
 
     @_fetching
     def fingerprint(self, key: bytes) -> bytes:
@@ -338,6 +363,8 @@ class BitcaskReader:
                 found = found._replace(value=b"".join(values))
             return record.fingerprint_of(key, found)
         try:
+            if entry & SIZE_MASK == SIZE_MASK and self._bound(entry) > _ONE_READ_BYTES:
+                return record.fingerprint_at(self._partial_contents(entry, key), offset_of(entry))
             return record.fingerprint_at(self._contents(entry, key), offset_of(entry))
         except Damaged as error:
             raise self._corruption(entry, key, error) from error
@@ -361,7 +388,7 @@ class BitcaskReader:
             raise make_error(error) from error
         if record_type == MARKER or (delta_locations and record_type != STRING):
             return None
-        if (self._length_after(delta_locations, key) or value_bytes) < value_bytes_min:
+        if (self._length_after(entry, key) or value_bytes) < value_bytes_min:
             return None
         self._probe(base, key)
         deltas = [self._record_at(link, key) for link in reversed(delta_locations)]
@@ -372,6 +399,87 @@ class BitcaskReader:
         return LargeValueReader(
             fd, offset, key, record_type, expire_ms, value_bytes, changes, make_error, self._read, chunk_bytes
         )
+
+    # --- parts of a string
+
+    @_fetching
+    def string_layout(self, key: bytes) -> StringLayout:
+        """Describes the records of the stored string `key`. Its deltas have consecutive positions."""
+        entry = self.buckets[self.bucket_of(key)][key]
+        count, base_bytes = chain.delta_count(entry), self._measure_at(chain.oldest(entry), key)[1]
+        return StringLayout(base_bytes, chain.link_at(entry, 0) if count else 0, count)
+
+    @_fetching
+    def read_deltas(self, key: bytes, position: int) -> tuple[dict[int, bytes], int]:
+        """Returns the values of some deltas from `position` on, by position, and the position after them."""
+        entry, room_bytes = self.buckets[self.bucket_of(key)][key], self.tunables.value_chunk_bytes
+        ranges: list[tuple[int, int, int]] = []
+        while room_bytes > 0 and position + len(ranges) < chain.delta_count(entry):
+            location = chain.link_at(entry, position + len(ranges))
+            ranges.append((location, 0, self._bound(location)))
+            room_bytes -= ranges[-1][2]
+        return dict(enumerate(self._read_ranges(key, ranges), position)), position + len(ranges)
+
+    @_fetching
+    def read_parts(self, key: bytes, bounds: Mapping[int, tuple[int, int]]) -> dict[int, bytes]:
+        """Reads one range of the value of each of some records. `bounds` has its start and stop, by position."""
+        entry = self.buckets[self.bucket_of(key)][key]
+        ranges = [(chain.link_at(entry, position), start, stop) for position, (start, stop) in bounds.items()]
+        return dict(zip(bounds, self._read_ranges(key, ranges), strict=True))
+
+    def _read_ranges(self, key: bytes, ranges: list[tuple[int, int, int]]) -> list[bytes]:
+        """Returns the verified slice of a record's value for each (location, start, stop), with one fetch for all."""
+        extents: list[tuple[int, int, int]] = []
+        checks: list[Checkpoints | None] = []
+        for location, start, stop in ranges:
+            offset, size, checkpoints = offset_of(location), self._bound(location), None
+            if size > _ONE_READ_BYTES:
+                checkpoints = self._checkpoints_at(location, key)
+                low, high = checkpoints.around(start, stop)
+                offset, size = offset + HEADER_BYTES + len(key) + low, high - low
+            extents.append((self._file_of(location).fd, offset, size))
+            checks.append(checkpoints)
+        parts = []
+        for (location, start, stop), (fd, offset, size), checkpoints in zip(ranges, extents, checks, strict=True):
+            try:
+                data = self._read_part(key, extents, fd, size, offset)
+            except OSError as error:
+                raise self._corruption(location, key, error) from error
+            if checkpoints is not None:
+                part = checkpoints.cut(data, start, min(stop, checkpoints.value_bytes))
+            else:
+                found = record.read(data, 0, len(data))
+                part = found[1].value[start:stop] if found is not None and found[0] == key else None
+            if part is None:
+                raise self._corruption(location, key)
+            parts.append(part)
+        return parts
+
+    def _checkpoints_at(self, location: int, key: bytes) -> Checkpoints:
+        """Verifies a large record, unless it is a string's and has been verified before."""
+        known = self._checkpoints.setdefault(location >> NUMBER_SHIFT, {})
+        if location in known:
+            return known[location]
+        is_base = location == chain.oldest(self.buckets[self.bucket_of(key)][key])
+        contents = self._contents(location, key) if is_base else self._partial_contents(location, key, is_scan=True)
+        try:
+            found = read_checkpoints(contents, offset_of(location), key)
+        except Damaged as error:
+            raise self._corruption(location, key, error) from error
+        if found is None:
+            raise self._corruption(location, key)
+        if found.type == STRING:
+            known[location] = found
+        return found
+
+    def _is_verified(self, location: int) -> bool:
+        """Whether `_measure_at` needs no long read."""
+        if location in self._measured or location & SIZE_MASK < SIZE_MASK:
+            return True
+        return location in self._checkpoints.get(location >> NUMBER_SHIFT, ())
+
+    def _bound(self, location: int) -> int:
+        return self._file_of(location).sizes.bound(location)
 
     # --- cold reads
 
@@ -420,6 +528,22 @@ class BitcaskReader:
         size = file.sizes.bound(location)
         ahead_bytes = size if size <= _ONE_READ_BYTES else 0
         return Contents(file.path, file.fd, file.size, Damaged, ahead_bytes=ahead_bytes, read=read)
+
+    def _partial_contents(self, location: int, key: bytes, *, is_scan: bool = False) -> Contents:
+        """Works like `_contents`, but a cold read fetches only its own bytes or, with `is_scan`, this record."""
+        file = self._file_of(location)
+        read = partial(self._read_part, key, [(file.fd, offset_of(location), self._bound(location))] if is_scan else [])
+        return Contents(file.path, file.fd, file.size, Damaged, ahead_bytes=0, read=read)
+
+    def _read_part(self, key: bytes, extents: list[tuple[int, int, int]], fd: int, size: int, offset: int) -> bytes:
+        """Reads like `os.pread`. A cold read fetches `extents`, or its own bytes if there are none."""
+        if (data := self._read_cached(fd, size, offset)) is not None:
+            return data
+        extents = extents or [(fd, offset, size)]
+        token = key, extents[0], extents[-1]  # many fetches in a row for one token would make its reads block
+        if self.fetcher.may_wait(key) and self.fetcher.may_wait(token):
+            raise _PartsNotCached(token, extents)
+        return self.fetcher.block(self._read, fd, size, offset)
 
     def _read_cold(self, key: bytes, fd: int, size_bytes: int, offset: int) -> bytes:
         if self.fetcher.may_wait(key):

@@ -297,6 +297,10 @@ class Database:
         with self.cursor(stop, fill_cache=True) as cursor:
             return cursor.keys(start, limit)
 
+    def limit_cache(self, cache_bytes: int) -> None:
+        self._cache_bytes = cache_bytes
+        self._cache.set_capacity(cache_bytes)
+
     def drop_cache(self) -> None:
         """Evicts all cached blocks, so that later reads verify the files again."""
         self._cache.set_capacity(0)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 from typing import Final, Literal
 
 from respkv.storage import record
 from respkv.storage.cache import ReadCache
-from respkv.storage.engine import Measure, ReplacementListener, StoredRecord
+from respkv.storage.engine import BASE, Measure, ReplacementListener, StoredRecord, StringLayout
 from respkv.storage.errors import Damaged, OnDamage
 from respkv.storage.fetching import Fetch, NotCached
 from respkv.storage.record import MARKER, STRING, Record, make_record
@@ -26,6 +26,7 @@ from respkv.storage.unreadable import marker_error
 from respkv.tunables import Tunables
 
 _HEADS_MAX: Final = 256
+_HEAD_KEYS_BYTES: Final = 256 << 10  # fewer heads are cached if their keys are long
 
 
 class RocksDBReader:
@@ -63,7 +64,7 @@ class RocksDBReader:
         if not self._metadata.keys.by_bucket[bucket]:
             return None
         stored = self._database.get(rows.head_row(bucket, key), may_wait)
-        if len(heads) >= _HEADS_MAX:
+        if len(heads) >= _HEADS_MAX or len(heads) * len(key) > _HEAD_KEYS_BYTES:
             heads.clear()
         head = heads[key] = None if stored is None else rows.decode_head(stored)
         return head
@@ -207,6 +208,10 @@ class RocksDBReader:
         head = self._head(key)
         return () if head is None else self._values.deltas(key, head)
 
+    def has_deltas(self, key: bytes) -> bool:
+        head = self._head(key)
+        return head is not None and head.chain is not None and head.chain.has_deltas
+
     def fingerprint(self, key: bytes) -> bytes:
         head = self._head(key)
         if head is None:
@@ -219,6 +224,29 @@ class RocksDBReader:
     def stored_bytes(self, key: bytes) -> int:
         head = self._head(key)
         return 0 if head is None else head.stored_bytes(key)
+
+    # --- parts of a string, in which the position of a delta is the number of its first row
+
+    def _string_head(self, key: bytes) -> Head:
+        head = self._value_head(key)
+        assert head is not None
+        return head
+
+    def string_layout(self, key: bytes) -> StringLayout:
+        head = self._string_head(key)
+        if head.chain is None:
+            return StringLayout(len(head.value), 0, 0)
+        return StringLayout(head.chain.base_bytes, head.chain.deltas_id, head.chain.delta_rows)
+
+    def read_deltas(self, key: bytes, position: int) -> tuple[dict[int, bytes], int]:
+        chain = self._string_head(key).chain
+        return ({}, 0) if chain is None else self._values.deltas_from(chain, position, self.tunables.value_chunk_bytes)
+
+    def read_parts(self, key: bytes, bounds: Mapping[int, tuple[int, int]]) -> dict[int, bytes]:
+        head = self._string_head(key)
+        if head.chain is None or not head.chain.base_id:
+            return {BASE: head.value[slice(*bounds[BASE])]}
+        return self._values.parts(head.chain, bounds)
 
     # --- detecting changes
 

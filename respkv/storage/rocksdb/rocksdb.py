@@ -178,6 +178,10 @@ class RocksDB(RocksDBReader):
     def start_fetching(self, pool: Pool, wake: Callable[[], None]) -> None:
         self.fetcher.start(pool, wake, can_probe=False)
 
+    def limit_caches(self, cache_bytes: int) -> None:
+        self._database.limit_cache(BLOCK_CACHE_BYTES_MIN + cache_bytes // 3)
+        self.cache.limit_bytes = cache_bytes - cache_bytes // 3
+
     # --- writing
 
     def append(

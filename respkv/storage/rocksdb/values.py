@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import Final
 
 from respkv.storage import delta
-from respkv.storage.engine import FrozenKey, StoredRecord
+from respkv.storage.engine import BASE, FrozenKey, StoredRecord
 from respkv.storage.errors import Damaged
 from respkv.storage.record import MARKER, MARKER_VALUE, OVERHEAD_BYTES, STRING, TRAILER_BYTES, Record
 from respkv.storage.rocksdb import rows
@@ -19,6 +19,7 @@ from respkv.storage.unreadable import checksum_of
 
 _REFETCH_ROWS: Final = 32  # fetching all remaining rows would take quadratic time if they do not fit into memory
 _SAMPLED_BYTES_MIN: Final = 4 * CHUNK_BYTES
+_CACHED_ROWS_MAX: Final = 2
 
 
 class Values:
@@ -89,6 +90,47 @@ class Values:
         if head.chain.expiry_delta is not None:
             yield StoredRecord(key, *head.chain.expiry_delta, 0, ())
 
+    def deltas_from(self, location: Chain, number: int, room_bytes: int) -> tuple[dict[int, bytes], int]:
+        """Implements `Reader.read_deltas`, from row `number` on."""
+        found, stop = {}, min(number + _REFETCH_ROWS, location.delta_rows)
+        rest = self._fetched_rows(location.deltas_id, range(number, location.delta_rows))
+        while number < stop and room_bytes > 0:
+            first = next(rest)
+            value_bytes = DELTA_HEADER.unpack_from(first)[2]
+            count = rows.row_count(value_bytes)
+            found[number] = b"".join((first[DELTA_HEADER.size :], *islice(rest, count - 1)))
+            number, room_bytes = number + count, room_bytes - value_bytes
+        return found, number
+
+    def parts(self, location: Chain, bounds: Mapping[int, tuple[int, int]]) -> dict[int, bytes]:
+        """Implements `Reader.read_parts`."""
+        spans = {at: range(start // CHUNK_BYTES, rows.row_count(stop)) for at, (start, stop) in bounds.items()}
+        numbers = [at + number for at, span in spans.items() if at != BASE for number in span]
+        delta_rows, found = self._fetched_rows(location.deltas_id, numbers), {}
+        for position, (start, stop) in bounds.items():
+            source = self._fetched_rows(location.base_id, spans[BASE]) if position == BASE else delta_rows
+            chunks = []
+            for number in spans[position]:
+                origin = number * CHUNK_BYTES - (0 if number or position == BASE else DELTA_HEADER.size)
+                chunks.append(next(source)[max(0, start - origin) : stop - origin])
+            found[position] = b"".join(chunks)
+        return found
+
+    def _fetched_rows(self, identifier: int, numbers: Sequence[int]) -> Iterator[bytes]:
+        """Yields rows of one value id. Unless they are few, they are fetched in groups and bypass the block cache."""
+        if len(numbers) <= _CACHED_ROWS_MAX:
+            yield from self._rows(identifier, numbers)
+            return
+        database, fetcher = self._database, self._database.fetcher
+        for first in range(0, len(numbers), _REFETCH_ROWS):
+            group = tuple(numbers[first : first + _REFETCH_ROWS])
+            token = identifier, hash(group)
+            for number in group:
+                if fetcher.may_wait(token):  # the previous row may have found the engine cold
+                    row_keys = [rows.value_row(identifier, each) for each in group]
+                    fetcher.wait(token, database.fetch_job(row_keys, fill_cache=False), is_trusted=True)
+                yield self._row(identifier, number, database.get_uncached)
+
     def records(self, key: bytes, head: Head) -> Iterator[StoredRecord]:
         """Yields the base and the deltas, as they were written."""
         if head.chain is None:
@@ -135,7 +177,7 @@ class Values:
             raise self._database.corruption(f"key {key!r:.60}: {bad}") from None
         yield from delta.changed(self.base(head), length, pieces)
 
-    def _rows(self, identifier: int, numbers: range) -> Iterator[bytes]:
+    def _rows(self, identifier: int, numbers: Iterable[int]) -> Iterator[bytes]:
         return (self._row(identifier, number) for number in numbers)
 
     def _row(self, identifier: int, number: int, get: Callable[[bytes], bytes | None] | None = None) -> bytes:

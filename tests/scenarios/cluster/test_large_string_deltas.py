@@ -11,10 +11,9 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from msgspec.structs import replace
 
 from respkv.peers.codec import encode
-from respkv.tunables import DEFAULT_TUNABLES, Tunables
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 VALUE_BYTES = 8 << 20
@@ -52,13 +51,11 @@ def set_bits(sim: Sim, offsets: list[int], at_once: int) -> None:
 @pytest.mark.ci_cases(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize(
-    ("tunables", "at_once"), [(DEFAULT_TUNABLES, 1), (Tunables(large_string_cache_bytes=0), 25)], ids=["cached", "not"]
-)
-def test_setbit_on_a_large_string_never_rewrites_the_whole_value(nodes: int, tunables: Tunables, at_once: int) -> None:
+@pytest.mark.parametrize(("cache_bytes", "at_once"), [(1 << 20, 1), (0, 25)], ids=["cached", "not"])
+def test_setbit_on_a_large_string_never_rewrites_the_whole_value(nodes: int, cache_bytes: int, at_once: int) -> None:
     offsets = random.Random(nodes).sample(range(8 * VALUE_BYTES), 400)
-    tunables = replace(tunables, journal_page_bytes=64)  # padding would hide the size of the entries
-    with Sim(nodes, tunables=tunables, segment_bytes=4 * VALUE_BYTES) as sim:
+    tunables = Tunables(journal_page_bytes=64)  # padding would hide the size of the entries
+    with Sim(nodes, tunables=tunables, segment_bytes=4 * VALUE_BYTES, read_cache_bytes=cache_bytes) as sim:
         for node in sim.world.up():
             node.disk.clear = lambda *_: None  # the zeroing of new journal segments does not count
         assert sim.call("a", ["SET", KEY, bytes(VALUE_BYTES)]) == b"OK"

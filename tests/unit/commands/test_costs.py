@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from respkv.keyspace.collections.streams import StreamValue
-from respkv.tunables import Tunables
 from tests.support.one_shard import OneShard
 
 LENGTH = 1 << 20
@@ -21,16 +19,6 @@ def test_queries_of_a_large_bitmap_do_not_load_it_again(shard: OneShard, monkeyp
     assert [shard(f"BITCOUNT k {span}") for span in ("0 9", "5 20 BIT", "-1 -1")] == [4, 3, 1]
     assert [shard(f"BITPOS k {query}") for query in ("1", "1 1", "1 1 9", "0 4 9 BIT")] == [4, 8 * LENGTH - 1, -1, 8]
     assert shard("OBJECT ENCODING k") == b"raw"
-
-
-def test_bitpos_loads_a_bitmap_that_is_too_large_for_the_cache_only_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    shard = OneShard(tmp_path, tunables=Tunables(large_string_cache_bytes=LENGTH - 1))
-    shard([b"SET", b"k", bytes(LENGTH - 1) + b"\x01"])
-    monkeypatch.setattr(shard.db, "string_part", None)
-    assert shard("BITPOS k 1") == 8 * LENGTH - 1
-    shard.engine.close()
 
 
 def test_trimming_acknowledged_entries_does_not_visit_unread_ones(

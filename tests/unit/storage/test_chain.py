@@ -222,7 +222,7 @@ def test_a_string_is_rewritten_when_its_deltas_cost_too_much(cask: Bitcask) -> N
     cask.put(KEY, LARGE)
     change(cask, KEY, *((number * 9, b"x") for number in range(3)))
     assert entry_of(cask) >= CHAIN_MIN
-    change(cask, KEY, *((number * 9, b"x") for number in range(4)))
+    change(cask, KEY, *((number * 9, b"x") for number in range(len(LARGE) // 512)))
     assert entry_of(cask) < CHAIN_MIN
 
 

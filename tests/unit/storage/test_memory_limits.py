@@ -1,0 +1,126 @@
+"""The memory of caches and indexes, as the allocator sees it, keeps to their limits."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from respkv.histogram import Histogram
+from respkv.shard.state.watches import KEYS_BYTES_MAX, Watches
+from respkv.storage import delta
+from respkv.storage.bitcask.keydir import Keydir
+from respkv.storage.cache import ReadCache
+from respkv.storage.fetching import Fetcher
+from respkv.storage.opening import ENGINES
+from respkv.storage.overlay import Overlay
+from respkv.storage.record import STRING, Record
+from respkv.storage.rocksdb.rocksdb import BLOCK_CACHE_BYTES_MIN
+from tests.support.clock import stopped_clock
+from tests.support.one_shard import OneShard
+
+LIMIT = 200_000
+
+
+@contextmanager
+def keeping_at_most(size_bytes: float, *, at_peak: bool = False) -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[at_peak] <= size_bytes
+    finally:
+        tracemalloc.stop()
+
+
+def long_keys(count: int) -> Iterator[bytes]:
+    return ((b"%d" % number).ljust(60_000) for number in range(count))
+
+
+@pytest.fixture(params=ENGINES)
+def shard(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Any]:
+    shard = OneShard(tmp_path, request.param)
+    with shard.engine:
+        yield shard
+
+
+@pytest.mark.parametrize("expires", [False, True])
+@pytest.mark.parametrize("size_bytes", [3000, 30_000])
+def test_cached_keys_that_are_overwritten_by_larger_values(size_bytes: int, expires: bool) -> None:
+    cache, keys = ReadCache(LIMIT), [b"%d" % number for number in range(500)]
+    for key in keys:
+        cache.add(key, b"v")
+    with keeping_at_most(LIMIT, at_peak=True):
+        for key in keys:
+            cache.changed([key], {key: Record(STRING, 5, bytes(size_bytes)) if expires else bytes(size_bytes)})
+
+
+def test_tiny_values_with_an_expiry_after_the_limit_was_lowered() -> None:
+    cache = ReadCache(10 * LIMIT)
+    cache.limit_bytes = LIMIT
+    with keeping_at_most(LIMIT, at_peak=True):
+        for number in range(5000):
+            cache.add(b"%d" % number, (number << 30, b"%d" % number))
+
+
+def test_strings_that_are_read_in_part_count_toward_the_read_cache(shard: Any) -> None:
+    for number in range(30):
+        shard(f"SETBIT {number} {160_000 * (1 + number % 5)} 1")
+    with keeping_at_most(100_000):
+        assert not any(shard(f"GETBIT {number} 0") for number in range(30))
+
+
+@pytest.mark.parametrize("size_bytes", [1, 2, 128, 1000])
+@pytest.mark.parametrize("gap_bytes", [500, 300_000])
+def test_an_overlay_counts_its_memory(size_bytes: int, gap_bytes: int) -> None:
+    value = delta.encode(1 << 29, [(number * gap_bytes, bytes(size_bytes)) for number in range(500)])
+
+    def build(overlay: Overlay) -> int:
+        overlay.add({5: value}, 6)
+        list(overlay.steps)
+        return overlay.memory_bytes
+
+    kept = Overlay(0)
+    with keeping_at_most(build(Overlay(0))):
+        build(kept)
+
+
+def test_the_caches_of_an_engine_share_a_changed_limit(shard: Any) -> None:
+    engine, block_bytes = shard.engine, 0
+    engine.limit_caches(3000)
+    if not engine.has_keys_in_memory:
+        block_bytes = engine._database.statistic("block-cache-capacity") - BLOCK_CACHE_BYTES_MIN
+    assert engine.cache.limit_bytes + block_bytes == 3000
+
+
+def test_long_keys_that_are_missing_raw_or_watched(shard: Any) -> None:
+    shard("SET {tag} 1")
+    with keeping_at_most(1 << 20):
+        assert not any(shard.engine.find(b"{tag}" + key) for key in long_keys(50))
+        shard.db._raws.note(long_keys(50))
+    watches = Watches(stopped_clock())
+    with keeping_at_most(1.2 * KEYS_BYTES_MAX):
+        for key in long_keys(400):
+            watches.issue(shard.db, [b"{tag}" + key])
+
+
+def test_long_keys_that_were_fetched() -> None:
+    fetcher = Fetcher()
+    pool: Any = SimpleNamespace(now=float, blocks_read=int, latency=Histogram(), submit=lambda _, done: done(0, 1))
+    fetcher.start(pool, lambda: None, can_probe=False)
+    with keeping_at_most(5 << 20):
+        for key in long_keys(200):
+            fetcher.begin(key, iter(()), is_trusted=True)
+
+
+@pytest.mark.parametrize("count", [2000, 5000])
+def test_a_slot_frees_the_index_entries_of_its_deleted_keys(count: int) -> None:
+    keydir, keys = Keydir(1, None), [b"%d" % number for number in range(count)]
+    keydir.put_all([0] * count, keys, range(count), [5] * count)
+    keydir.delete_all([0] * (count - 3), keys[3:])
+    assert dict(keydir.buckets[0]) == {b"0": 0, b"1": 1, b"2": 2}
+    assert keydir.buckets[0].__sizeof__() + keydir.deadlines.tables[0].__sizeof__() < 10_000
