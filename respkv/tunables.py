@@ -72,7 +72,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """A query may scan this many pending entries of a stream before it builds an in-memory index of them. Small groups
     therefore need no index."""
     orphan_scan_collections_max: int = 100_000
-    """The number of removed collections whose pages one scan on disk looks for."""
+    """The number of dropped collections whose pages a scan for orphans looks for at once."""
 
     # --- search indexes
 

@@ -89,13 +89,14 @@ def _scores(db: Db, keys: list[bytes], criterion: str) -> list[int]:
 
 def enough(db: Db, keys: list[bytes], memory_bytes: int, data_bytes: int = 0) -> list[bytes]:
     """The shortest prefix of `keys` whose eviction frees `memory_bytes` of memory and `data_bytes` of stored data, or
-    all of `keys`. Of a large collection, only the record stored under its key counts, not those that hold its items.
-    Raises `Damaged` if a data file cannot be read."""
-    engine = db.engine
+    all of `keys`. The pages of large collections count if `db` tracks drops. Raises `Damaged` if a data file cannot be
+    read."""
+    engine, drops = db.engine, db.drops
     for count, key in enumerate(keys, 1):
-        memory_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if engine.expiry(key) else 0)
+        pages, pages_bytes = (0, 0) if drops is None else drops.size_of(key)
+        memory_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if engine.expiry(key) else 0) + pages * PAGE_BYTES
         if data_bytes > 0:
-            data_bytes -= engine.stored_bytes(key)
+            data_bytes -= engine.stored_bytes(key) + pages_bytes
         if memory_bytes <= 0 and data_bytes <= 0:
             return keys[:count]
     return keys

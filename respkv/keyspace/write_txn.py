@@ -12,6 +12,7 @@ from functools import partial
 
 from respkv.keyspace.chains import ChainBatch
 from respkv.keyspace.changes import Changes
+from respkv.keyspace.collections.dropped import DropTracker
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.events import Observer
 from respkv.keyspace.slots import SlotRecord, encode_slot_record
@@ -51,6 +52,16 @@ class WriteTxn(ReadView):
         self.ready: dict[bytes, None] = {}
         self._raws = RawStrings(engine)
         self._changes: Changes | None = None
+        self.drops: DropTracker | None = None
+
+    def track_drops(self) -> DropTracker:
+        """Starts to note dropped collections, unless it has already. Only a leader needs that."""
+        if self.drops is None:
+            self.drops = self._writer.replacement_listener = DropTracker(self)
+        return self.drops
+
+    def stop_tracking_drops(self) -> None:
+        self.drops = self._writer.replacement_listener = None
 
     # --- life cycle
 
@@ -99,6 +110,8 @@ class WriteTxn(ReadView):
             self.idle.clear()
             self.pages.clear()
         self.idle.forget(columns.keys)
+        if self.drops is not None:
+            self.drops.note(columns)
         if changes is None:
             self.pages.forget()
             return

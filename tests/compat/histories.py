@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import pytest
 
+from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.digest import digest
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
@@ -262,7 +263,7 @@ class ReplicasTarget:
                 self.machines[which] = self._open(self.paths[which])
             case 5 | 6:
                 self._apply(leader.run(leader.next_timestamp_ms(), [Ops([[b"\0expire", *leader.due(100)]])]))
-            case 7 | 8 if orphans := next(filter(None, leader.orphans.find()), None):
+            case 7 | 8 if orphans := next(filter(None, Orphans(leader.engine).find()), None):
                 self._apply(leader.run(leader.next_timestamp_ms(), [Ops([[b"\0sweep", *orphans]])]))
 
     def check(self) -> None:

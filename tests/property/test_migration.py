@@ -192,9 +192,7 @@ class Scenario:
     def check_replicas(self) -> None:
         sim = self.sim
         for shard in range(SHARDS):
-            sim.on(
-                shard, [SWEEP_OP, *(key for keys in Orphans(sim.machine(shard).engine, set()).find() for key in keys)]
-            )
+            sim.on(shard, [SWEEP_OP, *(key for keys in Orphans(sim.machine(shard).engine).find() for key in keys)])
         sim.wait_caught_up()
         for shard in range(SHARDS):
             machine, engines = sim.machine(shard), [replica.engine for replica in sim.world.replicas_of(shard)]

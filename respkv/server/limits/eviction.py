@@ -13,6 +13,8 @@ the excess and of the growth expected before the next poll, and replicates their
 policy finds no victim in the shards led here, commands flagged `denyoom` get `-OOM`; reads and deletes continue. A
 leader announces that its shard is full (`ShardFull`), so that other nodes refuse writes instead of forwarding them.
 `respkv.server.limits.degradation` covers replicas whose limits or usage differ.
+
+The pages of a dropped collection count as usage until they are removed, but no key is evicted on their account.
 """
 
 from __future__ import annotations
@@ -26,9 +28,10 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Config
+from respkv.keyspace.collections.dropped import DropTracker
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.usage import NEVER, Frequency, Recency
-from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, enough, keys_bytes, victims
+from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, PAGE_BYTES, enough, keys_bytes, victims
 from respkv.net.schema import Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
@@ -85,12 +88,12 @@ class _Share(NamedTuple):
 class _Limit:
     """`maxmemory` or `max-data-bytes`, with the usage of each local shard. A `limit_bytes` of 0 disables it.
 
-    `fixed_bytes` is usage that belongs to no shard.
+    `fixed_bytes` is usage that belongs to no shard, and `pending_bytes` is usage that is about to be freed.
     """
 
     def __init__(self, limit_bytes: int = 0, fixed_bytes: int = 0) -> None:
         self.limit_bytes = limit_bytes
-        self.used_bytes = 0
+        self.used_bytes = self.pending_bytes = 0
         self._fixed_bytes = fixed_bytes
         self._by_shard: dict[int, int] = {}
         self._growth_bytes = 0  # since the previous poll; it is expected to continue
@@ -105,9 +108,10 @@ class _Limit:
         self._by_shard, self.used_bytes = by_shard, used_bytes
 
     def share_of(self, shard: int) -> _Share:
-        if not self.is_exceeded:
+        over_bytes = self.used_bytes - self.pending_bytes - self.limit_bytes
+        if not self.limit_bytes or over_bytes <= 0:
             return _Share(0, 0)
-        held_bytes, over_bytes = self._by_shard[shard], self.used_bytes - self.limit_bytes
+        held_bytes = self._by_shard.get(shard, 0)
         # A measurement can jump, for example when a replica is loaded. The cap keeps that from emptying the shard.
         excess_bytes = over_bytes + min(self._growth_bytes, self.limit_bytes // _HEADROOM_DIVISOR)
         return _Share(held_bytes, excess_bytes * held_bytes // max(1, self.used_bytes - self._fixed_bytes) + 1)
@@ -242,6 +246,9 @@ class Evictor(Service):
         led = [replica for replica in self._replicas if replica.group.readable and replica.group.leader]
         # A shard that is receiving or giving away slots may have no victims, while the other shards' leaders evict.
         found = len(led) < len(self._replicas) and all(map(_is_migrating, led)) if led else self._leaders_can_evict()
+        pending = [replica.machine.db.track_drops().pending_size() for replica in led]
+        self._memory.pending_bytes = PAGE_BYTES * sum(count for count, _ in pending)
+        self._data.pending_bytes = sum(size_bytes for _, size_bytes in pending)
         for replica in led:
             found = self._evict(replica) or found
         self._record_latency("eviction-cycle", self._now() - began_at)
@@ -253,9 +260,7 @@ class Evictor(Service):
         A full node needs them in every shard. Otherwise it would regain the shard that has none, and be full again.
         """
         has_victims = (
-            _is_migrating(replica)
-            or replica.cleanup.is_removing
-            or bool(victims(replica.machine.db, self._policy, 1, 1, self._rng))
+            _is_migrating(replica) or bool(victims(replica.machine.db, self._policy, 1, 1, self._rng))
             for replica in self._replicas
         )
         return not self._replicas or (all(has_victims) if self.is_full else any(has_victims))
@@ -263,25 +268,38 @@ class Evictor(Service):
     def _evict(self, replica: Replica) -> bool:
         """Proposes the eviction of the shard's share of the excess. Returns False if there is no victim."""
         shard, db = replica.shard.id, replica.machine.db
-        if shard in self._evicting or replica.cleanup.is_removing or replica.handle.group is None:
+        drops = db.track_drops()
+        replica.cleanup.start()
+        if shard in self._evicting or not drops.knows_sizes or replica.handle.group is None:
             return True
         memory, data, key_count = self._memory.share_of(shard), self._data.share_of(shard), len(db.engine)
         count = max(memory.victim_count(key_count, KEY_BYTES), data.victim_count(key_count, 1))
+        if not count:  # removing the orphans will do
+            return True
         keys = victims(db, self._policy, min(VICTIMS_MAX, count), self._samples, self._rng)
-        with suppress(Damaged):  # a size cannot be read, so the estimated count stands
-            keys = enough(db, keys, memory.excess_bytes, data.excess_bytes)
         if keys:
             self._evicting.add(shard)
-            removal = awaited(partial(replica.handle.submit, [EVICT_OP, *keys]))
-            removal.add_done_callback(lambda _: self._on_evicted(replica, removal.result()))
+            drops.identify(keys).then(partial(self._propose, replica, drops, keys))
         return bool(keys)
+
+    def _propose(self, replica: Replica, drops: DropTracker, keys: list[bytes]) -> None:
+        """Proposes the eviction of as many of `keys` as are needed now, which may be after a wait for the disk."""
+        shard, db = replica.shard.id, replica.machine.db
+        excess = [limit.share_of(shard).excess_bytes for limit in (self._memory, self._data)]
+        if db.drops is not drops or not replica.group.leader or not any(excess) or self._policy == NO_EVICTION:
+            self._evicting.discard(shard)
+            return
+        with suppress(Damaged):  # a size cannot be read, so the estimated count stands
+            keys = enough(db, keys, *excess)
+        removal = awaited(partial(replica.handle.submit, [EVICT_OP, *keys]))
+        removal.add_done_callback(lambda _: self._on_evicted(replica, removal.result()))
 
     def _on_evicted(self, replica: Replica, outcome: Reply) -> None:
         """Records the result of an eviction. Remaining excess waits for the next poll: other leaders evict too."""
         if isinstance(outcome, int):
             self.evicted += outcome
         self._evicting.discard(replica.shard.id)
-        replica.cleanup.collect()
+        replica.cleanup.start()
 
     # -- admission control
 

@@ -33,7 +33,7 @@ def _requests(engine: Reader, record: SlotRecord, throttle: Throttle) -> Request
         for number in range(count):
             yield request_args(DropKeys(keys[number * len(keys) // count : (number + 1) * len(keys) // count]))
     yield request_args(DropKeys([]))  # it executes only after the last deletion is applied
-    for number, step in enumerate(Orphans(engine, set()).find_without_waiting(), 1):
+    for number, step in enumerate(Orphans(engine).find_without_waiting(), 1):
         if isinstance(step, Fetch):
             yield step
         elif step or number % _SWEEP_STEPS == 0:

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
+from respkv import errors
 from respkv.admin.client import parse_info
+from respkv.keyspace.system import PAGES_BUCKET
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN
+from respkv.shard.pipeline.callers import OnReply
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.support.replies import info
 from tests.support.wire import Wire
@@ -39,8 +45,7 @@ def test_a_node_collects_orphans_in_the_background_and_after_a_restart(sim: Sim,
 
 
 @pytest.mark.slow
-def test_eviction_waits_for_gc_to_free_the_memory_of_evicted_keys(sim: Sim, wire: Wire) -> None:
-    """Otherwise eviction would remove more keys than necessary."""
+def test_eviction_counts_the_memory_that_a_victims_pages_will_free(sim: Sim, wire: Wire) -> None:
     for key in (b"a", b"b", b"c", b"d"):
         add(wire, key, 100_000)
     full = used(wire, "keys")
@@ -48,6 +53,50 @@ def test_eviction_waits_for_gc_to_free_the_memory_of_evicted_keys(sim: Sim, wire
     sim.run_until(lambda: used(wire, "keys") < 0.8 * full)
     sim.run(0.5)
     assert wire("DBSIZE") == 3
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-lru"])
+def test_orphans_that_await_removal_cause_neither_eviction_nor_oom(sim: Sim, wire: Wire, policy: str) -> None:
+    wire([b"RPUSH", b"large", *[bytes(1000)] * 1000])
+    wire("MSET a 1 b 2 c 3")
+    sim.run(1)
+    replica = sim.replica("a", sim.shard_of("large"))
+    with patch.object(replica.cleanup, "start"):
+        wire("UNLINK large")
+        wire(f"CONFIG SET max-data-bytes 500000 maxmemory-policy {policy}")
+        sim.run(1)
+        assert replica.engine.measure_data() > 1_000_000
+        assert (wire("SET d 4"), wire("DBSIZE")) == (b"OK", 4)
+    sim.run_until(lambda: not replica.engine.bucket_size(PAGES_BUCKET))
+
+
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+def test_no_page_is_left_after_refused_removals_and_leader_changes(engine: str) -> None:
+    with Sim(nodes=3, shards=1, engine=engine, tunables=Tunables(page_items_max=4)) as sim:
+
+        def pages() -> set[int]:
+            return {sim.replica(name).engine.bucket_size(PAGES_BUCKET) for name in sim.running}
+
+        sim.call("a", "XADD kept 1 f v")
+        sim.run(1)
+        kept, handle = pages(), sim.handle("a")
+        sim.call("a", "RPUSH refused" + " x" * 1200)
+        sim.call("a", "DEL refused")
+
+        def refuse_once(_args: list[bytes], on_reply: OnReply) -> None:
+            del handle.submit
+            on_reply(errors.cluster_down())
+
+        handle.submit = refuse_once
+        sim.run_until(lambda: pages() == kept)
+        for command in ("XADD before 1 f v", "XADD after 1 f v", "DEL before"):
+            sim.call("a", command)
+        sim.kill("a")
+        leader = sim.leader()
+        sim.run(1)
+        sim.call(leader, "SET after v")
+        sim.run_until(lambda: pages() == kept)
+        assert len(sim.call(leader, "XRANGE kept - +")) == 1
 
 
 def test_the_collection_cache_shrinks_to_make_room_for_keys(sim: Sim, wire: Wire) -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import repeat
+from unittest.mock import patch
+
 import pytest
 
+from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.system import PAGES_BUCKET
 from respkv.tunables import Tunables
 from tests.sim import cold
@@ -45,9 +49,39 @@ def test_orphans_are_found_among_many_collections(sim):
     evict(sim)
     engine = sim.replica("a").engine
     pages = engine.bucket_size(PAGES_BUCKET)
-    sim.act("a", sim.replica("a").cleanup.collect)
+    sim.act("a", sim.replica("a").cleanup.stop)  # like a leader change, so that only a scan can find them
+    sim.act("a", sim.replica("a").cleanup.start)
     sim.run(OVERLAPPED_S)
     assert engine.bucket_size(PAGES_BUCKET) == pages // KEYS * (KEYS - 1) > 0
+
+
+def test_overwriting_cold_collections_needs_no_scan(sim):
+    for_each_key(sim, "RPUSH {} 1 2 3 4 5 6 7 8 9")
+    sim.run(1)
+    evict(sim)
+    engine = sim.replica("a").engine
+    pages = engine.bucket_size(PAGES_BUCKET)
+    with patch.object(engine, "scan", side_effect=AssertionError):
+        for command in ("SET k1 v", "DEL k2", "PEXPIRE k3 1", "SET k4 v"):
+            sim.call("a", command)
+        sim.run_until(lambda: engine.bucket_size(PAGES_BUCKET) == pages // KEYS * (KEYS - 4))
+
+
+@pytest.mark.parametrize("sim", ["bitcask"], indirect=True)
+def test_eviction_neither_waits_for_the_scan_nor_overshoots(sim):
+    sim.call("a", "CONFIG SET max-data-bytes 100mb maxmemory-policy allkeys-lru")
+    for_each_key(sim, "XADD {} * f " + "v" * 3000)
+    evict(sim)
+    engine = sim.replica("a").engine
+    sim.run(0.3)
+    limit_bytes = engine.measure_data() * 3 // 4
+    with patch.object(Orphans, "find", lambda _self: repeat([])):  # a scan that never reaches them
+        sim.act("a", sim.replica("a").cleanup.stop)
+        evict(sim)
+        sim.call("a", f"CONFIG SET max-data-bytes {limit_bytes}")
+        sim.run_until(lambda: engine.measure_data() <= limit_bytes)
+        sim.run(0.5)
+    assert len(engine) >= KEYS * 3 // 4 - 2
 
 
 def test_keys_are_listed_by_type_and_expiry(sim):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 import tracemalloc
 from collections import Counter, deque
@@ -14,7 +13,6 @@ import pytest
 
 from respkv.admin.transfer.dumping import live_keys
 from respkv.control.verification.leader import next_range
-from respkv.keyspace.collections import orphans
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.system import PAGES_BUCKET, script_key
@@ -74,25 +72,25 @@ def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(shard: OneSh
 def test_the_orphan_search_remembers_no_collections(shard: OneShard) -> None:
     add_large_sets(shard, 60)
     parts = shard.engine.bucket_size(PAGES_BUCKET)
-    search = Orphans(shard.engine, shard.db.pages.new_names)
+    search = shard.db.track_drops()
     assert not any(search.find())
-    assert not search._seen
-    assert not shard.db.pages.new_names
+    assert search._roots == search._numbers == search._suspects == {}
     shard("DEL " + " ".join(f"set{number}" for number in range(40)))
-    for keys in filter(None, search.find()):
+    for keys in filter(None, Orphans(shard.engine).find()):
         with shard.batch():
             remove_orphans(shard.db, keys)
     assert shard.engine.bucket_size(PAGES_BUCKET) == parts // 3
     assert all(shard(f"SMISMEMBER set{number} a e j") == [1, 1, 1] for number in range(40, 60))
 
 
-def test_a_costly_orphan_search_postpones_the_next(shard: OneShard) -> None:
+def test_a_costly_scan_postpones_the_next(shard: OneShard) -> None:
     add_large_sets(shard, 700)
-    search = Orphans(shard.engine, shard.db.pages.new_names)
-    assert not search.skips_round()
-    rounds = math.ceil(len(list(search.find())) / orphans._STEPS_PER_PASS)
-    assert rounds >= 3
-    assert [search.skips_round() for _ in range(rounds)] == [True] * (rounds - 1) + [False]
+    drops = shard.db.track_drops()
+    assert not any(drops.find())
+    shard("MOVE other 1")
+    shard("FLUSHDB")
+    assert list(drops.find()) == []
+    assert any(any(drops.find()) for _ in range(10))
 
 
 def test_timers_and_statistics_survive_corrupt_keys(shard: OneShard) -> None:

@@ -121,7 +121,7 @@ def test_the_parts_of_a_large_collection_count_until_they_are_removed(db: Db) ->
     with writing(db):
         assert evict_keys(db, [b"k1", b"large", b"none"]) == 2
     assert len(db.engine.buckets[PAGES_BUCKET]) == pages
-    for found in Orphans(db.engine, set()).find():
+    for found in Orphans(db.engine).find():
         with writing(db):
             remove_orphans(db, found)
     assert len(db.engine.buckets[PAGES_BUCKET]) < pages // 20

@@ -70,7 +70,7 @@ class ScratchShard:
 
     def _reclaim_space(self) -> None:
         """Frees disk space: removes the elements of deleted collections and runs Bitcask merges."""
-        for keys in filter(None, self._machine.orphans.find()):
+        for keys in filter(None, self._machine.db.track_drops().find()):
             self._commit([[SWEEP_OP, *keys]], FROZEN_MS)
         engine = self._machine.engine
         point = engine.sync_point()

@@ -12,6 +12,7 @@ import pytest
 from respkv import errors
 from respkv.admin.transfer.dumping import live_keys
 from respkv.commands.core.table import Growth
+from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.events import Observer
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import PAGES_BUCKET, TIMERS_BUCKET
@@ -48,7 +49,7 @@ def add_members(sim, key):
 
 
 def orphans(sim, shard):
-    return [key for keys in sim.machine(shard).orphans.find() for key in keys]
+    return [key for keys in Orphans(sim.machine(shard).engine).find() for key in keys]
 
 
 class Recording(Observer):
@@ -142,7 +143,6 @@ def test_the_target_frees_the_space_of_a_cancelled_migration(sim):
 
 def test_staged_pages_are_swept_only_after_the_handover(sim):
     add_members(sim, "{g}s")
-    orphans(sim, 2)
     sim.stage("g")
     sim("RENAME {g}s {s}s")
     sim.run_until(lambda: not len(sim.machine(2).engine))
@@ -156,6 +156,17 @@ def test_staged_pages_are_swept_only_after_the_handover(sim):
     found = orphans(sim, 2)
     assert sim.on(2, [SWEEP_OP, *found]) == len(found) > 2
     assert len(sim("SORT {g}t")) == 40
+
+
+def test_the_target_removes_staged_orphans_by_itself(sim):
+    del sim.replica(sim.leader(2), 2).cleanup.start
+    add_members(sim, "{g}s")
+    sim.stage("g")
+    sim.run(1)
+    sim("DEL {g}s")
+    sim.run(1)
+    assert sim.try_handover() is None
+    sim.run_until(lambda: not sim.machine(2).engine.bucket_size(PAGES_BUCKET))
 
 
 def test_a_delayed_sweep_does_not_hit_a_collection_that_has_returned(sim):
