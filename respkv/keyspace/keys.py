@@ -28,7 +28,7 @@ from respkv.storage.engine import hash_of
 from respkv.storage.errors import Damaged
 
 _RANDOM_TRIES_MAX: Final = 100
-_EXPIRIES_SAMPLED: Final = 1000
+_EXPIRIES_SAMPLED: Final = 200  # per database and shard
 _HIDDEN_SAMPLED: Final = 2000
 _KEYS_PER_CHECK: Final = 2000
 _BUCKET_COST: Final = 125  # in keys
@@ -203,7 +203,8 @@ class Keys:
         count = self._estimate_visible(engine.expiring_count_in, lambda buckets: [engine.expiring(buckets)])
         if not count:
             return 0, 0
-        deadlines = [at_ms for at_ms in self._expiries.get(count, now_ms, self._sample_expiries) if at_ms > now_ms]
+        sample = self._expiries.get(count, now_ms, engine.written_bytes, self._sample_expiries)
+        deadlines = [at_ms for at_ms in sample if at_ms > now_ms]
         return count, sum(deadlines) // len(deadlines) - now_ms if deadlines else 0
 
     def _sample_expiries(self, size: int) -> list[int]:

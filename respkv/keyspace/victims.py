@@ -37,7 +37,9 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
     if not count:
         return 0
     now_ms = max(db.now_ms, db.engine.clock_ms)
-    lengths = db.key_lengths.get(count, now_ms, lambda size: list(map(len, random_keys(db, size, rng))))
+    lengths = db.key_lengths.get(
+        count, now_ms, db.engine.written_bytes, lambda size: list(map(len, random_keys(db, size, rng)))
+    )
     names = count * sum(lengths) // max(1, len(lengths))
     pages = db.engine.bucket_size(PAGES_BUCKET)
     return count * KEY_BYTES + names + db.engine.expiring_count * EXPIRY_BYTES + pages * PAGE_BYTES
