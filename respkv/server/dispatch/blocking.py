@@ -33,6 +33,13 @@ from respkv.shard.protocol.runs import command_of
 
 _WITHDRAWN: Final = errors.try_again("the slot is moving")  # compared by identity, and never sent to a client
 _sequence = itertools.count()
+ALIGNED_FROM_S: Final = 1.0
+ALIGNMENT_S: Final = 0.1  # an idle Redis also checks these timeouts ten times a second
+
+
+def _aligned(timeout_s: float, now: float) -> float:
+    """Extends a long timeout to end at a multiple of `ALIGNMENT_S`, so that idle workers share their batches."""
+    return timeout_s + -(now + timeout_s) % ALIGNMENT_S if timeout_s >= ALIGNED_FROM_S else timeout_s
 
 
 class Arrival(NamedTuple):
@@ -147,10 +154,12 @@ class BlockedCall:
         call.session.blocked.append(self._unblock)
         self._waiting = submit(Arrival(self._arrived_ms), self._on_reply)
         if connection.blocked is not self:  # it was answered immediately
+            self._waiting = None
             return
         connection.flow.read_ahead()
         if wait.timeout_s:
-            self._timer = asyncio.get_running_loop().call_later(wait.timeout_s, self._unblock)
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(_aligned(wait.timeout_s, loop.time()), self._unblock)
 
     def check_permissions(self) -> None:
         """Ends the wait with NOPERM if the client's user may not run the command any more."""
@@ -162,9 +171,10 @@ class BlockedCall:
 
     def cancel(self) -> None:
         """Withdraws the command without a reply, because its connection is closing."""
+        waiting = self._waiting
         self._unregister()
-        if self._waiting is not None:
-            self._waiting.leave()
+        if waiting is not None:
+            waiting.leave()
 
     def reroute(self, slots: Container[int]) -> None:
         """Withdraws the command if it uses a key of `slots`, and submits it again once the gate is open."""
@@ -224,3 +234,4 @@ class BlockedCall:
         connection.session.blocked.remove(self._unblock)
         if self._timer is not None:
             self._timer.cancel()
+        self._waiting = self._timer = None  # they refer back to this object

@@ -267,3 +267,4 @@ class CrossShardWait:
         self._drop_peeks()
         if self._pop is not None:
             self._pop.leave()
+            self._pop = None  # it refers back to this object
