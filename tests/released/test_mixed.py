@@ -82,6 +82,9 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
             for node in (current, old):  # the coordinator is current, and the participants are not
                 check_cross_shard_transactions(nodes, node)
                 check_export(node, None)
+            for leader in (current, old):
+                nodes.transfer_leadership(leader)
+                check_cross_shard_workers(nodes)
         nodes.assert_replicas_equal()
         for node in nodes.nodes:
             assert "peer_link_broken" not in node.log()
@@ -207,6 +210,18 @@ def check_blocking(nodes: TestCluster, producer: NodeProcess, consumer: NodeProc
         for key in keys:
             producer.call("RPUSH", key, "job", timeout_s=START_S)
         assert [pop.result() for pop in pops] == [[key.encode(), b"job"] for key in keys]
+
+
+def check_cross_shard_workers(nodes: TestCluster) -> None:
+    """Workers on all nodes wait for queues of all shards, and each gets one job of a burst."""
+    keys = [nodes.keys_of_shard(shard, 1, "jobs")[0] for shard in range(nodes.shard_count)]
+    with ThreadPoolExecutor(2 * len(nodes.nodes)) as pool:
+        pops = [pool.submit(node.call, "BRPOP", *keys, "0", timeout_s=START_S) for node in [*nodes.nodes] * 2]
+        wait_until(lambda: all(node.info()["blocked_clients"] == "2" for node in nodes.nodes), "all are blocked")
+        jobs = [[key, node.name] for key in keys[-2:] for node in nodes.nodes]
+        for job in jobs:
+            nodes.nodes[0].call("LPUSH", *job, timeout_s=START_S)
+        assert sorted([word.decode() for word in pop.result()] for pop in pops) == sorted(jobs)
 
 
 def check_publish(publisher: NodeProcess, subscriber: NodeProcess) -> None:

@@ -339,6 +339,11 @@ def burst_wakes_one_peek(replace: Replace) -> None:
     replace(wait_queues, "demand_of", lambda _args: UNLIMITED)
 
 
+@mutation("a client that overtakes another woken one is counted twice, which wakes a third")
+def spent_peek_is_forgotten(replace: Replace) -> None:
+    replace(WaitQueues, "_set_role", lambda self, peek, _role: self._remove(peek))
+
+
 @mutation("a woken client that leaves the element does not tell the leader")
 def wake_up_is_not_passed_on(replace: Replace) -> None:
     replace(CrossShardWait, "_pass_on", lambda self: None)

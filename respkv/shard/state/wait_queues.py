@@ -16,6 +16,9 @@ combined demand covers it. A woken peek counts towards that until the data is go
 nothing, so a wrong count costs only an attempt or a delay. If the data is still there after `WOKEN_TICKS_MAX`, all
 peeks are woken, because whatever holds up that client may also hold up the next ones.
 
+The leader does not see which client has taken an element, and nodes of release 0.4.0 withdraw no woken peek. It
+therefore presumes that the first woken peek is *spent*, and corrects that if another is withdrawn instead.
+
 Waiters exist only in the leader's memory; `respkv.shard.pipeline.blocked` registers them again with the next leader.
 Every replica remembers the last `_SERVED_MAX` clients that entries have served, so that no leader serves a client
 twice. A leader that cannot tell from this history whether a client was served replies `UNKNOWN`.
@@ -73,6 +76,7 @@ class Role(IntEnum):
     EXECUTE = auto()  # includes the peek of an XREAD, which competes with no other
     WAKE = auto()
     WOKEN = auto()
+    SPENT = auto()
 
 
 class Waiter(NamedTuple):
@@ -90,6 +94,10 @@ class Waiter(NamedTuple):
     role: Role = Role.EXECUTE
     demand: int = 0
     overdue_at: int = 0
+
+    @property
+    def is_woken(self) -> bool:
+        return self.role >= Role.WOKEN
 
 
 Served = tuple[Name, Any]
@@ -206,18 +214,25 @@ class WaitQueues:
         node, number, known = Withdraw.decode(args)
         name = node, number
         if name in self._woken:
-            self._ready.update(dict.fromkeys(self._woken[name].conditions))
-            self._remove(self._woken[name])
+            self._withdraw_woken(self._woken[name])
         elif args == REVIEW:
-            for peek in self._stalled():
-                self._ready.update(dict.fromkeys(peek.conditions))
-                if peek.name in self._lost:
-                    self._remove(peek)
+            for peek in sorted(self._stalled(), key=lambda peek: peek.role, reverse=True):  # the spent ones first
+                if peek.role is Role.SPENT or peek.name in self._lost:
+                    self._withdraw_woken(peek)
+                else:
+                    self._ready.update(dict.fromkeys(peek.conditions))
         if name in self._waiters:
             self._remove(self._waiters[name])
             return None
         served: Reply = self._reply_to(name, known)
         return served
+
+    def _withdraw_woken(self, peek: Waiter) -> None:
+        [(key, condition)] = peek.conditions.items()
+        if peek.role is Role.WOKEN and (spent := self.of_key[key].get((condition, Role.SPENT))):
+            self._set_role(spent[-1], Role.WOKEN)
+        self._remove(peek)
+        self._ready[key] = None
 
     def _reply_to(self, name: Name, known: int) -> Any:
         """Returns `[reply]` if a client that is not queued was served, None if it was not, or `UNKNOWN`.
@@ -274,14 +289,15 @@ class WaitQueues:
         supply = condition.supply(db, key)  # first, because the queues may change during a cold read
         queues, self._ready = self.of_key.get(key, {}), db.ready
         woken = queues.get((condition, Role.WOKEN), [])
-        demand = sum(peek.demand for peek in woken)
-        while woken and demand - woken[0].demand >= (supply or 0):
-            demand -= woken[0].demand
-            self._remove(woken[0])
-        if supply is None or any(map(self._is_overdue, woken)):
-            supply = None
-            for peek in woken[::-1]:
+        if supply and any(map(self._is_overdue, woken)):
+            supply = None  # wakes all
+        if not supply:
+            for peek in woken + queues.get((condition, Role.SPENT), []):
                 self._remove(peek)
+        demand = sum(peek.demand for peek in woken)
+        while supply and woken and demand - woken[0].demand >= supply:
+            demand -= woken[0].demand
+            self._set_role(woken[0], Role.SPENT)
         asleep, overdue_at = queues.get((condition, Role.WAKE), []), self._ticks + WOKEN_TICKS_MAX
         while asleep and (supply is None or demand < supply):
             peek = asleep[0]
@@ -312,8 +328,12 @@ class WaitQueues:
         self._enqueue(waiter)
         self._undo_log.append((waiter, True))
 
+    def _set_role(self, peek: Waiter, role: Role) -> None:
+        self._remove(peek)
+        self._add(peek._replace(role=role))
+
     def _enqueue(self, waiter: Waiter) -> None:
-        if waiter.role is Role.WOKEN:
+        if waiter.is_woken:
             self._woken[waiter.name] = waiter
         else:
             self._waiters[waiter.name] = waiter
@@ -327,7 +347,7 @@ class WaitQueues:
         self._undo_log.append((waiter, False))
 
     def _dequeue(self, waiter: Waiter) -> None:
-        is_woken, node = waiter.role is Role.WOKEN, waiter.name[0]
+        is_woken, node = waiter.is_woken, waiter.name[0]
         if (self._woken if is_woken else self._waiters).pop(waiter.name, None) is None:
             return
         if not is_woken:
@@ -394,5 +414,5 @@ class WaitQueues:
         for waiter in list(filter(is_dropped, self._waiters.values())):
             self._dequeue(waiter)
         self._undo_log = [
-            (waiter, added) for waiter, added in self._undo_log if waiter.role is Role.WOKEN or not is_dropped(waiter)
+            (waiter, added) for waiter, added in self._undo_log if waiter.is_woken or not is_dropped(waiter)
         ]

@@ -67,17 +67,18 @@ def test_each_job_wakes_only_the_longest_waiting_worker():
                 assert attempts(sim) == before + count, command
 
 
-@finds("burst_wakes_one_peek")
+@finds("burst_wakes_one_peek", "spent_peek_is_forgotten")
 def test_the_workers_of_a_burst_share_their_rounds():
     read = f"XREADGROUP GROUP g me COUNT 2 BLOCK 0 STREAMS {MID}s {LOW}s > >"
     with Sim(shards=3) as sim:
         create_groups(sim.connect("a"))
         stats = sim["a"].server.cross_shard.stats
         for command, writes in ((POP, [PUSH] * 9), (read, [f"XADD {LOW}s * f v"] * 17)):
-            workers, rounds = block(sim, "abc" * 4, command), stats.rounds
+            workers, rounds, before = block(sim, "abc" * 4, command), stats.rounds, attempts(sim)
             sim.send("c", *writes)
             assert answered(sim, workers) == list(range(9))
             assert stats.rounds <= rounds + 4
+            assert attempts(sim) == before + 9
         sim.call("a", f"XGROUP DESTROY {LOW}s g")
         assert [worker.outcome(PROMPT_S) for worker in workers[9:]] == ["NOGROUP"] * 3
 
@@ -168,12 +169,27 @@ def test_a_new_leader_wakes_one_worker_for_the_job_of_a_lost_one():
 
 
 @pytest.mark.slow
-def test_idle_workers_time_out_without_a_transaction():
-    with Sim(shards=3) as sim:
+@pytest.mark.parametrize("shards", [1, 3])
+def test_idle_workers_write_nothing(shards):
+    with Sim(shards=shards) as sim:
         create_groups(sim.connect("a"))
+        sim.wait_caught_up()
+        logs = [sim.replica("a", shard).group.log for shard in range(shards)]
+        before = [log.last_index for log in logs]
         workers = [sim.send(name, command % 1) for command, _ in CONSUMERS for name in "abc"]
         assert [worker.reply() for worker in workers] == [None] * len(workers)
-        assert attempts(sim) == 0
+        sim.run(0.1)
+        assert [log.last_index for log in logs] == before
+
+
+def test_idle_workers_time_out_together_but_never_early():
+    with Sim(nodes=1) as sim:
+        ends = set()
+        for began, [worker] in [(sim.world.now, block(sim, "a", "BRPOP jobs 1")) for _ in range(10)]:
+            assert worker.reply() is None
+            assert 1 <= sim.world.now - began < 1.12
+            ends.add(round(sim.world.now, 2))
+        assert len(ends) <= 5
 
 
 @finds("registrations_are_not_validated")
