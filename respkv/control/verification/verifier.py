@@ -5,7 +5,7 @@ This module routes a node's messages about comparisons, and keeps the newest com
 
 from __future__ import annotations
 
-import secrets
+import random
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -108,7 +108,7 @@ class Verifier(Service):
 
         Returns the id of the request. `status` and `result` show the outcome.
         """
-        request, deadline = 1 + secrets.randbits(52), self._now() + LEADER_TIMEOUT_S  # exact in any JSON parser
+        request, deadline = 1 + random.getrandbits(52), self._now() + LEADER_TIMEOUT_S  # exact in any JSON parser
         for shard in self.reports.keys() & (self.reports if shards is None else shards):
             self._pending[shard] = _Pending(request, deadline)
             self._problems.pop(shard, None)
