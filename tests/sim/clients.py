@@ -200,7 +200,8 @@ class Client:
         if error and operation.args[0] in CLEARS and parameters.shards > 1 and not parameters.cross_shard:
             return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
         # Halted followers cannot take over from a leader with a corrupt record.
-        may_be_corrupt = parameters.corrupts or (parameters.fills_disks and parameters.faults.get("corruption"))
+        may_halt = parameters.fills_disks or parameters.degrades
+        may_be_corrupt = parameters.corrupts or (may_halt and parameters.faults.get("corruption"))
         if error and may_be_corrupt and str(reply).startswith(CORRUPT_VALUE):
             self.world.event_log.counts["refused as corrupt"] += 1
             operation.complete(self.world.now, Failure("CORRUPT"))

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
 from tests.sim.corruption import corrupt_value, has_intact_copy, store, value_of, wait_intact
 from tests.sim.storage import SMALL_FILES, edited, trim_logs
@@ -107,5 +108,20 @@ def test_a_key_that_is_intact_on_an_absent_and_a_lagging_replica_is_not_lost(sim
     assert not sim.events("damaged_files_kept")
     sim.start("b")
     sim.run_until("snapshot_installed", on="c")
+    wait_intact(sim)
+    assert sim.call("c", "GET key:2") == value_of("key:2")
+
+
+@pytest.mark.parametrize("sim", ["bitcask", "rocksdb"], indirect=True)
+@pytest.mark.campaign
+def test_a_key_that_is_intact_on_a_halted_and_a_lagging_replica_is_not_lost(sim):
+    Capacity(sim["b"].disk, 0, is_contended=True)
+    sim.send("a", ["SET", "large", bytes(100_000)])
+    sim.run_until("replica_halted", on="b")
+    sim.run(1)
+    corrupt_value(sim, "a", "key:2")
+    sim.start("c")
+    sim.run(40)
+    remove_limit(sim["b"].disk)
     wait_intact(sim)
     assert sim.call("c", "GET key:2") == value_of("key:2")
