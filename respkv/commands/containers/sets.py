@@ -204,10 +204,11 @@ def _intersection(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     if len(found) < len(keys):
         return
     smallest, *others = sorted(found, key=len)
-    for members in in_chunks(smallest.fields(), db.suspender.check):
-        for value in others:
-            members = list(filter(value.__contains__, members))
-        yield from members
+    for data in smallest.by_page():
+        for members in in_chunks(data, db.suspender.check):  # a page grows without bounds until it is written
+            for value in others:
+                members = list(filter(value.__contains__, members))
+            yield from members
 
 
 def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
@@ -222,12 +223,7 @@ def _union(db: Db, keys: list[bytes]) -> Iterable[bytes]:
 def _difference(db: Db, keys: list[bytes]) -> Iterable[bytes]:
     """Returns the members of the first set that are in none of the others."""
     first, *others = _sets(db, [keys[0], *dict.fromkeys(keys[1:])])
-    members = set(() if first is None else Meter(db.tunables).each(first.fields()))
-    for value in others:
-        if value is not None:
-            smaller = len(value) < len(members)
-            members.difference_update(value.fields() if smaller else [each for each in members if each in value])
-    return CheckedList(members, db.suspender.check)
+    return CheckedList(() if first is None else first.difference(others), db.suspender.check)
 
 
 def _set_reply(db: Db, members: Iterable[bytes]) -> OrderedSet:

@@ -35,6 +35,13 @@ class ScanOptions:
     type_name: str | None = None
     with_values: bool = True
 
+    def select(self, items: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+        """Returns the (member, value) pairs that match the pattern, without their values if those are omitted."""
+        if self.pattern is not None:
+            matches = key_matcher(self.pattern)
+            items = [item for item in items if matches(item[0])]
+        return items if self.with_values else [item[:1] for item in items]
+
 
 def scan_options(args: list[bytes], start: int, *, of_keys: bool = False, without: bytes = b"") -> ScanOptions:
     """Parses COUNT, MATCH and, with `of_keys` (for SCAN), TYPE from `args[start:]`. Raises RespError.
@@ -74,11 +81,8 @@ def scan_members(db: Db, kind: type[Mapping], args: list[bytes]) -> tuple[bytes,
     if value is None:
         return b"0", []
     options = scan_options(args, 3, without=_WITHOUT.get(kind, b""))
-    next_cursor, found = value.listed_scan(cursor, options.count)
-    if options.pattern is not None:
-        matches = key_matcher(options.pattern)
-        found = [item for item in found if matches(item[0])]
-    return b"%d" % next_cursor, found if options.with_values else [item[:1] for item in found]
+    next_cursor, found = value.listed_scan(cursor, options.count, options.select)
+    return b"%d" % next_cursor, found
 
 
 def random_members(db: Db, kind: type[Mapping], args: list[bytes], ctx: Context, option: bytes = b"") -> Reply:

@@ -7,6 +7,7 @@ for a list, by rank for a sorted set, and bytewise for a set.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from respkv import errors
@@ -31,6 +32,8 @@ _PATTERN_KEYS = KeySpec(0, 0, 0, _FLAGS, "The keys that the `BY` and `GET` patte
 _STORE_KEY = KeySpec(0, 0, 0, ("OW", "update"), "The key after `STORE`, which has no fixed position")
 _COMPLEXITY = "O(N+M*log(M)) for N elements of which M are returned"
 _ARGUMENTS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
+_PART_ELEMENTS: Final = 256
+_PARTS_MIN: Final = 4  # sorting in fewer parts saves too little memory
 _SHORT_DIGITS: Final = 300  # a number with fewer digits cannot overflow a double
 
 
@@ -121,11 +124,28 @@ def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
         raise errors.wrong_type()
     length = len(value)
     start, stop = order.limit_range(length)
+    if not order.sorts and isinstance(value, SetValue):  # its collection order is that of ALPHA
+        order.sorts, order.alpha, order.by = True, True, None
     if not order.sorts:
         if order.descends:
             return _slice(db, value, length - stop, length - start)[::-1]
         return _slice(db, value, start, stop)
-    elements = _slice(db, value, 0, length)
+    step = max(_PART_ELEMENTS, 2 * stop)
+    if step * _PARTS_MIN > length:
+        return _sorted(db, _slice(db, value, 0, length), order, start, stop)
+    best: list[bytes] = []  # sorting in parts holds only the elements that LIMIT may still select
+    members = iter(value.fields()) if isinstance(value, SetValue) else None
+    for at in range(0, length, step):
+        if members is None:
+            best += _slice(db, value, at, at + step)
+        else:
+            best = sorted([*best, *Meter(db.tunables).each(islice(members, step))])
+        best = _sorted(db, best, order, 0, stop)
+    return best[start:]
+
+
+def _sorted(db: Db, elements: list[bytes], order: _Order, start: int, stop: int) -> list[bytes]:
+    """Sorts `elements` stably, and returns the slice `[start:stop]` of the result. Raises RespError."""
     weights = elements if order.by is None else _look_up(db, order.by, elements, Meter(db.tunables))
     weight_of: Callable[[int], Any]
     if not order.alpha:
@@ -141,7 +161,7 @@ def _elements(db: Db, key: bytes, order: _Order) -> list[bytes]:
         def weight_of(index: int) -> tuple[bool, bytes | None]:
             return weights[index] is not None, weights[index]
 
-    indexes = sorted_in_chunks(range(length), db.pages.check, weight_of, descends=order.descends)
+    indexes = sorted_in_chunks(range(len(elements)), db.pages.check, weight_of, descends=order.descends)
     return map_in_chunks(elements.__getitem__, indexes[start:stop], db.pages.check)
 
 

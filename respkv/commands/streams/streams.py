@@ -92,17 +92,10 @@ class _Trim(msgspec.Struct, frozen=True, gc=False):
                 removed_before = stream.entries_added - length
                 excess -= (removed_before + excess) % (node_entries or length)
         if self.references == b"ACKED":
-            return self._trim_acknowledged(stream, excess)
-        if self.references == b"DELREF":
-            for entry in list(islice(stream.entries(), max(0, excess))):
-                stream.forget(entry.id)
+            return stream.trim_done(excess, excess if self.length_max is None else length)
+        if self.references == b"DELREF" and excess > 0:
+            stream.forget_oldest(excess)
         return stream.trim(excess)
-
-    def _trim_acknowledged(self, stream: StreamValue, excess: int) -> int:
-        """Deletes up to `excess` entries that all groups have acknowledged. With MINID, only those below that ID."""
-        excess = max(0, excess)
-        done = list(islice(stream.done_ids(excess if self.length_max is None else None), excess))
-        return sum([stream.delete(entry_id) for entry_id in done])
 
 
 def _threshold(strategy: bytes, text: bytes) -> tuple[int | None, bytes]:

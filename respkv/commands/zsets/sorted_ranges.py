@@ -343,7 +343,7 @@ def _remove(db: Db, args: list[bytes], by: bytes, event: bytes) -> int:
     if end - start == len(value):
         db.delete(args[1])
     else:
-        value.take(start, end - start)
+        value.remove(start, end)
     notify_removal(db, SortedSetValue, event, args[1])
     return end - start
 

@@ -158,19 +158,11 @@ def _intersection(db: Db, operands: _Operands) -> Scores:
     return found
 
 
-def _difference(db: Db, operands: _Operands) -> Scores:
+def _difference(operands: _Operands) -> Scores:
     """Returns the members of the first source that are in none of the others."""
     first, *others = operands.sources
-    meter = Meter(db.tunables)
-    found = {} if first is None else {meter.add(member): score for member, score in first.items()}
-    if isinstance(first, SetValue):
-        found = dict.fromkeys(found, 1.0)
-    for source in others:
-        db.suspender.check()
-        if source is not None:
-            for member in list(filter(source.__contains__, found)) if len(source) > len(found) else source.fields():
-                found.pop(member, None)
-    return found
+    found = {} if first is None else first.difference(others)
+    return dict.fromkeys(found, 1.0) if isinstance(first, SetValue) else found
 
 
 def _reply(operands: _Operands, found: Scores) -> Reply:
@@ -264,7 +256,7 @@ def zintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     operands = _operands(db, args, 1, "zdiff")
-    return _reply(operands, _difference(db, operands))
+    return _reply(operands, _difference(operands))
 
 
 @_combination_store(
@@ -276,4 +268,4 @@ def zdiff(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="destination:key numkeys:integer key#1...",
 )
 def zdiffstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(db, _operands(db, args, 2, "zdiffstore")))
+    return store(db, SortedSetValue, b"zdiffstore", args[1], _difference(_operands(db, args, 2, "zdiffstore")))

@@ -26,7 +26,7 @@ from weakref import ref
 import msgspec
 
 from respkv.documents.codec import ONE_STEP_BYTES_MAX, Printer, copy_of, decode, printer
-from respkv.keyspace.collections.pages import DELTA_BYTES, DELTAS_MAX, PAGE_BYTES, SMALL_BYTES, Page
+from respkv.keyspace.collections.pages import DELTA_BYTES, DELTAS_MAX, PAGE_BYTES, SMALL_BYTES, Page, exact_copy
 from respkv.keyspace.suspension import Check
 from respkv.keyspace.values import JSON
 from respkv.storage.delta import EXPIRY_MAX, flagged
@@ -42,7 +42,9 @@ _LONG_DELTAS_MAX: Final = 512  # Bitcask copies a chain's locations whenever it 
 _JOINED_DIVISOR: Final = 16  # a joined delta is at most this fraction of the image
 _SHRUNK_DIVISOR: Final = 2  # a document that shrinks below this fraction of its image is rewritten, to free the space
 _COPIED_BYTES_MAX: Final = 2 << 30  # a few tenths of a second in every replay
+_COPIED_TEXT_BYTES_MAX: Final = 4 << 20  # copying more would delay the event loop
 _POINTER_BYTES: Final = 8
+_DOCUMENT_BYTES: Final = PAGE_BYTES + 100  # with its further attributes
 _SAMPLES: Final = 256  # the memory of a large document is estimated from this many evenly spaced parts of its text
 _SAMPLE_BYTES: Final = 1024
 _NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b',:"[{'))
@@ -84,9 +86,8 @@ class Document(Page):
 
     @property
     def memory_bytes(self) -> int:
-        return (
-            PAGE_BYTES + len(self.text or self.stored_image) + self.delta_bytes + int(self.size_bytes * self.expansion)
-        )
+        size = _DOCUMENT_BYTES + len(self.key) + self.delta_bytes + int(self.size_bytes * self.expansion)
+        return size + len(self.text or self.stored_image)
 
     def rekeyed(self, key: bytes) -> Page:
         state = self.size_bytes, self.text, self.value, self.expansion, self.history, self.stored_image
@@ -133,7 +134,7 @@ class Document(Page):
         if self.stored_image:
             self.parse(lambda _text_bytes: check())
         if not self.text:
-            self.text = printer(self.size_bytes, check)(self.value)
+            self.text = _for_cache(printer(self.size_bytes, check)(self.value))
         return self.text
 
     def replace(self, text: bytes) -> None:
@@ -201,12 +202,17 @@ class Document(Page):
             if len(history) <= self.base_bytes // _JOINED_DIVISOR:
                 self.deltas, self.delta_bytes = 1, len(history) + DELTA_BYTES
                 return make_record((JSON, flagged(expire_ms, joined=True), bytes(history)))
-        image = self.image(check)
+        image = self.text = _for_cache(self.text) if self.text else self.image(check)
         self.base_bytes, self.delta_bytes, self.deltas, self.history = len(image), 0, 0, None
         self.copied_bytes = 0
         if self.expansion:
             self.expansion = _expansion(image)
         return make_record((JSON, expire_ms, image))
+
+
+def _for_cache(text: bytes) -> bytes:
+    """`text` without the encoder's spare capacity, which adds up to half to its memory."""
+    return exact_copy(text) if SMALL_BYTES < len(text) <= _COPIED_TEXT_BYTES_MAX else text
 
 
 def _operations(history: bytearray, image_bytes: int, before_parsing: Callable[[int], None]) -> Iterator[Any]:
@@ -235,7 +241,8 @@ def _expansion(text: bytes | bytearray) -> float:
     empty_arrays, empty_objects = arrays and text.count(b"[]"), objects and text.count(b"{}")
     numbers = max(0, values - strings - empty_arrays - empty_objects)
     numbers = min(numbers, (len(text) - len(marks)) // 3)  # small integers are shared
-    member_bytes = 80 if members > 32 * objects else 12  # the parser shares the names that recur
+    # The parser shares the names that recur. Those of a wide object may be ids, which do not.
+    member_bytes = 80 if members > (8 if objects == 1 else 32 * objects) else 12
     container_bytes = 88 * arrays - 32 * empty_arrays + 176 * objects - 112 * empty_objects
     object_bytes = 9 * values + 32 * numbers + 60 * strings + member_bytes * members + container_bytes
     return (1 if text.isascii() else 4 if b"\xf0" in text else 2) + object_bytes / len(text)

@@ -117,11 +117,11 @@ class HashValue(Mapping):
             is_node = isinstance(child, TreeNode)
             here = self._remove_expired(root, child, fields_max - examined) if is_node else self._remove_from(child)
             count_items([(node, at)], -here[0])
-            node.log_child(at, child.due_ms)
+            node.child_due_ms[at], node.changed[at] = child.due_ms, -1
             removed, examined = removed + here[0], examined + here[1]
         node.due_ms = earliest(node.child_due_ms)
         return removed, examined
 
     def _remove_from(self, page: Fields) -> tuple[int, int]:
-        count = len(page)
-        return page.remove_due(self._db.now_ms), count + _PAGE_COST
+        removed, examined = page.remove_due(self._db.now_ms)
+        return removed, examined + _PAGE_COST

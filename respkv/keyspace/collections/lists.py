@@ -15,8 +15,9 @@ from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import LIST
 from respkv.reply_limit import Meter
 
-_REBUILD_RATIO: Final = 16  # a trim that keeps less than 1/16 of a list rebuilds it
+_REBUILD_RATIO: Final = 64  # a trim that keeps less than 1/64 of a list rebuilds it, which loads all that it keeps
 _SPLICE_GAP_MAX: Final = 16  # items at most this far apart are removed with one splice
+_REWRITTEN_BYTES_MAX: Final = 128  # the items between them that such a splice may write again, per removed item
 
 
 class ListValue(Collection):
@@ -60,7 +61,7 @@ class ListValue(Collection):
             self._removed()
 
     def extend(self, items: list[bytes]) -> None:
-        self.splice(len(self), 0, items)
+        self.splice(len(self.root), 0, items)
 
     def take(self, start: int, count: int) -> list[bytes]:
         """Removes and returns up to `count` items from position `start` on."""
@@ -80,17 +81,22 @@ class ListValue(Collection):
 
     def remove(self, positions: list[int]) -> None:
         """Removes the items at `positions`, which are in descending order."""
-        done, span_max = 0, self._db.tunables.page_items_max
+        done, root = 0, self.root
         while done < len(positions):
             last = first = positions[done]
-            end = done + 1
-            while end < len(positions) and first - positions[end] <= _SPLICE_GAP_MAX and last - first < span_max:
+            page_start = last - self.path_to(root, 0, last)[1] if isinstance(root, Root) else 0
+            lowest, end = max(page_start, last - self._db.tunables.page_items_max), done + 1
+            while end < len(positions) and lowest <= positions[end] >= first - _SPLICE_GAP_MAX:
                 first = positions[end]
                 end += 1
             kept = self.slice(first, last + 1)
             for position in positions[done:end]:
                 del kept[position - first]
-            self.splice(first, last + 1 - first, kept)
+            if sum(map(len, kept)) <= _REWRITTEN_BYTES_MAX * (end - done):
+                self.splice(first, last + 1 - first, kept)
+            else:
+                for position in positions[done:end]:
+                    self.splice(position, 1, [])
             done = end
 
     def find(self, item: bytes, count: int, *, backwards: bool = False) -> Iterator[int]:

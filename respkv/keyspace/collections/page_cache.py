@@ -2,14 +2,10 @@
 
 A root page is cached with the record version of its newest record. If the storage engine reports another version, as
 after applying another leader's entry, the page is loaded again. The other pages of a collection are cached below its
-root.
+root. The module `generations` decides which pages stay cached.
 
 A write transaction changes pages in place. Until its entry is applied, these are *open pages*: they are ahead of the
 applied state, and only that transaction may read them. If the entry is never applied, they are discarded.
-
-The cache has two generations. A page moves to the newer one when it is used, and eviction takes pages from the older
-one. When the older generation is empty, the newer one takes its place. So the hot pages of a large collection stay
-cached. Discarded pages are freed incrementally, because freeing a million items at once would block the event loop.
 
 Many small collections are written once and rarely read. Each is therefore packed soon after its creation, but only that
 once, so that those in use are decoded at most one more time.
@@ -20,10 +16,12 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from respkv.keyspace.collections.document_pages import Document
-from respkv.keyspace.collections.pages import PAGE_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
+from respkv.keyspace.collections.generations import SLICE_BYTES as SLICE_BYTES  # noqa: PLC0414 - part of this interface
+from respkv.keyspace.collections.generations import Generations
+from respkv.keyspace.collections.pages import DELTA_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
 from respkv.keyspace.collections.read_ahead import pages_ahead
 from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items, items_in
@@ -32,20 +30,21 @@ from respkv.keyspace.suspension import CHUNK_ITEMS, Check, CheckedList
 from respkv.keyspace.system import COLLECTION_ID_BYTES, TYPE, page_key, timer_key
 from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
 from respkv.storage.batch import GONE, Batch, is_expiry
+from respkv.storage.delta import flagged
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Record
 
 MEMORY_BYTES: Final = 256 << 20
 """The default size limit of the page cache."""
-SLICE_BYTES: Final = 1 << 19
-"""The amount of memory to free in one step, which takes up to a millisecond."""
 _IN_USE_MAX: Final = 64
 """The number of list pages that are kept unpacked."""
 UNPACKED_NEW_MAX: Final = 1024
 """A new hash, set or sorted set is packed once this many newer ones exist."""
 _PAGES_PER_CHECK: Final = 16  # pages written between two calls of `check`
-_UNCOUNTED_BYTES_MAX: Final = 16 << 10
+_RECOUNTS: Final = 8  # how often a page's memory is estimated while its deltas grow to the size of its image
+_RECOUNT_BYTES_MIN: Final = 128
+_UNCOUNTED_BYTES_MAX: Final = 16 << 10  # parsing multiplies the size of a document's deltas
 _TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM, JSON))
 
 
@@ -66,26 +65,17 @@ def _root_class(record_type: int) -> type[Page]:
     return Items if record_type == LIST else Fields
 
 
-class PageCache:
+class PageCache(Generations):
     """The page cache of one shard. `check` is called for each page visited, and may yield to the event loop."""
 
     def __init__(self, engine: Reader, memory_bytes: int = MEMORY_BYTES, check: Check = lambda: None) -> None:
-        self._memory_bytes = memory_bytes
+        super().__init__(memory_bytes, engine.tunables)
         self.check = check
         self._engine = engine
-        self._tunables = engine.tunables
-        self._newer: dict[bytes, Page] = {}  # small collections, and the roots of large ones
-        self._older: dict[bytes, Page] = {}
-        self._newer_bytes = self._older_bytes = 0  # including the pages below the roots
-        self._aged: list[Root] = []  # roots of the newer generation that have pages in the older one
-        self._gone: list[dict[Any, Page]] = []
-        self._in_use: deque[ListPage] = deque()
+        self._in_use: deque[tuple[bytes, int]] = deque()  # by key and page number, so that evicted pages are freed
         self._created: deque[bytes] = deque()  # the keys of the newest small hashes, sets and sorted sets
-        self._in_transaction = False
-        self._new_bytes = 0
         self.lookups = 0
         """The number of tree lookups so far, used to call `check` only occasionally."""
-        self.changed: dict[bytes, Page] = {}  # roots changed by the open write transaction
         self.finishing = b""  # the key that `finish` has reached, which identifies the command if it fails
         self._open: dict[bytes, Page] = {}  # roots changed by the last transaction, until it is applied
         self._expiry_changed: dict[bytes, Page] = {}  # roots of which the transaction changes only the expiry
@@ -93,132 +83,6 @@ class PageCache:
         self.new_names: set[bytes] = set()
         """The stored keys of the name pages that this replica's transactions have written, until the page garbage
         collector (`respkv.keyspace.collections.orphans`) consumes them."""
-
-    # --- memory
-
-    @property
-    def used_bytes(self) -> int:
-        """An estimate of the memory that the cached pages use."""
-        return max(0, self._newer_bytes + self._older_bytes)
-
-    def limit(self, memory_bytes: int) -> None:
-        """Sets the size limit. Any excess is evicted incrementally by `free`."""
-        self._memory_bytes = memory_bytes
-        self._evict_for(0)
-
-    def free(self, memory_bytes: int) -> bool:
-        """Frees about `memory_bytes` of discarded pages and of pages above the size limit. Returns whether more remains
-        to be freed. Nothing is freed during a write transaction, which may have changed any page."""
-        while memory_bytes > 0 and not self._in_transaction:
-            if self._gone:
-                page = self._free_one_discarded()
-            elif self.used_bytes > self._memory_bytes:
-                page = self._evict_one()
-            else:
-                return False
-            memory_bytes -= PAGE_BYTES if page is None else page.counted_bytes + PAGE_BYTES
-        return True
-
-    def free_all(self) -> Iterator[None]:
-        """Frees the pages of a closed engine, including those of an unfinished transaction. Yields after each
-        `SLICE_BYTES` freed, so that the event loop can run."""
-        self._in_transaction = False
-        self.clear()
-        while self._gone and self.free(SLICE_BYTES):
-            yield
-
-    def _free_one_discarded(self) -> Page | None:
-        pages = self._gone[-1]
-        if not pages:
-            self._gone.pop()
-            return None
-        page = pages.popitem()[1]
-        if isinstance(page, Root):
-            self._gone += page.newer, page.older
-        return page
-
-    def _evict_one(self) -> Page | None:
-        """Evicts one page of the older generation and returns it; None if this step only did bookkeeping."""
-        if self._aged:
-            root = self._aged[-1]
-            if not root.older:
-                self._aged.pop()
-                return None
-            page = root.older.popitem()[1]
-            root.older_bytes -= page.counted_bytes
-            self._older_bytes -= page.counted_bytes
-            return page
-        if not self._older:
-            self._older, self._newer = self._newer, {}
-            self._older_bytes, self._newer_bytes = self._newer_bytes if self._older else 0, 0
-            return None
-        key = next(reversed(self._older))
-        found = self._older[key]
-        if isinstance(found, Root) and found.newer:
-            page = found.newer.popitem()[1]
-            found.held_bytes -= page.counted_bytes
-            self._older_bytes -= page.counted_bytes
-            return page
-        return self._take(key)
-
-    def _evict_for(self, new_bytes: int) -> None:
-        """Evicts pages if the cache is over its limit after `new_bytes` were added. During a write transaction,
-        eviction is deferred."""
-        self._new_bytes += new_bytes
-        if not self._in_transaction and self.used_bytes > self._memory_bytes:
-            self.free(SLICE_BYTES + self._new_bytes)
-            self._new_bytes = 0
-
-    def _account(self, root: Page, page: Page) -> None:
-        """Updates the memory accounting for `page`, a new or changed page of the collection `root`."""
-        counted = page.memory_bytes
-        more, page.counted_bytes = counted - page.counted_bytes, counted
-        if page is not root:
-            root.held_bytes += more
-        self._newer_bytes += more
-
-    def recount(self, root: Page) -> None:
-        """Updates the memory accounting for a cached root page that has grown without a write, for example by being
-        unpacked."""
-        if self._newer.get(root.key) is root:
-            before = root.counted_bytes
-            self._account(root, root)
-            self._evict_for(root.counted_bytes - before)
-        elif self._older.get(root.key) is root:
-            self._promote(root.key)
-
-    def _remove(self, root: Root, number: int) -> None:
-        """Removes page `number` of the collection `root` from the cache."""
-        page = root.newer.pop(number)
-        root.held_bytes -= page.counted_bytes
-        self._newer_bytes -= page.counted_bytes
-
-    def drop(self, key: bytes) -> None:
-        """Discards all cached pages of `key`."""
-        if (key in self._newer or key in self._older) and isinstance(root := self._take(key), Root):
-            self._gone += root.newer, root.older
-            root.newer, root.older, root.held_bytes = {}, {}, 0
-
-    def _take(self, key: bytes) -> Page | None:
-        root = self._newer.pop(key, None)
-        if root is None:
-            root = self._older.pop(key, None)
-            if root is None:
-                return None
-            self._older_bytes -= root.held_bytes + root.counted_bytes
-        else:
-            self._newer_bytes -= root.held_bytes + root.counted_bytes
-            if isinstance(root, Root):
-                self._older_bytes -= root.older_bytes
-                root.older_bytes = 0
-        root.counted_bytes = 0
-        return root
-
-    def clear(self) -> None:
-        """Discards all cached pages."""
-        self._gone += self._newer, self._older
-        self._newer, self._older, self._aged = {}, {}, []
-        self._newer_bytes = self._older_bytes = 0
 
     # --- reading
 
@@ -251,7 +115,7 @@ class PageCache:
         root = _root_class(record_type).load(record_type, key, records)
         root.version = version
         self._insert(key, root)
-        self._evict_for(root.counted_bytes)
+        self._make_room(root)
         return root
 
     def parsed_document(self, key: bytes) -> Document | None:
@@ -259,41 +123,23 @@ class PageCache:
         root = self._newer.get(key) or self._older.get(key)
         if type(root) is not Document or not root.expansion or not self._is_applied(root):
             return None
-        self.recount(root)
+        if not self._in_transaction:  # see `free`
+            self.recount(root)
         return root
 
     def offer(self, root: Document) -> None:
         """Caches a document that another reader has loaded and parsed, unless it has been written since."""
-        if self._is_applied(root):
+        if not self._is_applied(root):
+            return
+        if not self._in_transaction:
             self._insert(root.key, root)
-            self._evict_for(root.counted_bytes)
+            self._make_room()
+        elif self.used_bytes < self._memory_bytes:
+            self._insert(root.key, root)
 
     def _is_applied(self, root: Page) -> bool:
         key = root.key
         return key not in self.changed and key not in self._open and root.version == self._engine.record_version(key)
-
-    def holds(self, key: bytes) -> bool:
-        """Whether a root page is cached for `key`. It may be out of date."""
-        return key in self._newer or key in self._older
-
-    def _promote(self, key: bytes) -> Page | None:
-        """Moves a root page to the newer generation and returns it. The pages below it stay in the older one."""
-        root = self._take(key)
-        if root is not None:
-            if isinstance(root, Root):
-                root.older, root.newer = root.newer, {}
-                root.older_bytes, root.held_bytes = root.held_bytes, 0
-                self._older_bytes += root.older_bytes
-                self._aged.append(root)
-            self._insert(key, root)
-        return root
-
-    def _insert(self, key: bytes, root: Page) -> None:
-        if self.holds(key):
-            self.drop(key)
-        self._newer[key] = root
-        self._newer_bytes += root.held_bytes
-        self._account(root, root)
 
     def child(self, root: Root, order: int, node: TreeNode, at: int) -> Page:
         """Returns child number `at` of `node` in tree number `order`, loading it if necessary.
@@ -303,21 +149,19 @@ class PageCache:
         self.check()
         number = node.numbers[at]
         child = root.newer.get(number)
+        if child is not None and (type(child) is not ListPage or child.in_use):
+            return child
+        if self._newer.get(root.key) is not root:  # it was aged or evicted while the caller used other collections
+            assert self.changed.get(root.key, root) is root, "the collection was changed through another root page"
+            self._insert(root.key, root)
         if child is None:
-            child = root.older.pop(number, None)
+            child = self._take_older(root, number)
             if child is None:
-                if self._engine.fetcher.is_cold:
-                    self._read_ahead(root, node, at)
-                child = self._load(page_key(root.collection_id, number), order, is_node=node.height > 0)
-            else:
-                root.older_bytes -= child.counted_bytes
-                self._older_bytes -= child.counted_bytes
-                child.counted_bytes = 0
-            root.newer[number] = child
-            self._account(root, child)
-            self._evict_for(child.counted_bytes)
-        if type(child) is ListPage and not child.in_use:
-            self._unpack(child)
+                child = self._load(root, order, node, at)
+            self._make_room(root, node)
+            self._add(root, number, child)
+        if type(child) is ListPage:
+            self._unpack(root, number, child)
         return child
 
     def _read_ahead(self, root: Root, node: TreeNode, at: int) -> None:
@@ -326,34 +170,50 @@ class PageCache:
         if not prefetch_keys(engine, [page_key(root.collection_id, node.numbers[at])]).is_done:
             read_together(engine, pages_ahead(root, node, at))
 
-    def _unpack(self, page: ListPage) -> None:
-        """Unpacks a page of a large list before it is read or changed. If more than `_IN_USE_MAX` such pages are then
-        unpacked, packs the one that was unpacked first."""
+    def _unpack(self, root: Root, number: int, page: ListPage) -> None:
+        """Unpacks a page of a large list before it is read or changed. If `_IN_USE_MAX` such pages are unpacked
+        already, packs the one that was unpacked first, unless it is in the older generation."""
+        if len(self._in_use) >= _IN_USE_MAX:
+            key, oldest_number = self._in_use.popleft()
+            owner = self._newer.get(key)
+            if isinstance(owner, Root) and type(oldest := owner.newer.get(oldest_number)) is ListPage:
+                oldest.in_use = False
+                oldest.pack()
+                self._account(owner, oldest)
+        self._in_use.append((root.key, number))
         page.in_use = True
         page.unpack()
-        self._in_use.append(page)
-        if len(self._in_use) > _IN_USE_MAX:
-            oldest = self._in_use.popleft()
-            oldest.in_use = False
-            oldest.pack()
+        self._account(root, page)
 
-    def _load(self, key: bytes, order: int, *, is_node: bool) -> Page:
+    def _load(self, root: Root, order: int, node: TreeNode, at: int) -> Page:
+        if self._engine.fetcher.is_cold:
+            self._read_ahead(root, node, at)
+        key = page_key(root.collection_id, node.numbers[at])
         records = self._engine.versions(key, self._engine.bucket_of(key))
         if not records:
             corruption = Damaged(self._engine.path, 0, "a page of a collection is missing")
             self._engine.on_damage(corruption)
             raise corruption
         record_type = records[0].type
-        kind: type[Page] = TreeNode if is_node else _page_class(record_type, order)
-        return kind.load(record_type, key, records)
+        kind: type[Page] = TreeNode if node.height else _page_class(record_type, order)
+        page = kind.load(record_type, key, records)
+        if node.evicted and at in node.evicted:
+            page.restore(*node.evicted.pop(at))
+        return page
 
     def empty(self, root: Root, node: TreeNode, at: int) -> Page:
-        """Replaces the list page that is child `at` of `node` with an empty one, without loading it. Returns the new
-        page."""
+        """Replaces child `at` of `node`, a leaf page of a list or stream, with an empty one without loading it. Returns
+        the new page."""
+        self.check()
         number = node.numbers[at]
-        page, before = ListPage(LIST, page_key(root.collection_id, number), []), root.newer.get(number)
-        page.counted_bytes = 0 if before is None else before.counted_bytes
-        root.newer[number] = page
+        if number in root.newer:
+            self._remove(root, number)
+        self._take_older(root, number)
+        if node.evicted:
+            node.evicted.pop(at, None)
+        key = page_key(root.collection_id, number)
+        page = Rows(STREAM, key, [], []) if node.type == STREAM else ListPage(LIST, key, [])
+        self._add(root, number, page)
         return page
 
     # --- write transactions
@@ -361,8 +221,8 @@ class PageCache:
     def begin(self) -> None:
         """Starts a write transaction, and discards the changes of an earlier one that was not applied."""
         self.forget()
-        self._evict_for(0)
-        self._in_transaction = True
+        self._make_room()
+        self._in_transaction, self._pinned_bytes = True, 0
 
     def open(self, key: bytes, root: Page) -> None:
         """Registers `root` as the value of `key`, before the write transaction changes it."""
@@ -440,19 +300,20 @@ class PageCache:
             self._account(root, root)
 
     def _write_root(self, batch: Batch, key: bytes, root: Page, expire_ms: int) -> Page:
-        if not isinstance(root, Root):
+        if not root.type & TREE_FLAG:  # faster than a failing `isinstance`
             pieces = self._write(batch, root, root, expire_ms)
             if pieces == 1:
                 return root
             self.drop(key)
             root = self._newer[key] = self._convert_to_tree(batch, key, root, pieces)
+        assert isinstance(root, Root)
         if root.version is None:
             name = page_key(root.collection_id, 0)
             batch.changes[name] = Record(TYPE, 0, key)
             self._names.append(name)
         for order, top in enumerate(root.tops):
             self._finish_node(batch, root, top)
-            if len(top) > self._tunables.page_items_max:
+            if len(top.numbers) > self._tunables.page_items_max:
                 self._add_level(batch, root, order)
         record = root.record(expire_ms)
         if root.base_bytes > self._tunables.root_page_bytes_max and any(len(top) > 1 for top in root.tops):
@@ -475,8 +336,11 @@ class PageCache:
         if page.base_bytes > tunables.page_bytes_max and count > 1:
             return page.split_count(tunables)
         batch.put_record(page.key, record)
-        # Recounting at each full rewrite is accurate enough, unless parsing multiplies the size of large deltas.
-        if not page.deltas or (page.delta_bytes > _UNCOUNTED_BYTES_MAX and type(page) is Document):
+        if (
+            not page.deltas
+            or page.delta_bytes % (page.base_bytes // _RECOUNTS + _RECOUNT_BYTES_MIN) < len(record.value) + DELTA_BYTES
+            or page.delta_bytes > _UNCOUNTED_BYTES_MAX
+        ):
             self._account(root, page)
         return 1
 
@@ -496,23 +360,34 @@ class PageCache:
         return root
 
     def _split(self, batch: Batch, root: Root, page: Page, pieces: int) -> tuple[list[Bound], list[int], list[Page]]:
-        """Splits `page` into at most `pieces` pages and writes them to `batch`. Returns their lower bounds (the
+        """Splits `page` into about `pieces` pages and writes them to `batch`. Returns their lower bounds (the
         separator keys for the parent node), their page numbers and the pages."""
         bounds: list[Bound] = []
         numbers: list[int] = []
         found: list[Page] = []
-        for bound, piece in page.pieces(pieces, self.check):
-            self.check()
+        for bound, piece, record in self._pieces(page, pieces):
             numbers.append(root.next_number())
             bounds.append(bound)
             piece.key = page_key(root.collection_id, numbers[-1])
             root.newer[numbers[-1]] = piece
-            batch.put_record(piece.key, piece.record())
+            batch.put_record(piece.key, record)
             if isinstance(piece, ListPage):
                 piece.pack()
             self._account(root, piece)
             found.append(piece)
         return bounds, numbers, found
+
+    def _pieces(self, page: Page, count: int) -> Iterator[tuple[Bound, Page, Record]]:
+        """Yields the pieces of `page` with their lower bounds and images. A leaf that is still too large is split
+        again, because `count` may reflect only the number of items."""
+        for bound, piece in page.pieces(count, self.check):
+            self.check()
+            record, further = piece.record(), piece.split_count(self._tunables)
+            if further == 1 or len(piece) == len(page) or isinstance(piece, TreeNode):
+                yield bound, piece, record
+                continue
+            for at, (own_bound, part, image) in enumerate(self._pieces(piece, further)):
+                yield own_bound if at else bound, part, image
 
     def _finish_node(self, batch: Batch, root: Root, node: TreeNode) -> None:
         """Writes the changed pages below `node`, splitting, merging and removing its children as needed."""
@@ -523,6 +398,13 @@ class PageCache:
                 self.check()
             at = left.pop()
             before, number = node.changed.pop(at), node.numbers[at]
+            if node.evicted and at in node.evicted:
+                delta, due_ms = node.evicted.pop(at)
+                if delta:
+                    batch.put_record(page_key(root.collection_id, number), Record(node.type, flagged(0), delta))
+                node.log_child(at, due_ms)
+                expires = expires or due_ms
+                continue
             child = root.newer[number]
             if node.height:
                 assert isinstance(child, TreeNode)
@@ -543,6 +425,8 @@ class PageCache:
                 node.replace(at, 1, [node.bounds[at], *bounds[1:]], numbers, found)
             elif node.counts[at] != before or child.due_ms != node.child_due_ms[at]:
                 node.log_child(at, child.due_ms)
+        node.changed.clear()  # frees the dict's table
+        node.evicted = None
         if expires:
             node.due_ms = earliest(node.child_due_ms)
 

@@ -18,16 +18,16 @@ from __future__ import annotations
 import random
 import sys
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Sequence
 from itertools import islice, pairwise
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 import msgspec
 
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.suspension import Check, in_chunks, sorted_in_chunks
-from respkv.keyspace.values import HASH, SET
+from respkv.keyspace.values import HASH, SET, SORTED_SET
 from respkv.storage.delta import EXPIRY_MAX, flagged
 from respkv.storage.record import Record, make_record
 from respkv.tunables import Tunables
@@ -39,7 +39,18 @@ SMALL_BYTES: Final = 256  # an image of this size costs no more than a delta
 DELTAS_MAX: Final = 80  # each delta needs a separate read
 _DELTAS_READ: Final = 32  # a page loaded with more deltas is next written as an image
 DELTA_BYTES: Final = 40  # the overhead of a delta, excluding its value
-PAGE_BYTES: Final = 300  # the memory of an empty page
+PAGE_BYTES: Final = 320  # the memory of a page object, its counters, its key object and its slot in the cache
+STRING_BYTES: Final = 40  # the memory of a `bytes` object beyond its encoding, with the allocator's average padding
+LIST_BYTES: Final = 72  # the memory of a list without its slots
+SLOT_BYTES: Final = 9  # a pointer in a list, with its share of the spare capacity
+_NUMBER_BYTES: Final = 24  # the memory of a float or a time beyond its encoding
+_FIELD_BYTES: Final = {  # with room for `Fields.names`
+    HASH: 2 * STRING_BYTES + SLOT_BYTES,
+    SET: STRING_BYTES + SLOT_BYTES,
+    SORTED_SET: STRING_BYTES + _NUMBER_BYTES + SLOT_BYTES,
+}
+_SOONEST_MAX: Final = 32  # the length of `Fields.soonest`
+_SOONEST_BYTES: Final = 64 + SLOT_BYTES  # one of its pairs
 _WORTH_PACKING: Final = 16  # fewer items are either large or use little memory
 
 Order = tuple[float, bytes]
@@ -61,6 +72,7 @@ _PAIR: Final = 0x92
 
 _INTERNED_FIELDS_MAX: Final = 32
 _NAMES_MAX: Final = 10_000
+_NAME_BYTES_MAX: Final = 64  # interned names outlive their pages
 _names: dict[bytes, bytes] = {}
 _NO_FIELDS: Final[dict[bytes, Any]] = {}  # shared by all packed pages, and never written
 
@@ -74,6 +86,8 @@ def earliest(times_ms: Iterable[int]) -> int:
 
 def intern_field(field: bytes) -> bytes:
     """Interns a field name. Many small hashes typically have the same fields."""
+    if len(field) > _NAME_BYTES_MAX:
+        return field
     found = _names.get(field)
     if found is None:
         if len(_names) >= _NAMES_MAX:
@@ -117,9 +131,6 @@ class Page(_PageState, gc=False, eq=False):
     them. A page must therefore never be part of a reference cycle.
     """
 
-    item_bytes: ClassVar[int]
-    """The memory overhead of an item, excluding its own bytes."""
-
     type: int
     key: bytes
 
@@ -160,8 +171,8 @@ class Page(_PageState, gc=False, eq=False):
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory that the page uses."""
-        return PAGE_BYTES + self.base_bytes + self.delta_bytes + self.item_bytes * len(self)
+        """An estimate of the memory that the page uses: its stored size plus the overhead of CPython's objects."""
+        raise NotImplementedError
 
     def absorb(self, other: Page) -> None:
         """Appends the items of `other`, the page's right sibling. The next record will be an image."""
@@ -195,6 +206,22 @@ class Page(_PageState, gc=False, eq=False):
         self.base_bytes, self.delta_bytes, self.deltas = len(value), 0, 0
         return make_record((self.type, expire_ms, value))
 
+    def pending_delta(self, tunables: Tunables) -> bytes | None:
+        """The pending operations of a leaf page as the value of a delta. None if writing the page needs its items,
+        because it is due for an image or a split, or if it has none."""
+        if self.base_bytes <= SMALL_BYTES or self.deltas >= DELTAS_MAX or not self or self.split_count(tunables) > 1:
+            return None
+        value = exact_copy(encode(self.log)) if self.log else b""
+        return value if self.delta_bytes + len(value) + DELTA_BYTES <= self.base_bytes else None
+
+    def restore(self, delta: bytes, due_ms: int) -> None:
+        """Applies the result of `pending_delta` to a reloaded page, and makes its operations pending again."""
+        if delta:
+            words = decode(delta)
+            self.replay(words)
+            self.log = words
+        self.due_ms = due_ms
+
     @property
     def is_underfull(self) -> bool:
         """Whether the page has so few items that its left sibling should `absorb` them."""
@@ -212,6 +239,11 @@ class Page(_PageState, gc=False, eq=False):
         count = len(self)
         needed = max(_pieces(count, tunables.page_items_max), _pieces(self.base_bytes, tunables.page_bytes_max))
         return max(1, min(count, needed))
+
+
+def exact_copy(encoded: bytes) -> bytes:
+    """A copy of `encoded` without the encoder's spare capacity."""
+    return bytes(memoryview(encoded))
 
 
 def _pieces(size: int, size_max: int) -> int:
@@ -244,14 +276,15 @@ class Fields(Page):
         order: the score order of a small sorted set, built on first use.
         names: a list of the fields for random picks. It is built by `pick`, and dropped when any field but the last one
             picked is removed.
+        soonest: the earliest expiries with their fields, in order, so that `remove_due` rarely scans the page. No other
+            field expires before the last of them. A pair is out of date if its field's expiry has changed.
     """
-
-    item_bytes = 100  # 70 in a set, 115 in a hash
 
     data: dict[bytes, Any]
     expiries: dict[bytes, int] | None = None
     order: Ranks | None = None
     names: list[bytes] | None = None
+    soonest: list[tuple[int, bytes]] | None = None
 
     def __post_init__(self) -> None:
         if self.expiries:
@@ -259,6 +292,18 @@ class Fields(Page):
 
     def __len__(self) -> int:
         return len(self.data)
+
+    @property
+    def memory_bytes(self) -> int:
+        data = self.data
+        size = PAGE_BYTES + len(self.key) + self.base_bytes + self.delta_bytes
+        size += data.__sizeof__() + _FIELD_BYTES[self.type] * len(data)
+        if self.expiries is not None:
+            size += self.expiries.__sizeof__() + (STRING_BYTES + _NUMBER_BYTES) * len(self.expiries)
+            size += _SOONEST_BYTES * len(self.soonest or ())
+        if self.order is not None:  # a member whose score has changed is a second object there
+            size += self.order.memory_bytes + self.base_bytes
+        return size
 
     def rekeyed(self, key: bytes) -> Page:
         return Fields(self.type, key, self.data, self.expiries)
@@ -298,6 +343,9 @@ class Fields(Page):
         self._expire(field, at_ms)
         if at_ms:
             self.due_ms = earliest((self.due_ms, at_ms))
+            if self.soonest and at_ms < self.soonest[-1][0]:
+                insort(self.soonest, (at_ms, field))
+                del self.soonest[_SOONEST_MAX:]
 
     def _expire(self, field: bytes, at_ms: int) -> None:
         if self.expiries is None:
@@ -307,17 +355,27 @@ class Fields(Page):
         else:
             self.expiries.pop(field, None)
 
-    def remove_due(self, now_ms: int) -> int:
-        """Removes the expired fields and returns their number."""
-        expiries = self.expiries or {}
+    def remove_due(self, now_ms: int) -> tuple[int, int]:
+        """Removes the expired fields. Returns their number, and the number of fields examined."""
+        expiries, count = self.expiries or {}, len(self.data)
+        soonest = self.soonest or []
+        for examined, (at_ms, field) in enumerate(soonest):
+            if expiries.get(field) == at_ms:
+                if at_ms > now_ms:
+                    self.due_ms = at_ms
+                    del soonest[:examined]
+                    return count - len(self.data), examined
+                self.pop(field)
         due = [field for field, at_ms in expiries.items() if at_ms <= now_ms]
         if len(due) == len(self.data):  # the page will be removed or rewritten
             self.data, self.names, self.log, self.base_bytes = {}, None, (), 0
             expiries.clear()
         for field in due if self.data else ():
             self.pop(field)
-        self.due_ms = min(expiries.values(), default=0)
-        return len(due)
+        fields = sorted(expiries, key=expiries.__getitem__)[:_SOONEST_MAX]
+        self.due_ms = expiries[fields[0]] if fields else 0
+        self.soonest = [(expiries[field], field) for field in fields] if len(expiries) > _SOONEST_MAX else None
+        return count - len(self.data), count
 
     def image(self) -> bytes:
         if self.expiries:
@@ -339,7 +397,7 @@ class Fields(Page):
     def pack(self) -> None:
         """Replaces the items with their image, unless fields have expiries. The page must have no pending changes."""
         if not self.expiries:
-            self.packed_image = bytes(memoryview(self.image()))  # the copy drops the encoder's spare capacity
+            self.packed_image = exact_copy(self.image())
             self.data, self.order, self.names = _NO_FIELDS, None, None
 
     def unpack(self) -> None:
@@ -373,13 +431,13 @@ class Fields(Page):
             for field, at_ms in timed:
                 expiries[(crc32(field) - least) * count // width][field] = at_ms
         pages = zip(bounds, parts, expiries, strict=True)
-        return [(bound, Fields(self.type, b"", part, times)) for bound, part, times in pages if part]
+        return [(bound, Fields(self.type, b"", part, times or None)) for bound, part, times in pages if part]
 
     def absorb(self, other: Page) -> None:
         assert isinstance(other, Fields)
         super().absorb(other)
         self.data.update(other.data)
-        self.names = None
+        self.names = self.soonest = None
         if other.expiries:
             self.expiries = (self.expiries or {}) | other.expiries
 
@@ -396,12 +454,15 @@ class Fields(Page):
 class Items(Page):
     """A page that holds the items of a list."""
 
-    item_bytes = 40
-
     data: list[bytes]
 
     def __len__(self) -> int:
         return len(self.data)
+
+    @property
+    def memory_bytes(self) -> int:
+        size = PAGE_BYTES + LIST_BYTES + len(self.key) + (STRING_BYTES + SLOT_BYTES) * len(self.data)
+        return size + (len(self.packed_image) or self.base_bytes + self.delta_bytes)
 
     def rekeyed(self, key: bytes) -> Page:
         return Items(self.type, key, self.data)
@@ -449,8 +510,6 @@ class ListPage(Items):
             pack it then.
     """
 
-    item_bytes = 0  # the image is the only memory counted
-
     count: int = 0
     in_use: bool = False
 
@@ -474,7 +533,7 @@ class ListPage(Items):
 
     def pack(self) -> None:
         if len(self.data) >= _WORTH_PACKING:
-            self.packed_image, self.count, self.data = encode(self.data), len(self.data), []
+            self.packed_image, self.count, self.data = exact_copy(encode(self.data)), len(self.data), []
 
     def unpack(self) -> None:
         if self.packed_image:
@@ -484,13 +543,16 @@ class ListPage(Items):
 class Ranks(Page):
     """A page that holds sorted set members, ordered by score and then by name."""
 
-    item_bytes = 60
-
     scores: array[float]
     members: list[bytes]
 
     def __len__(self) -> int:
         return len(self.members)
+
+    @property
+    def memory_bytes(self) -> int:
+        size = PAGE_BYTES + 2 * LIST_BYTES + self.base_bytes + self.delta_bytes
+        return size + (STRING_BYTES + SLOT_BYTES) * len(self.members)
 
     def rank_of(self, order: Order) -> int:
         """The number of members in this page that sort before `order`, a pair of score and member."""

@@ -12,7 +12,18 @@ from typing import Any, Final
 
 from msgspec import field
 
-from respkv.keyspace.collections.pages import Bound, Page, cuts, decode, encode, replayed
+from respkv.keyspace.collections.pages import (
+    LIST_BYTES,
+    PAGE_BYTES,
+    SLOT_BYTES,
+    STRING_BYTES,
+    Bound,
+    Page,
+    cuts,
+    decode,
+    encode,
+    replayed,
+)
 from respkv.keyspace.collections.pending import PendingIndex
 from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.suspension import Check
@@ -23,18 +34,23 @@ from respkv.storage.record import Record
 ID_MIN: Final = bytes(16)
 FIRST: Final = b""
 """The smallest row key."""
+_ROW_BYTES: Final = STRING_BYTES + LIST_BYTES + 2 * SLOT_BYTES  # a key and a row without its elements
+_HEAD_BYTES: Final = 300  # `StreamRoot.head`, and the dict of indexes
 
 
 class Rows(Page):
     """A page of sorted `keys` and, at the same indexes, their `rows`."""
-
-    item_bytes = 300  # for an entry with two fields
 
     keys: list[bytes]
     rows: list[Any]
 
     def __len__(self) -> int:
         return len(self.keys)
+
+    @property
+    def memory_bytes(self) -> int:
+        size = PAGE_BYTES + 2 * LIST_BYTES + self.base_bytes + self.delta_bytes + _ROW_BYTES * len(self.rows)
+        return size + (STRING_BYTES + SLOT_BYTES) * sum(map(len, self.rows))
 
     def get(self, key: bytes) -> Any:
         """The row with this key; None if there is none."""
@@ -43,7 +59,10 @@ class Rows(Page):
 
     def put(self, key: bytes, row: Any) -> bool:
         """Sets a row and returns whether its key is new."""
-        self.note(key, row)
+        if self.log:  # saves the call for all but the first entry of a batch
+            self.log += key, row  # type: ignore[operator]  # it is a list
+        else:
+            self.note(key, row)
         keys = self.keys
         at = len(keys) if not keys or keys[-1] < key else bisect_left(keys, key)
         if at < len(keys) and keys[at] == key:
@@ -103,8 +122,10 @@ class StreamRoot(Root):
 
     @property
     def memory_bytes(self) -> int:
-        indexes = (index for of_group in self.indexes.values() for index in of_group.values())
-        return super().memory_bytes + sum(index.memory_bytes for index in indexes)
+        size = super().memory_bytes + _HEAD_BYTES
+        for of_group in self.indexes.values():
+            size += sum(index.memory_bytes for index in of_group.values())
+        return size
 
     @classmethod
     def new(cls, key: bytes) -> StreamRoot:

@@ -7,14 +7,21 @@ member, and tree 1 by score. A `meter` argument enforces the reply size limit.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.pages import Fields, Order, Page, Ranks
 from respkv.keyspace.collections.tree import Root, count_items
 from respkv.keyspace.collections.values import Mapping
+from respkv.keyspace.suspension import CHUNK_ITEMS, sorted_in_chunks
 from respkv.keyspace.values import SORTED_SET
 from respkv.reply_limit import Meter
+
+_REBUILD_RATIO: Final = 4  # a removal that keeps less than 1/4 of a sorted set rebuilds it, and reads only that part
+
+
+def _checksum(item: tuple[bytes, float]) -> int:
+    return crc32(item[0])
 
 
 class SortedSetValue(Mapping):
@@ -72,12 +79,19 @@ class SortedSetValue(Mapping):
             ranks.add((after, member))
             count_items(path, 1)
 
+    def _ranked(self, root: Fields) -> Ranks:
+        order = root.order
+        if order is None:
+            order = root.ranked()
+            self._db.pages.recount(root)
+        return order
+
     def position(self, order: Order) -> int:
         """The number of members that sort before `order`, a pair of score and name."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Fields)
-            return root.ranked().rank_of(order)
+            return self._ranked(root).rank_of(order)
         path, ranks = self._descend(1, order)
         before: int = ranks.rank_of(order)
         return before + sum([node.before(at) for node, at in path])
@@ -124,19 +138,31 @@ class SortedSetValue(Mapping):
                     meter.add_strings([member for member, _ in taken])
         else:
             assert isinstance(root, Fields)
-            found = root.ranked().take(start, start + count)
-            root.ranked().log = ()
+            found = self._ranked(root).take(start, start + count)
+            self._ranked(root).log = ()
         remove = super().pop  # the members are already removed from the score order
-        for member, _ in found:
+        # In checksum order, each page is loaded once, however small the page cache is.
+        for member, _ in found if count < CHUNK_ITEMS else sorted_in_chunks(found, self._db.pages.check, _checksum):
             remove(member)
         return found
+
+    def remove(self, start: int, stop: int) -> None:
+        """Removes the members with ranks `[start:stop]`, but not all. This object must not be used afterwards."""
+        db, root = self._db, self.root
+        if type(root) is not Root or (len(root) - (stop - start)) * _REBUILD_RATIO >= len(root):
+            self.take(start, stop - start)
+            return
+        was_large = db.encodings.of(self) != "listpack"
+        rest = dict(self.slice(0, start) + self.slice(stop, len(root)))
+        db.set_collection(SortedSetValue, self.key, rest, db.expire_at_ms(self.key))
+        db.pages.changed[self.key].was_large = was_large
 
     def _ranks(self, start: int, stop: int, meter: Meter | None) -> Iterator[tuple[Ranks, int, int]]:
         """Yields the pages that hold ranks `[start:stop]`, in order, each with the slice bounds within it."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Fields)
-            yield root.ranked(), start, stop
+            yield self._ranked(root), start, stop
             return
         stop = min(stop, len(root))
         while start < stop:

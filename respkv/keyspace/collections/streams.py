@@ -110,25 +110,32 @@ class StreamValue(Collection):
 
     def _remove(self, order: int, key: bytes) -> bool:
         """Removes a row and returns whether it existed."""
-        return bool(self._remove_range(order, key, key, 1))
+        if not self.root.tops[order].items:
+            return False
+        path, page = self._descend(order, key)
+        at = bisect_left(page.keys, key)
+        if at == len(page.keys) or page.keys[at] != key:
+            return False
+        self._change()
+        page.remove(at, at + 1)
+        count_items(path, -1)
+        return True
 
-    def _remove_range(self, order: int, start: bytes, end: bytes, limit: int) -> int:
-        """Removes up to `limit` rows with keys from `start` to `end` inclusive, and returns their number."""
-        removed = 0
-        while removed < limit and any(self.root.tops[order].counts):
-            path, page = self._descend(order, start)
-            first = bisect_left(page.keys, start)
-            last = min(bisect_right(page.keys, end), first + limit - removed)
-            if first < last:
-                self._change()
-                page.remove(first, last)
-                count_items(path, first - last)
-                removed += last - first
-            following = _next_bound(path)
-            if following is None or following > end:
-                break
-            start = following
-        return removed
+    def _remove_range(self, order: int, start: int, count: int) -> None:
+        """Removes `count` existing rows from position `start` on. Loads only the leaf pages that keep some rows."""
+        root, pages = self.root, self._db.pages
+        while count:
+            self._change()
+            path, offset = self.path_to(root, order, start)
+            node, at = path[-1]
+            here = min(count, node.counts[at] - offset)
+            if here == node.counts[at]:
+                pages.empty(root, node, at)
+            else:
+                page: Any = pages.child(root, order, node, at)
+                page.remove(offset, offset + here)
+            count_items(path, -here)
+            count -= here
 
     def _rows(self, order: int, start: bytes, end: bytes = b"\xff" * 17) -> Iterator[tuple[bytes, Any]]:
         """Yields the rows with keys from `start` to `end` inclusive. The stream must not change meanwhile."""
@@ -234,7 +241,13 @@ class StreamValue(Collection):
 
     def trim(self, count: int) -> int:
         """Removes up to `count` of the oldest entries and returns their number."""
-        return self._remove_range(_ENTRIES, ID_MIN, ID_MAX, count) if count > 0 else 0
+        count = max(0, min(count, self.root.tops[_ENTRIES].items))
+        self._remove_range(_ENTRIES, 0, count)
+        return count
+
+    def _id_at(self, position: int) -> bytes:
+        path, offset = self.path_to(self.root, _ENTRIES, position)
+        return cast("Rows", self._db.pages.child(self.root, _ENTRIES, *path[-1])).keys[offset]
 
     # --- groups
 
@@ -260,10 +273,8 @@ class StreamValue(Collection):
     def delete_group(self, group: Group) -> None:
         self._remove(_GROUPS, GROUP + group.name)
         self.root.indexes.pop(group.number, None)
-        last_name = max((consumer.name for consumer in self.consumers(group)), default=b"")
-        for kind, last in ((CONSUMER, last_name), (PENDING, ID_MAX)):
-            prefix = kind + _number(group)
-            self._remove_range(_GROUPS, prefix, prefix + last, 1 << 62)
+        for kind in (CONSUMER, PENDING):
+            self._remove_range(_GROUPS, self._rank(_GROUPS, kind + _number(group)), self._count_of(kind, group))
 
     def consumers(self, group: Group) -> Iterator[Consumer]:
         """Yields the consumers of `group`, ordered by name."""
@@ -377,16 +388,32 @@ class StreamValue(Collection):
             entry_id <= group.last_id and self.pending_entry(group, entry_id) is None for group in list(self.groups())
         )
 
-    def done_ids(self, count: int | None) -> Iterator[bytes]:
-        """Yields the ids that every group has read and acknowledged, among the first `count` entries (None: all).
+    def trim_done(self, count: int, stop: int) -> int:
+        """Deletes up to `count` entries that every group has read and acknowledged, among the first `stop` entries.
+        Returns their number. The entries between two pending ones are deleted as a range."""
+        groups, kept, removed = list(self.groups()), 0, 0
+        stop = min(stop, self.count_before(min((group.last_id for group in groups), default=ID_MAX) + b"\0"))
+        while removed < count and kept + removed < stop:
+            first = self._id_at(kept)
+            if any(self.pending_entry(group, first) for group in groups):
+                kept += 1
+                continue
+            here = min(count, stop - kept) - removed
+            if here > 1 and (ids := [each.id for group in groups for each in islice(self.pending(group, first), 1)]):
+                here = min(here, self.count_before(min(ids)) - kept)
+            last = self._id_at(kept + here - 1)
+            self._remove_range(_ENTRIES, kept, here)
+            self.root.head[1] = max(self.max_deleted_id, last)
+            removed += here
+        return removed
 
-        Entries that some group has not read yet are not visited.
-        """
-        groups = list(self.groups())
-        last_read = min((group.last_id for group in groups), default=ID_MAX)
-        for entry_id, _ in islice(self._rows(_ENTRIES, ID_MIN, last_read), count):
-            if all(self.pending_entry(group, entry_id) is None for group in groups):
-                yield entry_id
+    def forget_oldest(self, count: int) -> None:
+        """Does `forget` for the first `count` entries, of which it visits only the pending ones."""
+        first, last = self._id_at(0), self._id_at(count - 1)
+        for group in list(self.groups()):
+            for entry_id in [each.id for each in self.pending(group, first, last)]:
+                if self.entry(entry_id) is not None:
+                    self.acknowledge(group, entry_id)
 
     def forget(self, entry_id: bytes) -> None:
         """Removes an entry from the pending entries of every group."""

@@ -36,6 +36,10 @@ from respkv.storage.record import Record
 
 _decode_root = msgspec.msgpack.Decoder(list[Any]).decode
 
+_ROOT_BYTES: Final = PAGE_BYTES + 450  # with its id, its list and its dicts
+_NODE_BYTES: Final = 750  # the memory of a node without children
+_CHILD_BYTES: Final = 150
+
 END_SCAN_CHILDREN: Final = 16
 """The number of children at each end of a node that `TreeNode.find` scans before it computes prefix sums."""
 Path = list[tuple["TreeNode", int]]
@@ -54,10 +58,10 @@ class TreeNode(Page):
         items: the total number of items below this node.
         ends: the prefix sums of `counts`; empty until they are needed.
         earlier_ends: earlier prefix sums, valid while no count has increased; empty otherwise.
-        changed: the index of each child that the write transaction has changed, with its previous count.
+        changed: the index of each child that the write transaction has changed, with its previous count; -1 if
+            the child has to be logged whatever its count.
+        evicted: the pending delta and the earliest expiry of each changed child that is no longer cached, by index.
     """
-
-    item_bytes = 100
 
     height: int
     bounds: list[Bound]
@@ -68,6 +72,7 @@ class TreeNode(Page):
     ends: list[int] = field(default_factory=list)
     earlier_ends: list[int] = field(default_factory=list)
     changed: dict[int, int] = field(default_factory=dict)
+    evicted: dict[int, tuple[bytes, int]] | None = None
 
     def __post_init__(self) -> None:
         self.items = sum(self.counts)
@@ -75,6 +80,16 @@ class TreeNode(Page):
 
     def __len__(self) -> int:
         return len(self.numbers)
+
+    @property
+    def memory_bytes(self) -> int:
+        return PAGE_BYTES + _NODE_BYTES + self.base_bytes + self.delta_bytes + _CHILD_BYTES * len(self.numbers)
+
+    def keep_delta(self, at: int, delta: bytes, due_ms: int) -> None:
+        """Holds the pending delta of child number `at`, which is being evicted."""
+        if self.evicted is None:
+            self.evicted = {}
+        self.evicted[at] = delta, due_ms
 
     def find(self, position: int) -> tuple[int, int]:
         """The index of the child that holds the item at `position`, and the item's position within that child. A
@@ -245,7 +260,10 @@ class Root(Page):
 
     @property
     def memory_bytes(self) -> int:
-        return PAGE_BYTES + 5 * (self.base_bytes + self.delta_bytes)  # its lists hold small integers
+        size = _ROOT_BYTES + len(self.key) + self.base_bytes + self.delta_bytes
+        for top in self.tops:
+            size += _NODE_BYTES + _CHILD_BYTES * len(top.numbers)
+        return size
 
     def next_number(self) -> int:
         self.last += 1

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, filterfalse
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from respkv.fileio.checksum import crc32
@@ -27,8 +27,10 @@ from respkv.tunables import Tunables
 
 LOOKUPS_PER_CHECK: Final = 16
 """The number of tree lookups between two checks for whether to suspend a slow command. A check reads the clock."""
+_LOOKUP_COST: Final = 8  # looking up a field in a large collection costs as much as iterating over this many
 
-
+Selection = Callable[[list[Any]], list[Any]]
+"""Reduces some (field, value) pairs of a scan to what the reply needs of them."""
 C = TypeVar("C", bound="Collection")
 
 
@@ -249,6 +251,31 @@ class Mapping(Collection):
         assert isinstance(root, Fields)
         return root.data
 
+    def by_page(self) -> Iterable[dict[bytes, Any]]:
+        """The fields and values of each page, which the caller must not modify."""
+        root: Any = self.root
+        return (page.data for page, _ in self._pages(root, 0)) if type(root) is Root else (root.data,)
+
+    def difference(self, others: Iterable[Mapping | None]) -> dict[bytes, Any]:
+        """The items whose fields are in none of `others`. Raises RespError at the reply size limit."""
+        large: list[Mapping] = []
+        small: list[Mapping] = []
+        for other in filter(None, others):
+            (large if type(other.root) is Root and len(other) * _LOOKUP_COST > len(self) else small).append(other)
+        found: dict[bytes, Any] = {}
+        meter = Meter(self._db.tunables)
+        for data in self.by_page():
+            for other in large:  # page by page, because little may remain
+                data = {field: data[field] for field in filterfalse(other.__contains__, data)}
+            meter.add_strings(data)
+            found.update(data)
+        for other in small:
+            self._db.pages.check()
+            for data in other.by_page():
+                for field in found.keys() & data.keys():
+                    del found[field]
+        return found
+
     def listed_fields(self) -> Iterable[bytes]:
         """All fields for a reply, in Redis's order where it defines one. Raises RespError at the reply size limit."""
         root = self.root
@@ -298,31 +325,35 @@ class Mapping(Collection):
             found += picked
         return found
 
-    def listed_scan(self, cursor: int, count: int) -> tuple[int, list[tuple[bytes, Any]]]:
+    def listed_scan(self, cursor: int, count: int, select: Selection) -> tuple[int, list[Any]]:
         """Like `scan`, for a reply: in Redis's order where it defines one. Raises RespError at the reply size limit."""
         ordered = None if cursor else self._in_redis_order()
-        return self.scan(cursor, count, Meter(self._db.tunables)) if ordered is None else (0, ordered)
+        return self.scan(cursor, count, Meter(self._db.tunables), select) if ordered is None else (0, select(ordered))
 
     def _in_redis_order(self) -> list[tuple[bytes, Any]] | None:
         """All items in Redis's order, if Redis would return them in one sorted SSCAN or ZSCAN reply (an intset or a
         listpack); otherwise None."""
         return None
 
-    def scan(self, cursor: int, count: int, meter: Meter | None = None) -> tuple[int, list[tuple[bytes, Any]]]:
+    def scan(
+        self, cursor: int, count: int, meter: Meter | None = None, select: Selection = list
+    ) -> tuple[int, list[tuple[bytes, Any]]]:
         """Returns the next cursor (0 at the end) and about `count` items from `cursor` on. A small collection is
-        returned whole. `meter` checks the items of a large one against the reply size limit.
+        returned whole. `select` is applied to each page, and `meter` checks its result against the reply size limit.
 
         An item that exists from the first to the last call is returned at least once: the cursor is a lower bound for
         field checksums, which never change.
         """
         root = self.root
         if not isinstance(root, Root):
-            return 0, list(self.items()) if cursor == 0 else self._from(cursor)
+            return 0, select(list(self.items()) if cursor == 0 else self._from(cursor))
         found: list[tuple[bytes, Any]] = []
         node_bound = cursor
-        while len(found) < count:
+        while count > 0:
             page, following = self._page_from(root, node_bound)
             items = [item for item in page.data.items() if crc32(item[0]) >= cursor]
+            count -= len(items)
+            items = select(items)
             if meter is not None:
                 meter.add(list(chain.from_iterable(items)))
             found += items

@@ -118,7 +118,7 @@ def test_most_parts_of_a_large_list_are_kept_packed(shard: OneShard) -> None:
     pages = [page for page in (*root.newer.values(), *root.older.values()) if isinstance(page, ListPage)]
     assert len(pages) > 100
     assert sum(bool(page.data) for page in pages) <= 64
-    assert shard.db.pages.used_bytes < 22 * len(root)
+    assert all(page.counted_bytes < 22 * len(page) for page in pages if page.packed_image)
 
 
 def test_the_size_of_a_write_includes_all_parts_of_a_large_collection(shard: OneShard) -> None:
