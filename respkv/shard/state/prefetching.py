@@ -25,6 +25,7 @@ from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP, TRAN
 from respkv.shard.protocol.runs import AS_OP, BY_OP, LargePut, Ops, Run, database_of
 from respkv.shard.protocol.transaction import WATCH_OP, transaction_of
 from respkv.shard.state.local import LocalState
+from respkv.shard.state.string_lookups import PARTIAL_COMMANDS, part_lookups
 from respkv.storage.engine import Reader
 from respkv.storage.fetching import Fetch
 
@@ -108,7 +109,10 @@ class Prefetcher:
             return self._of_commands(transaction_of(args).commands)
         if name in _KEYS_AT:
             return (partial(self._removal, key) for key in args[_KEYS_AT[name] :])
-        return (partial(engine.fetch, key) for key in args[1:]) if name == WATCH_OP else None
+        return (partial(self._watch, key) for key in args[1:]) if name == WATCH_OP else None
+
+    def _watch(self, key: bytes) -> None:
+        self._db.fingerprint(key)
 
     def _removal(self, key: bytes) -> None:
         self._db.engine.fetch_for_write(key)
@@ -126,6 +130,8 @@ class Prefetcher:
             if (fetch := engine.begin_fetch(key)) is not None:
                 return fetch
             if not engine.is_short(key):
+                if spec.name in PARTIAL_COMMANDS:
+                    return part_lookups(engine, key, spec.name, args)
                 engine.fetch(key)
                 if engine.stored_bytes(key) > _DECODED_BYTES_MAX:
                     return None
