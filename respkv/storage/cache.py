@@ -23,9 +23,11 @@ class ReadCache:
 
     The short strings are all dropped when it is full. Up to half of it holds large strings or their overlays, of which
     the least recently used is evicted. Those are validated by a record version, so that writes need not look for them.
+    Up to a quarter holds *excerpts*, which are aligned ranges of large bases, by key, record version and offset.
 
     Attributes:
         get_cached: returns the cached value of a short string, or None.
+        get_excerpt: returns a cached excerpt, or None.
         evictions: the number of large strings and overlays that were evicted to make room.
     """
 
@@ -33,7 +35,9 @@ class ReadCache:
         self._limit_bytes = self._free_bytes = limit_bytes
         self._values: dict[bytes, Held] = {}
         self._large: OrderedDict[bytes, tuple[int, object, int]] = OrderedDict()  # the version, the item and its size
-        self._large_bytes = self.evictions = 0
+        self._excerpts: dict[tuple[bytes, int | None, int], bytes] = {}
+        self._large_bytes = self._excerpt_bytes = self.evictions = 0
+        self.get_excerpt = self._excerpts.get
         self.get_cached: Callable[[bytes], Held | None] = self._values.get
 
     def __len__(self) -> int:
@@ -110,7 +114,21 @@ class ReadCache:
             self._large_bytes -= found[2]
             self._free_bytes += found[2]
 
+    def add_excerpt(self, name: tuple[bytes, int | None, int], data: bytes) -> None:
+        size_bytes = len(name[0]) + len(data) + _LARGE_ENTRY_BYTES
+        self._excerpts[name] = data
+        self._excerpt_bytes += size_bytes
+        self._free_bytes -= size_bytes
+        self._evict()
+
+    def _drop_excerpts(self) -> None:
+        self._excerpts.clear()
+        self._free_bytes += self._excerpt_bytes
+        self._excerpt_bytes = 0
+
     def _evict(self) -> None:
+        if 4 * self._excerpt_bytes > self._limit_bytes:
+            self._drop_excerpts()
         while 2 * self._large_bytes > self._limit_bytes and len(self._large) > 1:
             self.drop_large(next(iter(self._large)))
             self.evictions += 1
@@ -118,6 +136,7 @@ class ReadCache:
             self._drop_short()
 
     def _drop_short(self) -> None:
+        self._drop_excerpts()
         self._values.clear()
         self._free_bytes = self._limit_bytes - self._large_bytes
 

@@ -19,6 +19,7 @@ WHOLE_BYTES_MAX: Final = 64 << 10
 """A string up to this length is read and cached whole. A longer one is read through its overlay."""
 
 _REGION_BYTES: Final = 256 << 10
+_EXCERPT_BYTES: Final = 16 << 10
 _INLINE_BYTES_MAX: Final = 128
 _STEP_PIECES: Final = 1000
 _NEW_CHAIN_END_MAX: Final = 8  # a chain that has just been started or joined has had no overlay yet
@@ -104,6 +105,9 @@ class Overlay:
     def memory_bytes(self) -> int:
         return _OVERLAY_COST + self.pieces.memory_bytes + 4 * len(self.sizes) + self._pending_bytes
 
+    def is_complete(self, end: int) -> bool:
+        return self.position == end and not (self._pending_bytes or self.is_malformed)
+
     def add(self, deltas: dict[int, bytes], position: int) -> None:
         """Accepts a result of `Reader.read_deltas`. Run `steps` before and after."""
         self._pending_bytes = sum(map(len, deltas.values()))
@@ -146,6 +150,8 @@ class StoredString:
         engine, key = self._engine, self._key
         cached = engine.cache.get_large(key, layout.version)
         overlay = cached if isinstance(cached, Overlay) else Overlay(layout.base_bytes)
+        if overlay.is_complete(layout.end):
+            return overlay
         try:
             while True:
                 position = overlay.position
@@ -171,6 +177,8 @@ class StoredString:
     def pieces(self, start: int, stop: int) -> list[delta.Piece]:
         """What the deltas have written from `start` to `stop`, in order."""
         found = self.overlay.pieces.within(start, stop)
+        if not found:
+            return []
         bounds: dict[int, tuple[int, int]] = {}  # one read per delta, whose pieces are sorted
         for place in [data for _, data in found if isinstance(data, range)]:
             position, at = divmod(place.start, _POSITION_UNIT)
@@ -189,8 +197,18 @@ class StoredString:
         """The bytes from `start` to `stop`, with zeros beyond the end of the string."""
         base, base_stop = b"", min(stop, self._base_bytes)
         if start < base_stop:
-            base = self._engine.read_parts(self._key, {BASE: (start, base_stop)})[BASE]
+            base = self._read_base(start, base_stop)
         return delta.with_pieces(base.ljust(stop - start, b"\0"), start, self.pieces(start, stop))
+
+    def _read_base(self, start: int, stop: int) -> bytes:
+        engine, key, first = self._engine, self._key, start - start % _EXCERPT_BYTES
+        if stop > first + _EXCERPT_BYTES:
+            return engine.read_parts(key, {BASE: (start, stop)})[BASE]
+        name = key, engine.base_version(key), first
+        if (excerpt := engine.cache.get_excerpt(name)) is None:
+            excerpt = engine.read_parts(key, {BASE: (first, min(first + _EXCERPT_BYTES, self._base_bytes))})[BASE]
+            engine.cache.add_excerpt(name, excerpt)
+        return excerpt[start - first : stop - first]
 
 
 _NO_DELTAS: Final = Overlay(0)

@@ -99,6 +99,16 @@ def test_commands_read_little_of_strings_that_exceed_the_cache(shard: Any) -> No
                 assert isinstance(shard(line.format(key)), int | bytes | list)
 
 
+def test_a_repeated_read_is_cached_until_the_string_is_replaced(shard: Any) -> None:
+    shard.engine.limit_caches(MIB)
+    for value in (VALUE[1:MIB], VALUE[2:MIB]):
+        shard([b"SET", b"k", value])
+        shard("APPEND k x")
+        assert shard("GETRANGE k 0 3") == value[:4]
+        with reading_at_most(shard, 0):
+            assert shard("GETRANGE k 4 7") == value[4:8]
+
+
 def test_bitcount_of_a_range_that_takes_several_reads(shard: Any) -> None:
     shard([b"SET", b"k", b"\xff" * (4 * MIB + 9)])
     assert (shard("BITCOUNT k 3 -6 BIT"), shard("BITCOUNT k 1 -1")) == (32 * MIB + 64, 32 * MIB + 64)
@@ -186,6 +196,7 @@ def test_a_malformed_delta_is_corruption(shard: Any) -> None:
 def test_a_flipped_bit_is_never_returned(shard: Any, needle: bytes, offset: int, is_verified: bool) -> None:
     shard([b"APPEND", b"k", b"appended" * 10_000])
     assert shard(f"GETRANGE k {offset} {offset}") == needle[:1]
+    shard.engine.cache.clear()
     if not is_verified:
         shard.engine._checkpoints.clear()
     with shard.engine.files[0].path.open("r+b") as file:

@@ -727,6 +727,7 @@ class Bitcask(KeydirQueries):
         """Closes an input file of a merge, to which no location refers any more, once no pending sync needs it."""
         self.numbered[file.number] = None
         self._measured.clear()
+        self._lengths.clear()
         self._checkpoints.pop(file.number, None)
         file.retire()
 

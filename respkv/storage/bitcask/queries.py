@@ -78,7 +78,7 @@ class KeydirQueries(BitcaskReader):
     def base_version(self, key: bytes) -> int | None:
         """The location of the base of `key`; None if it is absent."""
         entry = self.buckets[self.bucket_of(key)].get(key)
-        return None if entry is None else links(entry)[-1]
+        return None if entry is None else oldest(entry)
 
     def in_disk_order(self, buckets: range) -> Iterator[bytes]:
         """Yields the keys of `buckets` by the locations of their base records, and prefetches their deltas."""

@@ -108,6 +108,7 @@ class BitcaskReader:
         """Recently read strings."""
         self._cached, self._add_to_cache = self.cache.get_cached, self.cache.add
         self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
+        self._lengths: dict[int, int] = {}  # location of a delta -> the length of its string
         self._checkpoints: dict[int, dict[int, Checkpoints]] = {}  # of large strings, by file number and location
         self.closed = False
 
@@ -338,12 +339,16 @@ class BitcaskReader:
         """Returns the string's length after the deltas of a keydir entry; 0 if they change only the expiry."""
         for position in reversed(range(chain.delta_count(entry))):
             location = chain.link_at(entry, position)
+            if location in self._lengths:
+                return self._lengths[location]
             if location & SIZE_MASK < SIZE_MASK and self._bound(chain.oldest(entry)) <= _ONE_READ_BYTES:
                 value = self._record_at(location, key).value  # one fetch gets the whole chain
             else:
                 [value] = self._read_ranges(key, [(location, 0, LENGTH_BYTES)])
             if value:
-                return length_of(value)
+                if len(self._lengths) >= _MEASURED_MAX:
+                    self._lengths.clear()
+                return self._lengths.setdefault(location, length_of(value))
         return 0
 
     def has_deltas(self, key: bytes) -> bool:
