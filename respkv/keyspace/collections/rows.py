@@ -35,6 +35,7 @@ ID_MIN: Final = bytes(16)
 FIRST: Final = b""
 """The smallest row key."""
 _ROW_BYTES: Final = STRING_BYTES + LIST_BYTES + 2 * SLOT_BYTES  # a key and a row without its elements
+_SAMPLED_ROWS: Final = 32  # counting the elements of all rows would slow XADD down
 _HEAD_BYTES: Final = 300  # `StreamRoot.head`, and the dict of indexes
 
 
@@ -50,7 +51,8 @@ class Rows(Page):
     @property
     def memory_bytes(self) -> int:
         size = PAGE_BYTES + 2 * LIST_BYTES + self.base_bytes + self.delta_bytes + _ROW_BYTES * len(self.rows)
-        return size + (STRING_BYTES + SLOT_BYTES) * sum(map(len, self.rows))
+        sample = self.rows[:: len(self.rows) // _SAMPLED_ROWS | 1]  # an odd step, since two shapes may alternate
+        return size + (STRING_BYTES + SLOT_BYTES) * sum(map(len, sample)) * len(self.rows) // (len(sample) or 1)
 
     def get(self, key: bytes) -> Any:
         """The row with this key; None if there is none."""
@@ -59,10 +61,7 @@ class Rows(Page):
 
     def put(self, key: bytes, row: Any) -> bool:
         """Sets a row and returns whether its key is new."""
-        if self.log:  # saves the call for all but the first entry of a batch
-            self.log += key, row  # type: ignore[operator]  # it is a list
-        else:
-            self.note(key, row)
+        self.note(key, row)
         keys = self.keys
         at = len(keys) if not keys or keys[-1] < key else bisect_left(keys, key)
         if at < len(keys) and keys[at] == key:
