@@ -63,7 +63,9 @@ SWEEP_PASSES = 20
 _SWEPT_KEYS_PER_PASS = 20_000  # a larger keydir is swept less often
 RECLAIM_DEAD_RATIO = 0.1
 """The dead fraction that justifies a merge on a nearly full disk, if no file exceeds `merge_dead_ratio`."""
-_END_DIVISOR = 16  # the active file is rotated early only if its dead bytes exceed `segment_bytes` / this
+_END_DIVISOR = 16  # the active file is rotated early if its dead bytes exceed `segment_bytes` / this
+END_FRAMES = 20_000
+"""An active file with more frames may be rotated whatever its size, because a start scans each of them."""
 _ALL_BUT_OFFSET = -1 << NUMBER_SHIFT | SIZE_MASK  # masks the offset out of a location
 _EMPTY_BYTES = FILE_HEAD_BYTES + FRAME_HEAD_BYTES
 
@@ -202,7 +204,12 @@ class BitcaskMaintenance:
         cask = self._cask
         if self._passes < max(self._next_sweep_pass, self._quiet_from, self._merges_from) or cask.is_busy:
             return False
-        return self._swept_at != cask.written_bytes and cask.file_bytes > cask.segment_bytes // _END_DIVISOR
+        return self._swept_at != cask.written_bytes and self._is_worth_rotating(cask.file_bytes)
+
+    def _is_worth_rotating(self, dead_bytes: int) -> bool:
+        cask, active = self._cask, self._cask.files[-1]
+        frames = min(cask.applied - active.head.base_index, active.length // FRAME_HEAD_BYTES)  # indexes may have gaps
+        return dead_bytes > cask.segment_bytes // _END_DIVISOR or frames > END_FRAMES
 
     def _sweep(self) -> Steps:
         cask = self._cask
@@ -219,7 +226,7 @@ class BitcaskMaintenance:
         cask = self._cask
         active = cask.files[-1]
         needed = self._needed(active, not all(file.clean or not file.live_bytes for file in cask.files[:-1]))
-        has_enough_dead_bytes = active.length - needed > cask.segment_bytes // _END_DIVISOR
+        has_enough_dead_bytes = self._is_worth_rotating(active.length - needed)
         if not has_enough_dead_bytes or not self._is_dirty(active, needed, dead_ratio) or cask.is_appending:
             return True
         if not (yield from self._seal_through(active)):

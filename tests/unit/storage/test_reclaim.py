@@ -229,3 +229,13 @@ def test_maintenance_continues_if_free_space_is_unknown(tmp_path: Path) -> None:
             fill(cask, range(900))
         keep_up(cask)
         assert len(cask.files) == 2
+
+
+def test_a_sweep_ends_a_small_file_of_many_dead_frames(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "END_FRAMES", 100)
+    with Bitcask(tmp_path, buckets=1) as cask:
+        for _ in range(200):
+            cask.put(b"key", b"value")
+        for _ in range(maintenance.SWEEP_PASSES + 1):
+            cask.merge()
+        assert (cask.files[-1].rows, cask.get(b"key").value) == (0, b"value")
