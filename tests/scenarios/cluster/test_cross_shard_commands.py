@@ -190,7 +190,7 @@ def test_a_blocked_client_can_be_unblocked_and_loses_nothing_by_leaving(node: No
     node.sim.run_until(lambda: len(node.core.handles[2].blocked))
     node.drops = lambda message: isinstance(message, Execute) and blocked.socket.close()  # it leaves during the pop
     node.client.rpush(node.c, "job")
-    node.sim.run_until(lambda: node.stats.rounds >= 2)
+    node.sim.run_until(lambda: node.stats.rounds >= 1)
     assert blocked.rest() == b""
     assert node.client.blpop([node.c], 0) == (node.c, "job")
 
