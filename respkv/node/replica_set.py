@@ -361,7 +361,7 @@ class ReplicaSet:
     def _changed(self, number: int) -> None:
         self._update_remote_handles()
         for replica in self.replicas.values():
-            replica.engine.cache.limit_bytes = self._config.read_cache_bytes // len(self.replicas)
+            replica.engine.limit_caches(self._config.read_cache_bytes // len(self.replicas))
         self._server.replica_changed(number, self.replicas.get(number))
 
     def _update_remote_handles(self) -> None:

@@ -127,7 +127,7 @@ class Machine:
         if reader is None:
             reader = self._reader = self._new_reader()
         reader.db.ahead_ms, reader._read_at = self.db.ahead_ms, _NEVER
-        reader.db.pages.limit(READER_PAGES_BYTES)
+        reader.db.pages.limit(min(READER_PAGES_BYTES, self.db.pages.limit_bytes // 4))
         reader.db.pages.free(SLICE_BYTES)
         return reader
 
