@@ -362,9 +362,8 @@ class LeaderRole:
         if not needs_execution:
             writes = [run for batch in batches for run in batch.runs]
             columns = columns_of(writes)
-            index = group.propose(
-                encode_entry(now_ms, self._unlogged_replies.take_with(self._origins(batches)), writes)
-            )
+            origins = self._unlogged_replies.take_with(self._origins(batches))
+            index = group.propose(encode_entry(now_ms, origins, writes))
             self._proposed(index, now_ms, batches, columns, None)
         else:
             self.begin_execution(partial(self._run_and_propose, now_ms, batches), batches)
