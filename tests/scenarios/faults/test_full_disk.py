@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 from random import Random
+from unittest import mock
 
 import pytest
 
 from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
+from respkv.server.limits import degradation
 from respkv.server.limits.degradation import CONFIRM_S
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.shard.replica import store
@@ -191,7 +193,8 @@ def test_a_halted_follower_is_offered_a_snapshot_although_the_log_has_its_entrie
 @pytest.mark.slow
 @finds("halted_log_followed")
 def test_a_node_with_a_halted_replica_learns_outcomes_and_waiters_from_other_nodes() -> None:
-    with Sim(nodes=5, replicas=5, seed=2, **SMALL_DISK) as sim:
+    stays_halted = mock.patch.object(degradation, "_is_needed", return_value=False)  # also during the election
+    with stays_halted, Sim(nodes=5, replicas=5, **SMALL_DISK) as sim:
         waiter = sim.send("e", "BLPOP jobs 0")
         halt(sim, "e")
         sim.hold(sources="a", targets="e", where=lambda message: message[0] != APPEND)
