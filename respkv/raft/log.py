@@ -249,7 +249,7 @@ class ShardLog(list[Entry], PySyncObjJournal):  # type: ignore[misc]
         base, last = self[0][1], self[-1][1]
         if last > self.durable:
             self._written.append((sequence, last))
-        if base > self.durable_base:
+        if base > self.durable_base and not (self._bases and self._bases[-1][1] == base):  # a sync may be far off
             self._bases.append((sequence, base))
 
     def synced(self, sequence: int) -> bool:

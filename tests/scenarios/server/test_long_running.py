@@ -100,12 +100,18 @@ def test_a_departed_client_leaves_the_tracking_table(sim: Sim) -> None:
 
 def test_a_departed_client_is_freed_without_the_garbage_collector(sim: Sim) -> None:
     """A node almost never collects old objects, so the reference cycle of a long-lived client would be a leak."""
+    keys = " ".join(sim.keys_of_shard(shard)[0] for shard in (0, 1))
     sessions = [
         "SET k v;GET k;LPOP k;NONSENSE",
         "SUBSCRIBE news;PSUBSCRIBE n*",
         "CLIENT TRACKING ON;GET k",
         "WATCH k;MULTI;GET k",
         "MONITOR",
+        "BLPOP jobs 0.01",
+        "BLPOP jobs 1000;PING",
+        f"BLPOP {keys} 0.01",
+        f"BLPOP {keys} 0",
+        "XREAD BLOCK 0 STREAMS events $",
         "WAIT 1 0",
     ]
     gc.disable()
@@ -163,3 +169,11 @@ def test_a_graceful_stop_leaves_only_the_needed_entries(needed_by: str, monkeypa
         assert base >= first + 40 if needed_by == "nobody" else base <= first
         sim.leader()
         assert sim.call("a", "GET counter") == b"40"
+
+
+def test_an_idle_client_does_not_keep_the_buffer_of_a_large_request(sim: Sim) -> None:
+    client = sim.connect("a")
+    client("PING")
+    reader = client.socket.protocol.parser._reader
+    assert client(["SET", "key", bytes(20_000)]) == b"OK"
+    assert client.socket.protocol.parser._reader is not reader

@@ -164,3 +164,9 @@ def test_the_work_is_limited() -> None:
 def test_a_long_evaluation_can_be_suspended(path: bytes) -> None:
     compile_path(path).values([[0] * 10_000, [0] * 10_000], check := Mock())
     assert check.call_count >= 9
+
+
+def test_few_long_paths_are_cached() -> None:
+    for number in range(40):
+        compile_path((b"$.a%d" % number).ljust(PATH_BYTES_MAX, b"a"))
+    assert compile_path.cache_info().currsize <= 16

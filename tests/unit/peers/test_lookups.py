@@ -18,7 +18,13 @@ from respkv.cluster.topology import Node, Topology
 from respkv.config import ConfigError
 from respkv.net import resolver
 from respkv.net.listener import connect, listen
-from respkv.peers.link_failures import DIAL_LOG_DELAY_S, DIAL_LOG_INTERVAL_S, FailureLog, LinkFailure
+from respkv.peers.link_failures import (
+    DIAL_LOG_DELAY_S,
+    DIAL_LOG_INTERVAL_S,
+    REFUSED_REASONS_MAX,
+    FailureLog,
+    LinkFailure,
+)
 from respkv.server.metrics.prometheus import Metrics
 from tests.support.clock import LONG_S
 from tests.support.loop import in_a_loop, until
@@ -181,3 +187,10 @@ def test_failed_dials_are_logged_when_they_last_and_then_rarely() -> None:
     assert [is_logged(DIAL_LOG_INTERVAL_S - 1, "b"), is_logged(1, "b")] == [False, True]
     failures.connected("n2")
     assert not is_logged(DIAL_LOG_INTERVAL_S, "b")
+
+
+def test_the_reasons_for_refused_handshakes_are_bounded() -> None:
+    failures = FailureLog(lambda: 0.0)
+    for number in range(REFUSED_REASONS_MAX + 1):
+        failures.refused(f"a frame of {number} bytes", None)
+    assert len(failures._refused) == REFUSED_REASONS_MAX

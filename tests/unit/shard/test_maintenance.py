@@ -335,3 +335,12 @@ def test_a_synced_tail_of_the_log_does_not_make_rocksdb_flush(replica: Replica) 
     write_entry(replica)
     run_round(replica)
     assert replica.engine.synced == replica.engine.applied - 1
+
+
+def test_the_log_is_trimmed_during_a_long_pass(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "OVERSHOOT_BYTES_MIN", 0)
+    monkeypatch.setattr(replica.maintenance, "_tunables", Tunables())  # no sync is due for the data's sake
+    for _ in range(2 * KEEP_ENTRIES):
+        write_entry(replica)
+    asyncio.run(replica.maintenance._step(replica.engine, None))
+    assert replica.group.log.memory_bytes == KEEP_BYTES
