@@ -23,11 +23,11 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     large_string_bytes: int = 1024
     """A string of at least this length is large: a partial update is written as a delta, not as a new base."""
     string_deltas_max: int = 64
-    """Once a string has this many deltas, its next partial update joins them into one or rewrites the string."""
+    """A string's deltas are joined at this count, or later if it is very large (`respkv.storage.patch`)."""
     delta_cost_bytes: int = 512
     """The cost of reading one record, expressed as the number of bytes that take as long to write."""
     delta_pieces_max: int = 4096
-    """A string with more changed ranges than this is rewritten in full."""
+    """A string with more changed ranges than this is rewritten in full, unless it is very large."""
     batch_rewritten_bytes_max: int = 1 << 30
     """The maximum bytes of patched strings that one batch rewrites in full, because the batch must fit in one file."""
     value_chunk_bytes: int = 1 << 20
@@ -60,8 +60,6 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The trees of a collection get another level when its root page exceeds this size."""
     entry_written_bytes_max: int = 1 << 30
     """The approximate limit for the writes of one entry, which has to fit into one data file."""
-    large_string_cache_bytes: int = 128 << 20
-    """The memory for the large strings that commands such as SETBIT access in parts."""
     slow_load_bytes: int = 64 << 20
     """Loading a string of this size may block the event loop for longer than the election timeout."""
     slot_scan_step_keys: int = 2048
