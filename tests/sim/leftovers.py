@@ -42,7 +42,7 @@ def leftovers(node: SimNode) -> list[str]:
             found.append(f"{where}: a window that is not empty")
         if replica.snapshots.senders or replica.installer.receiver.busy or replica.store.incoming_path.exists():
             found.append(f"{where}: a snapshot transfer")
-        if any(Orphans(replica.engine, set()).find()):
+        if any(Orphans(replica.engine).find()):
             found.append(f"{where}: orphaned pages of collections")
     found += _round_leftovers(node)
     gate = node.server.gate

@@ -84,7 +84,7 @@ class SimReplica(Replica):
         """Reads all data, so that any undetected corruption is found."""
         with suppress(Damaged):
             self.digest()
-            any(Orphans(self.engine, set()).find())  # reads the name records of collections, which the digest does not
+            any(Orphans(self.engine).find())  # reads the name records of collections, which the digest does not
 
     def digest(self) -> tuple[int, int, bytes, int]:
         """Returns the applied index, the shard's clock, and the digest and number of keys, including expired ones."""

@@ -31,7 +31,7 @@ CHECKS_PER_STEP: Final = 64
 class Orphans:
     """Scans one storage engine for orphans. Its memory does not grow with the number of collections."""
 
-    def __init__(self, engine: Reader, _unused: object = None) -> None:
+    def __init__(self, engine: Reader) -> None:
         self._engine = engine
         self._importing: tuple[int, frozenset[int]] = (-1, frozenset())  # an applied index, and its staged slots
         self._awaited: Fetch | None = None  # for the cold read that has ended the last step

@@ -79,10 +79,6 @@ class PageCache(Generations):
         self.finishing = b""  # the key that `finish` has reached, which identifies the command if it fails
         self._open: dict[bytes, Page] = {}  # roots changed by the last transaction, until it is applied
         self._expiry_changed: dict[bytes, Page] = {}  # roots of which the transaction changes only the expiry
-        self._names: list[bytes] = []  # name pages written by the last transaction
-        self.new_names: set[bytes] = set()
-        """The stored keys of the name pages that this replica's transactions have written, until the page garbage
-        collector (`respkv.keyspace.collections.orphans`) consumes them."""
 
     # --- reading
 
@@ -252,7 +248,7 @@ class PageCache(Generations):
         if self._open or self.changed or self._expiry_changed:
             for key in (*self._open, *self.changed):
                 self.drop(key)
-            self._open, self.changed, self._expiry_changed, self._names = {}, {}, {}, []
+            self._open, self.changed, self._expiry_changed = {}, {}, {}
         self._in_transaction = False
 
     def finish(self, batch: Batch) -> None:
@@ -287,8 +283,7 @@ class PageCache(Generations):
             if root.version is None and type(root) is Fields:
                 self._created.append(key)
             root.version = version_of(key)
-        self.new_names.update(self._names)
-        self._open, self._expiry_changed, self._names = {}, {}, []
+        self._open, self._expiry_changed = {}, {}
         while len(self._created) > UNPACKED_NEW_MAX:
             self._pack(self._created.popleft())
 
@@ -310,7 +305,6 @@ class PageCache(Generations):
         if root.version is None:
             name = page_key(root.collection_id, 0)
             batch.changes[name] = Record(TYPE, 0, key)
-            self._names.append(name)
         for order, top in enumerate(root.tops):
             self._finish_node(batch, root, top)
             if len(top.numbers) > self._tunables.page_items_max:

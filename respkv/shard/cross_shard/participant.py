@@ -19,7 +19,7 @@ import structlog
 
 from respkv import errors, reply_limit
 from respkv.keyspace.suspension import Abandoned
-from respkv.keyspace.system import INTENT_KEY, PAGES_BUCKET, RECORDS_BUCKET, RESERVED, TYPE, is_name
+from respkv.keyspace.system import INTENT_KEY, RECORDS_BUCKET, RESERVED, TYPE
 from respkv.peers import codec
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import Meter
@@ -97,9 +97,6 @@ class _Part:
         silent_ticks, patience: the ticks since the coordinator's last message, and the limit at which a round that is
             not yet prepared is abandoned.
         is_asking: the outcome has been requested from shard 0.
-        new_collections: the key of the name page of each large collection that the intent creates. They are registered
-            for garbage collection once the intent is applied, so that the pages are freed if the collection is later
-            deleted.
     """
 
     round: int
@@ -117,7 +114,6 @@ class _Part:
     silent_ticks: int = 0
     patience: int = SILENT_TICKS
     is_asking: bool = False
-    new_collections: tuple[bytes, ...] = ()
 
 
 class Participant:
@@ -232,7 +228,6 @@ class Participant:
             part.last_replies = b""
             log.debug("prepare_committed", shard=self._shard)
         if part.phase is Phase.SETTLING:
-            self._machine.db.pages.new_names.update(part.new_collections)
             self._end(part)
             if part.coordinator and self._next is None:  # the coordinator may be delaying its next round
                 self._send(part.coordinator, Available(self._shard))
@@ -376,8 +371,6 @@ class Participant:
         machine, handle = self._machine, self._handle
         intent, now_ms = machine.locks.intent, machine.next_timestamp_ms()
         if part.is_committed:
-            records = zip(intent.writes.slots, intent.writes.keys, strict=True)
-            part.new_collections = tuple(key for bucket, key in records if bucket == PAGES_BUCKET and is_name(key))
             columns = _committing(machine.engine, intent.writes)
             self._role.propose_records(now_ms, intent.origins, columns, part.result)
         else:

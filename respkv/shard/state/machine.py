@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Literal
 
 from respkv.commands.core.table import COMMANDS, Spec
-from respkv.keyspace.collections.orphans import Orphans
 from respkv.keyspace.collections.page_cache import SLICE_BYTES
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import without_waiting
@@ -99,7 +98,6 @@ class Machine:
         self.is_short = engine.is_short
         self.cache = engine.cache
         self.locks = shared.locks
-        self._forget_names()
         self.db.awaited = self.wait_queues.of_key
         self._reader: Machine | None = None
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
@@ -226,13 +224,7 @@ class Machine:
         self.migration.copy = None
         self.migration.discard_chunks()
         self._reader = None
-        self._forget_names()
         self.db.discard_transaction()
-
-    def _forget_names(self) -> None:
-        """Restarts the search for leftover records of deleted collections; another leader may have created some."""
-        new_names = self.db.pages.new_names = set()
-        self.orphans = Orphans(self.engine, new_names)
 
     def _announce(self, now_ms: int, columns: Columns, result: Result | None) -> None:
         """Notifies the search indexes and the observer of the changes that are about to be applied, and the other
@@ -303,7 +295,6 @@ class Machine:
         self.indexes.on_slots_changed()
         if record.importing != before.importing:
             self.migration.discard_chunks()
-            self._forget_names()  # staged collections are not among the new names
         if record.epoch != before.epoch:
             self.migration.copy = None
             self._advance_clock()
