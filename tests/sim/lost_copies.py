@@ -85,12 +85,19 @@ class LostCopies(Corruption):
     def flip(self, node: SimNode, shard: int | None, path: Path, span: Span) -> None:
         self.check_last_copies()
         super().flip(node, shard, path, span)
-        self._surviving = self._keys_in(self._durable_contents())
+        self._note_survivors()
 
     def damage(self, file: DamagedFile) -> None:
         self.check_last_copies()
         super().damage(file)
-        self._surviving = self._keys_in(self._durable_contents())
+        self._note_survivors()
+
+    def _note_survivors(self) -> None:
+        """A bit that flips in an unsynced write changes the file, but not what a later sync makes durable."""
+        self._surviving = self._keys_in(self._durable_contents()) & self._keys_in_files()
+
+    def _keys_in_files(self) -> set[bytes]:
+        return self._keys_in([path.read_bytes() for _, path in self._all_data_files()])
 
     def _durable_contents(self) -> list[bytes]:
         files = [(node, file) for node, file in self._all_data_files() if not _is_merged(file)]
@@ -101,7 +108,7 @@ class LostCopies(Corruption):
         return {key for key, encoded in _RECORDS.items() if any(encoded in content for content in contents)}
 
     def check_last_copies(self) -> None:
-        if deleted := self._surviving - self._keys_in([path.read_bytes() for _, path in self._all_data_files()]):
+        if deleted := self._surviving - self._keys_in_files():
             raise Broken(f"the last intact copy of these keys was deleted: {sorted(deleted)}")
 
     def _all_data_files(self) -> list[tuple[SimNode, Path]]:
