@@ -131,6 +131,7 @@ class LeaderRole:
         self._running: list[ClientBatch] = []  # the batches of the suspended execution
         self._unlogged: list[ClientBatch] = []  # answered as soon as their execution has ended
         self._unlogged_replies = UnloggedReplies()
+        self._is_confirming = False
         self._suspended_at = 0.0
         self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
 
@@ -172,6 +173,14 @@ class LeaderRole:
         if is_unprepared and self.waits_for_disk and self._batcher.now() > self._suspended_at + LONG_WAIT_S:
             self.abandon_execution()
         self._cold_batches.prefetch()
+
+    @property
+    def is_executing(self) -> bool:
+        """Like `is_suspended`, except for a finished execution that only awaits the confirmation of the leader.
+
+        Polling clients can cause those without a break, so transfers and membership changes must not wait for them.
+        """
+        return self.is_suspended and not self._is_confirming
 
     @property
     def waits_for_disk(self) -> bool:
@@ -480,9 +489,15 @@ class LeaderRole:
     def _skip_entry(self, batches: list[ClientBatch], origins: list[Origin], result: Result) -> bool:
         """Completes the execution of `batches` as a read, if it needs no entry. Returns whether it did."""
         machine = self._machine
+        if self._is_in_round:  # a round that waits for its turn begins after the next entry
+            return False
         if not all(map(may_be_unlogged, batches)) or machine.needs_entry(result):
             return False
-        confirm_leadership(self._group, machine.suspender)
+        self._is_confirming = True
+        try:
+            confirm_leadership(self._group, machine.suspender)
+        finally:
+            self._is_confirming = False
         if self.is_suspended and not all(map(may_be_unlogged, batches)):  # a delay was reported meanwhile
             return False
         machine.keep_effects(result)

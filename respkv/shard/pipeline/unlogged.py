@@ -24,7 +24,8 @@ from respkv.shard.protocol.operations import LOGGED_OPS
 from respkv.shard.protocol.runs import Ops
 
 KEPT_PER_NODE: Final = IN_FLIGHT_MAX + 1
-"""A node that has sent this many batches has received a response to one of them, and so all earlier responses."""
+"""A node that has sent this many batches has received a response to one of them, and so all earlier responses. Or
+the earlier batches have timed out, and are never repeated."""
 
 
 def may_be_unlogged(batch: ClientBatch) -> bool:

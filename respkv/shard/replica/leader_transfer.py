@@ -86,7 +86,7 @@ class LeaderTransfers:
         shard's first replica is always chosen.
         """
         group, placement, now = self._group, self.placement, self._now()
-        if not group.leader or group.transferring is not None or self._role.is_suspended:
+        if not group.leader or group.transferring is not None or self._role.is_executing:
             return
         if not follow_clients or self._handle.restriction is not None:  # other nodes' clients may still write elsewhere
             placement.reset_target()
@@ -104,7 +104,7 @@ class LeaderTransfers:
     def leave_degraded_node(self, cause: str) -> None:
         """If this replica leads, transfers leadership to the first replica that is fit for it, once there is one."""
         group, now = self._group, self._now()
-        if not group.leader or group.transferring is not None or self._role.is_suspended or now < self._retry_at:
+        if not group.leader or group.transferring is not None or self._role.is_executing or now < self._retry_at:
             return
         target = min(self._fit_replicas(), key=self.worse_connected.__contains__, default=None)
         if target is not None:
@@ -118,7 +118,7 @@ class LeaderTransfers:
         The successor must be fit and have all of this node's links, because it might otherwise hand leadership back.
         """
         group, now = self._group, self._now()
-        if not group.leader or group.transferring is not None or self._role.is_suspended:
+        if not group.leader or group.transferring is not None or self._role.is_executing:
             return
         able = [name for name in self._fit_replicas() if name in candidates and name not in self.worse_connected]
         if able and now >= self._cut_off_retry_at:
@@ -140,7 +140,7 @@ class LeaderTransfers:
             self._built_in_term = group.term
             return
         is_due = now >= max(self._elected_at + UNREADY_GRACE_S, self._unready_retry_at)
-        if not is_due or group.transferring is not None or self._role.is_suspended:
+        if not is_due or group.transferring is not None or self._role.is_executing:
             return
         if ready := [name for name in self._ready_replicas() if name in reporting]:
             self._unready_retry_at = now + UNREADY_RETRY_S

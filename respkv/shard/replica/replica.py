@@ -168,7 +168,7 @@ class Replica:
             self.voter_recovery,
             identity,
             send=send,
-            is_suspended=lambda: self.leader_role.is_suspended,
+            is_suspended=lambda: self.leader_role.is_executing,
             copied=self.snapshots.copied,
             is_repair_source=self.repair.is_source,
         )

@@ -8,6 +8,7 @@ import pytest
 
 from respkv.shard.protocol.messages import FORWARDED
 from tests.sim.cluster import Sim
+from tests.sim.degraded import degrade
 from tests.sim.mutations import finds
 
 DATA = ["SET lock owner EX 900", "HSET hash f v", "SADD set m", "ZADD zset 5 m", "RPUSH list e", "XADD stream 5 f v"]
@@ -146,3 +147,42 @@ def test_a_batch_that_no_entry_follows_is_repeated(through, fault):
         assert worker.reply() is None
         assert sim.call("c", "RPUSH jobs first second") == 2
         assert (worker.reply(), sim.call("c", "LRANGE jobs 0 -1")) == ([b"jobs", b"first"], [b"second"])
+
+
+def keep_polling(sim: Sim, name: str, key: str) -> None:
+    """Starts clients that pop an empty list so often that the leader always has a batch."""
+    clients = [sim.send(name, f"RPOP {key}") for _ in range(12)]
+
+    def step():
+        for client in [each for each in clients if each.socket.received][:1]:
+            client.socket.received.clear()
+            client.send(f"RPOP {key}")
+        sim.world.at(sim.world.now + 0.001, None, step)
+
+    step()
+    sim.run(0.05)
+
+
+def test_polling_does_not_starve_a_cross_shard_transaction():
+    with Sim(shards=2, read_mode="readindex") as sim:
+        (first,), (second, jobs) = sim.keys_of_shard(0), sim.keys_of_shard(1, 2)
+        assert sim.call("a", f"MSET {first} 1 {second} 1") == b"OK"
+        sim.run(0.2)
+        keep_polling(sim, "b", jobs)
+        assert sim.send("a", f"MSET {first} 2 {second} 2").outcome(0.2) == b"OK"
+
+
+@pytest.mark.slow
+def test_polling_does_not_keep_a_degraded_leader():
+    with Sim(read_mode="readindex") as sim:
+        keep_polling(sim, "a", "jobs")
+        degrade(sim["a"])
+        sim.run_until("leader_lost", on="a", seconds=3)
+
+
+@pytest.mark.slow
+def test_polling_does_not_stall_a_membership_change():
+    with Sim(nodes=4, read_mode="readindex") as sim:
+        sim.operate("MOVE 0 c d", wait=False)
+        keep_polling(sim, "a", "jobs")
+        sim.run_until(lambda: "c" not in sim.replica("a").group.committed_configuration.voters, seconds=3)

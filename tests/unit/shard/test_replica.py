@@ -338,7 +338,7 @@ class StubGroup:
         (lambda replica, group: setattr(replica.repair.replacement, "corruption", Damaged(Path(), 0, "bad")), []),
         (lambda replica, group: setattr(replica.transfers, "_elected_at", 98.0), []),
         (lambda replica, group: replica.transfers.placement.begin("n1", "n2", 95.0), []),
-        (lambda replica, group: setattr(replica.transfers, "_role", SimpleNamespace(is_suspended=True)), []),
+        (lambda replica, group: setattr(replica.transfers, "_role", SimpleNamespace(is_executing=True)), []),
     ],
     ids=[
         "none",
