@@ -170,7 +170,7 @@ class Executor:
             EXEC_OP: self._exec,
             WATCH_OP: lambda args, _: shared.watches.issue(db, args[1:]),
             BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded, settings.script_server.has),
-            WITHDRAW_OP: lambda args, _: wait_queues.withdraw(args),
+            WITHDRAW_OP: lambda args, _: wait_queues.withdraw(args, db),
             PEEK_OP: lambda args, selected: 1 if would_return(selected, args[1:]) else None,
             CROSS_OP: self._run_cross_shard,
             STEP_OP: lambda args, selected: self._cross_shard.run_step(self._local, args, selected),

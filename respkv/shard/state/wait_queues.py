@@ -137,7 +137,6 @@ class WaitQueues:
         self._woken: dict[Name, Waiter] = {}  # not in `_waiters`, because they have been served
         self._lost: set[Name] = set()  # the woken peeks of nodes that may have failed
         self._ticks = 0
-        self._ready: dict[bytes, None] = {}  # `Db.ready`, once a peek has been woken
         self.count_by_node: Counter[str] = Counter()
         self.known_from = applied
         self._served: dict[Name, tuple[int, bytes]] = {}  # entry index and encoded reply; oldest first
@@ -206,7 +205,7 @@ class WaitQueues:
                 db.ready.update(dict.fromkeys(conditions))
         return [WAITING, db.engine.applied, *command]
 
-    def withdraw(self, args: list[bytes]) -> Reply:
+    def withdraw(self, args: list[bytes], db: Db) -> Reply:
         """Dequeues a client that timed out or disconnected. For one that is not queued, replies as `_reply_to` does.
 
         For a woken peek, the next one is woken if data is left. `REVIEW` does that for the lost and overdue ones.
@@ -214,25 +213,25 @@ class WaitQueues:
         node, number, known = Withdraw.decode(args)
         name = node, number
         if name in self._woken:
-            self._withdraw_woken(self._woken[name])
+            self._withdraw_woken(self._woken[name], db)
         elif args == REVIEW:
             for peek in sorted(self._stalled(), key=lambda peek: peek.role, reverse=True):  # the spent ones first
                 if peek.role is Role.SPENT or peek.name in self._lost:
-                    self._withdraw_woken(peek)
+                    self._withdraw_woken(peek, db)
                 else:
-                    self._ready.update(dict.fromkeys(peek.conditions))
+                    db.ready.update(dict.fromkeys(peek.conditions))
         if name in self._waiters:
             self._remove(self._waiters[name])
             return None
         served: Reply = self._reply_to(name, known)
         return served
 
-    def _withdraw_woken(self, peek: Waiter) -> None:
+    def _withdraw_woken(self, peek: Waiter, db: Db) -> None:
         [(key, condition)] = peek.conditions.items()
         if peek.role is Role.WOKEN and (spent := self.of_key[key].get((condition, Role.SPENT))):
             self._set_role(spent[-1], Role.WOKEN)
         self._remove(peek)
-        self._ready[key] = None
+        db.ready[key] = None
 
     def _reply_to(self, name: Name, known: int) -> Any:
         """Returns `[reply]` if a client that is not queued was served, None if it was not, or `UNKNOWN`.
@@ -287,10 +286,10 @@ class WaitQueues:
     def _wake_peeks(self, db: Db, key: bytes, condition: Condition) -> None:
         """Wakes as many peeks as the data at `key` needs, and forgets the woken ones whose data is gone."""
         supply = condition.supply(db, key)  # first, because the queues may change during a cold read
-        queues, self._ready = self.of_key.get(key, {}), db.ready
+        queues = self.of_key.get(key, {})
         woken = queues.get((condition, Role.WOKEN), [])
         if supply and any(map(self._is_overdue, woken)):
-            supply = None  # wakes all
+            supply = None  # wakes all, as when their group is gone
         if not supply:
             for peek in woken + queues.get((condition, Role.SPENT), []):
                 self._remove(peek)
