@@ -94,7 +94,8 @@ class Repairs(Service):
                 replica.repair.keys.on_response(sender, message.intact, message.unreadable)
 
     def _respond(self, peer: str, request: KeysRequest, replica: Replica) -> None:
-        if self._replicas.get(request.shard) is replica and not (replica.group.is_learner or replica.engine.closed):
+        has_data = not (replica.group.is_learner or replica.engine.closed or replica.store.shortage)
+        if self._replicas.get(request.shard) is replica and has_data:
             intact, unreadable = replica.repair.keys.on_request(peer, request.applied, request.keys)
             self._messenger.send(peer, KeysResponse(request.shard, intact, unreadable))
 

@@ -6,10 +6,14 @@ import errno
 import os
 from pathlib import Path
 
+import pytest
+
+from respkv.shard.replica import store
 from tests.sim.disk import SimDisk
 from tests.support.fault_disk import Call
 
 PAGE_BYTES = 4096
+QUOTA_EXCEEDED = OSError(errno.EDQUOT, "Disk quota exceeded")
 
 
 class Capacity:
@@ -58,6 +62,18 @@ class Capacity:
             if call.data and used_bytes > call.offset:
                 self._disk._store(call.fd, call.data[: used_bytes - call.offset], call.offset)
             raise OSError(self._errno, os.strerror(self._errno), call.path.name)
+
+
+def refuse_opening(disk: SimDisk, patch: pytest.MonkeyPatch) -> None:
+    """Leaves no space for opening an engine. `Capacity` cannot do that to RocksDB."""
+    open_engine = store.open_engine
+
+    def refuse(path, *args, **options):
+        if path.parent == disk.root:
+            raise QUOTA_EXCEEDED
+        return open_engine(path, *args, **options)
+
+    patch.setattr(store, "open_engine", refuse)
 
 
 def remove_limit(disk: SimDisk) -> None:

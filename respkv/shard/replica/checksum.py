@@ -118,6 +118,9 @@ class ChecksumJob:
     def _freeze(self) -> None:
         self.replica.watch_entries(None)
         engine = self.replica.engine
+        if self.replica.store.shortage is not None:
+            self.finish("it has no disk space to open its data files")
+            return
         if engine.closed or engine.applied > self._index:
             self.finish("it is being refilled, or has passed the requested log index")
             return

@@ -240,7 +240,10 @@ class ReplicaMaintenance:
             shard_log.trim(index)
 
     def trim_unneeded(self) -> None:
-        """Trims the synced entries that no member and no archiver needs, as in an idle journal."""
+        """Trims the synced entries that no member and no archiver needs, as in an idle journal.
+
+        A follower presumes that the members which have stayed connected have them.
+        """
         stored = self._stored_by_all if self.group.nodes else self.group.applied
         self.group.log.trim(self._archived(self._trimmable(min(self.engine.synced, self.group.applied, stored))))
 

@@ -93,12 +93,11 @@ class Repair:
         self.on_opened()
         for corruption in found:
             self.on_corruption(corruption)
-        for key in self._recorded:
-            is_readable(self._engine(), key)
 
     def on_opened(self) -> None:
-        """Resumes applying entries to data that has been opened, or handles its loss."""
+        """Resumes applying entries and repairing keys in data that has been opened, or handles its loss."""
         if self._store.shortage is not None:
+            self.keys.unreadable.clear()  # they stay recorded
             return
         loss = self._store.loss
         if loss is not None and self._group.lacks_data:
@@ -108,6 +107,8 @@ class Repair:
             self.replacement.complete()
             self._log_repaired()
         self.hold_data(is_replacing=False)
+        for key in self._recorded:
+            is_readable(self._engine(), key)
 
     @property
     def is_needed(self) -> bool:
@@ -194,6 +195,10 @@ class Repair:
                 self.discard.require(self.discard.need or Need.QUARANTINE_DATA)
         elif self.discard.need is Need.QUARANTINE_DATA or (not self.is_needed and group.applied >= self._refused_index):
             self.discard.cancel()
+        if self._store.shortage is None:
+            self._record_unreadable()
+
+    def _record_unreadable(self) -> None:
         keys = sorted(islice(self.keys.unreadable, RECORDED_KEYS_MAX))
         if keys != self._recorded and min(len(keys), len(self._recorded)) < RECORDED_KEYS_MAX:
             self._recorded = keys
@@ -236,9 +241,10 @@ class Repair:
         quarantines = self._quarantines()
         available_bytes = self._store.available_bytes() + sum(size_of(each, counts_links=False) for each in quarantines)
         self._refused_index = index
+        has_files = self._engine().applied > 1 or self._store.shortage is not None
         if quarantines and size_bytes <= available_bytes:
             self.discard.require(Need.DELETE_QUARANTINES)
-        elif self._engine().applied > 1 and size_bytes <= available_bytes + self._replaceable_bytes(size_bytes):
+        elif has_files and size_bytes <= available_bytes + self._replaceable_bytes(size_bytes):
             self.discard.require(Need.DELETE_ALL)
 
     def _replaceable_bytes(self, snapshot_bytes: int) -> int:

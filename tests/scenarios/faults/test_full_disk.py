@@ -12,10 +12,9 @@ from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
 from respkv.server.limits import degradation
 from respkv.server.limits.degradation import CONFIRM_S
 from respkv.shard.protocol.messages import FORWARDED
-from respkv.shard.replica import store
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import wait_for_progress, writing
-from tests.sim.capacity import Capacity, remove_limit
+from tests.sim.capacity import QUOTA_EXCEEDED, Capacity, refuse_opening, remove_limit
 from tests.sim.cluster import Sim
 from tests.sim.degraded import degrade, free_disk
 from tests.sim.mutations import finds
@@ -27,7 +26,6 @@ HEADROOM_BYTES = 1024 * KIB
 SMALL_DISK = {"disk_headroom_bytes": HEADROOM_BYTES, "journal_segment_bytes": 64 * KIB, "segment_bytes": 64 * KIB}
 SMALL_WINDOW = Tunables(replication_window_bytes=64 * KIB, replication_message_bytes=16 * KIB)
 VALUE = Random(0).randbytes(16 * KIB)
-QUOTA_EXCEEDED = OSError(errno.EDQUOT, "Disk quota exceeded")
 FORWARDS_AFTER_S = CONFIRM_S + 0.5  # until then, a degraded node rejects writes
 
 
@@ -309,18 +307,6 @@ def test_a_replica_stays_halted_while_only_its_own_directory_is_full() -> None:
         recover(sim, "c")
 
 
-def refuse_opening(sim: Sim, name: str, patch: pytest.MonkeyPatch) -> None:
-    """Leaves no space for opening an engine. `Capacity` cannot do that to RocksDB."""
-    open_engine = store.open_engine
-
-    def refuse(path, *args, **options):
-        if path.parent == sim[name].disk.root:
-            raise QUOTA_EXCEEDED
-        return open_engine(path, *args, **options)
-
-    patch.setattr(store, "open_engine", refuse)
-
-
 @pytest.mark.ci_cases(4)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
@@ -333,7 +319,7 @@ def test_a_replica_without_space_to_open_its_files_halts(engine, action, awaits_
         trim_logs(sim)
         replica = sim.replica("c")
         with monkeypatch.context() as patch:
-            refuse_opening(sim, "c", patch)
+            refuse_opening(sim["c"].disk, patch)
             if action == "restarts":
                 sim.restart("c")
             elif action == "reopens":
@@ -351,13 +337,30 @@ def test_a_replica_without_space_to_open_its_files_halts(engine, action, awaits_
         assert sim.call("c", "INCR counter") == 2
 
 
+@pytest.mark.slow
+def test_a_replica_that_cannot_open_its_files_is_not_taken_for_an_empty_one(sim: Sim, monkeypatch) -> None:
+    write(sim, 1)
+    sim.wait_caught_up()
+    replica = sim.replica("c")
+    sim.act("c", replica.engine.flush)
+    refuse_opening(sim["c"].disk, monkeypatch)
+    sim.act("c", lambda: replica.space.on_error(QUOTA_EXCEEDED))
+    sim.run(3)
+    sim.call("a", "CLUSTER VERIFY START")
+    sim.run_until(lambda: b"no disk space to open" in sim.call("a", "CLUSTER VERIFY STATUS"), seconds=8)
+    sim.act("c", lambda: replica.store.write_unreadable([b"key0"]))
+    sim.restart("c")
+    sim.run(2)
+    assert sim.replica("c").store.read_unreadable() == [b"key0"]
+
+
 def test_a_single_node_without_space_to_reopen_its_files_keeps_its_data_and_users(monkeypatch) -> None:
     with Sim(nodes=1, **SMALL_FILES) as sim:
         write(sim, 1)
         sim.call("a", "ACL SETUSER alice on >secret +@all")
         trim_logs(sim)
         with monkeypatch.context() as patch:
-            refuse_opening(sim, "a", patch)
+            refuse_opening(sim["a"].disk, patch)
             sim.act("a", lambda: sim.replica("a").space.on_error(QUOTA_EXCEEDED))
             sim.run(3)
             assert sim.send("a", "GET key0").outcome() == "CLUSTERDOWN"

@@ -7,7 +7,7 @@ import pytest
 from respkv.control.verification.messages import CHECKSUM_REQUEST, CHECKSUM_RESPONSE, START
 from respkv.shard.replica.discard import Need
 from respkv.shard.replica.quarantine import quarantines_of
-from tests.sim.capacity import Capacity
+from tests.sim.capacity import Capacity, refuse_opening
 from tests.sim.cluster import Sim
 from tests.sim.corruption import break_metadata, corrupt_value, has_intact_copy, store, wait_intact
 from tests.sim.mutations import finds
@@ -143,3 +143,12 @@ def test_older_quarantines_stay_while_the_replicas_differ():
             sim.run_until("replica_repaired", on="c")
         sim.run(15)
         assert len(quarantines(sim, "c")) == 2
+
+
+@pytest.mark.slow
+def test_files_that_cannot_be_opened_for_lack_of_space_make_room_for_a_snapshot(monkeypatch):
+    with cluster() as sim:
+        refuse_opening(sim["c"].disk, monkeypatch)
+        fall_behind(sim)
+        sim.run_until("replica_files_removed", on="c")
+        sim.run_until("snapshot_installed", on="c")
