@@ -19,7 +19,8 @@ _VALUE_BYTES_MAX: Final = 4095  # the engines add only shorter values
 
 
 class ReadCache:
-    """A cache of `limit_bytes`, which it may exceed by one short string and one large one. 0 keeps only the latter.
+    """A cache of `limit_bytes`, which it may exceed by one short string and one large one. With a limit of 0, it holds
+    only the last large string or overlay.
 
     The short strings are all dropped when it is full. Up to half of it holds large strings or their overlays, of which
     the least recently used is evicted. Those are validated by a record version, so that writes need not look for them.

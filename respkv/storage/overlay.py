@@ -22,7 +22,7 @@ _REGION_BYTES: Final = 256 << 10
 _EXCERPT_BYTES: Final = 16 << 10
 _INLINE_BYTES_MAX: Final = 128
 _STEP_PIECES: Final = 1000
-_NEW_CHAIN_END_MAX: Final = 8  # a chain that has just been started or joined has had no overlay yet
+_NEW_CHAIN_END_MAX: Final = 8  # a cache miss for so short a chain is expected, and is no sign of thrashing
 _POSITION_UNIT: Final = 1 << 32  # a place is a range that starts at the delta's position times this, plus an offset
 # The memory of Python's objects. It shares those of single bytes, which is what SETBIT writes.
 _BYTE_COST, _PIECE_COST, _REGION_COST, _OVERLAY_COST = 16, 192, 384, 1024
@@ -88,9 +88,9 @@ class Overlay:
     Attributes:
         sizes: the length of the value of each delta, oldest first.
         piece_count: the pieces in those deltas, including overwritten ones.
-        position: that of the first delta which has not been read.
+        position: the position (see `StringLayout`) of the first delta that has not been read.
         steps: indexes the deltas that have been read. It reads nothing itself.
-        is_crowded: whether it had to be built again, and has evicted others, so that it may soon be evicted too.
+        is_crowded: whether it was rebuilt and caching it evicted others, a sign that the read cache is thrashing.
     """
 
     def __init__(self, base_bytes: int) -> None:

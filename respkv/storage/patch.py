@@ -15,6 +15,7 @@ from respkv.storage.overlay import WHOLE_BYTES_MAX, Check, PieceMap, StoredStrin
 from respkv.storage.record import STRING, Record
 from respkv.tunables import Tunables
 
+# A long string may exceed the tunables' limits: by its length and the size of its deltas, up to these two maximums.
 _DELTAS_MAX: Final = 1024
 _PIECES_MAX: Final = 1 << 17
 _LENGTH_PER_DELTA: Final = 16 << 10

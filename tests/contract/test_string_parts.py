@@ -18,6 +18,7 @@ from respkv.storage.opening import ENGINES
 from respkv.storage.overlay import StoredString
 from respkv.storage.record import STRING, Record
 from respkv.tunables import Tunables
+from tests.support.engines import compact
 from tests.support.one_shard import OneShard
 
 MIB = 1 << 20
@@ -79,6 +80,8 @@ def test_ranges_agree_with_a_model(shard: Any, seed: int) -> None:
                 compare()
             if rng.random() < 0.2:
                 db.set_expiry(b"k", db.now_ms + 1000 + step)
+        if step % 80 == 40:  # moves the records below a cached overlay
+            compact(shard.engine)
         compare()
         if not step % 25:
             shard.engine.cache.clear()
@@ -198,7 +201,7 @@ def test_a_flipped_bit_is_never_returned(shard: Any, needle: bytes, offset: int,
     assert shard(f"GETRANGE k {offset} {offset}") == needle[:1]
     shard.engine.cache.clear()
     if not is_verified:
-        shard.engine._checkpoints.clear()
+        shard.engine._running_crcs.clear()
     with shard.engine.files[0].path.open("r+b") as file:
         file.seek(file.read().index(needle))
         file.write(bytes([needle[0] ^ 1]))
@@ -219,4 +222,4 @@ def test_a_merged_string_is_not_verified_again(shard: Any) -> None:
     assert shard.engine.base_version(b"k") != version
     with reading_at_most(shard, 20_000):
         assert shard("GETRANGE k 0 1") == VALUE[:1] + b"x"
-    assert sum(map(len, shard.engine._checkpoints.values())) == 1
+    assert sum(map(len, shard.engine._running_crcs.values())) == 1

@@ -67,7 +67,7 @@ class DropTracker(Orphans):
         self._unreadable: dict[bytes, None] = {}  # suspects again after the next entry, which may repair them
         self._unreadable_at = -1
         self._orphans: deque[Iterator[bytes]] = deque()
-        self._unremoved: list[bytes] = []
+        self._unremoved: list[bytes] = []  # yielded by `find`, but not known to be removed
         self._databases: set[int] = set()  # those in which large collections were seen
         self._staged_by: CopyAttempt | None = None
         self._scan: Iterator[list[bytes]] | None = None
@@ -78,7 +78,7 @@ class DropTracker(Orphans):
     # --- noting
 
     def note(self, columns: Columns) -> None:
-        """Takes the records of an entry that was just applied."""
+        """Updates the suspects and the indexes from the records of an entry that was just applied."""
         buckets, keys, sizes, records, fields = columns
         if fields and fields[0] == CLEAR_FIELD:
             self._note_flush(keys[: fields.count(CLEAR_FIELD)])
@@ -136,7 +136,7 @@ class DropTracker(Orphans):
             numbers.insert(at, number)
         if not exists:
             del numbers[at]
-            if not (number and numbers):
+            if not (number and numbers):  # the name page, number 0, is removed last
                 del self._numbers[collection_id]
 
     def _note_live(self, collection_id: bytes, key: bytes) -> None:
@@ -166,12 +166,12 @@ class DropTracker(Orphans):
                 yield from self._until_removed(self._advance_scan())
 
     def _poll_scan(self) -> bool:
-        """Shortens the rest after the last scan, and returns whether a scan should advance."""
+        """Counts down the pause between two scans, and returns whether a scan should advance."""
         self._resting_passes -= 1
         return self._scan is not None or (self._needs_scan and self._resting_passes < 0)
 
     def _recall_postponed(self) -> None:
-        """Takes up the collections that were unreadable or staged, if that may have changed."""
+        """Schedules another check of the collections that were unreadable or staged, if that may have changed."""
         if self._unreadable and self._unreadable_at != self._engine.applied:
             self._suspects |= self._unreadable
             self._unreadable, self._unreadable_at = {}, self._engine.applied

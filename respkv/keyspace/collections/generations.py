@@ -38,7 +38,7 @@ class Generations:
         self._checked_bytes = 0  # their sum after the last call of `_make_room`
         self._pinned_bytes = 0  # as of the last call of `_age`
         self._aged: list[Root] = []  # roots of the newer generation that have pages in the older one
-        self._gone: list[dict[Any, Page]] = []
+        self._gone: list[dict[Any, Page]] = []  # discarded pages that have yet to be freed
         self._in_transaction = False
         self.changed: dict[bytes, Page] = {}  # roots changed by the open write transaction
 

@@ -117,7 +117,7 @@ class HashValue(Mapping):
             is_node = isinstance(child, TreeNode)
             here = self._remove_expired(root, child, fields_max - examined) if is_node else self._remove_from(child)
             count_items([(node, at)], -here[0])
-            node.child_due_ms[at], node.changed[at] = child.due_ms, -1
+            node.child_due_ms[at], node.changed[at] = child.due_ms, -1  # -1 writes it even if its count is unchanged
             removed, examined = removed + here[0], examined + here[1]
         node.due_ms = earliest(node.child_due_ms)
         return removed, examined

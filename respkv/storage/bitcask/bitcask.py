@@ -714,8 +714,8 @@ class Bitcask(KeydirQueries):
         record is dead by now."""
         if self._keydir.readers:
             self._keydir.preserve((self.bucket_of(key),))
-        if (known := self._checkpoints.get(old >> NUMBER_SHIFT)) and old in known:
-            self._checkpoints.setdefault(new >> NUMBER_SHIFT, {})[new] = known.pop(old)
+        if (known := self._running_crcs.get(old >> NUMBER_SHIFT)) and old in known:
+            self._running_crcs.setdefault(new >> NUMBER_SHIFT, {})[new] = known.pop(old)
         bucket = self.buckets[self.bucket_of(key)]
         entry = bucket.get(key)
         if entry == old:
@@ -728,7 +728,7 @@ class Bitcask(KeydirQueries):
         self.numbered[file.number] = None
         self._measured.clear()
         self._lengths.clear()
-        self._checkpoints.pop(file.number, None)
+        self._running_crcs.pop(file.number, None)
         file.retire()
 
     def discard(self) -> bool:

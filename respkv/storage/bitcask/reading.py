@@ -21,10 +21,10 @@ from respkv.fileio.reader import AHEAD_BYTES, Contents, Read
 from respkv.storage import record
 from respkv.storage.bitcask import chain
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
-from respkv.storage.bitcask.checkpoints import Checkpoints, read_checkpoints
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.fetch_jobs import STEP_BYTES, read_extents
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK, Keydir, offset_of
+from respkv.storage.bitcask.running_crcs import RunningCrcs, read_running_crcs
 from respkv.storage.cache import ReadCache
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import LENGTH_BYTES, BadDelta, Piece, changed, combine, expiry_of, length_of
@@ -109,7 +109,7 @@ class BitcaskReader:
         self._cached, self._add_to_cache = self.cache.get_cached, self.cache.add
         self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
         self._lengths: dict[int, int] = {}  # location of a delta -> the length of its string
-        self._checkpoints: dict[int, dict[int, Checkpoints]] = {}  # of large strings, by file number and location
+        self._running_crcs: dict[int, dict[int, RunningCrcs]] = {}  # of large strings, by file number and location
         self.closed = False
 
     def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
@@ -304,7 +304,7 @@ class BitcaskReader:
         found = self._measured.get(location)
         if found is None:
             if location & SIZE_MASK == SIZE_MASK and self._bound(location) > _ONE_READ_BYTES:
-                found = self._checkpoints_at(location, key)[:2]
+                found = self._running_crcs_at(location, key)[:2]
             if found is None or found[0] == MARKER:
                 one = self._record_at(location, key)
                 found = one.type, len(one.value)
@@ -435,23 +435,23 @@ class BitcaskReader:
     def _read_ranges(self, key: bytes, ranges: list[tuple[int, int, int]]) -> list[bytes]:
         """Returns the verified slice of a record's value for each (location, start, stop), with one fetch for all."""
         extents: list[tuple[int, int, int]] = []
-        checks: list[Checkpoints | None] = []
+        checks: list[RunningCrcs | None] = []
         for location, start, stop in ranges:
-            offset, size, checkpoints = offset_of(location), self._bound(location), None
+            offset, size, crcs = offset_of(location), self._bound(location), None
             if size > _ONE_READ_BYTES:
-                checkpoints = self._checkpoints_at(location, key)
-                low, high = checkpoints.around(start, stop)
+                crcs = self._running_crcs_at(location, key)
+                low, high = crcs.around(start, stop)
                 offset, size = offset + HEADER_BYTES + len(key) + low, high - low
             extents.append((self._file_of(location).fd, offset, size))
-            checks.append(checkpoints)
+            checks.append(crcs)
         parts = []
-        for (location, start, stop), (fd, offset, size), checkpoints in zip(ranges, extents, checks, strict=True):
+        for (location, start, stop), (fd, offset, size), crcs in zip(ranges, extents, checks, strict=True):
             try:
                 data = self._read_part(key, extents, fd, size, offset)
             except OSError as error:
                 raise self._corruption(location, key, error) from error
-            if checkpoints is not None:
-                part = checkpoints.cut(data, start, min(stop, checkpoints.value_bytes))
+            if crcs is not None:
+                part = crcs.cut(data, start, min(stop, crcs.value_bytes))
             else:
                 found = record.read(data, 0, len(data))
                 part = found[1].value[start:stop] if found is not None and found[0] == key else None
@@ -460,15 +460,15 @@ class BitcaskReader:
             parts.append(part)
         return parts
 
-    def _checkpoints_at(self, location: int, key: bytes) -> Checkpoints:
+    def _running_crcs_at(self, location: int, key: bytes) -> RunningCrcs:
         """Verifies a large record, unless it is a string's and has been verified before."""
-        known = self._checkpoints.setdefault(location >> NUMBER_SHIFT, {})
+        known = self._running_crcs.setdefault(location >> NUMBER_SHIFT, {})
         if location in known:
             return known[location]
         is_base = location == chain.oldest(self.buckets[self.bucket_of(key)][key])
         contents = self._contents(location, key) if is_base else self._partial_contents(location, key, is_scan=True)
         try:
-            found = read_checkpoints(contents, offset_of(location), key)
+            found = read_running_crcs(contents, offset_of(location), key)
         except Damaged as error:
             raise self._corruption(location, key, error) from error
         if found is None:
@@ -481,7 +481,7 @@ class BitcaskReader:
         """Whether `_measure_at` needs no long read."""
         if location in self._measured or location & SIZE_MASK < SIZE_MASK:
             return True
-        return location in self._checkpoints.get(location >> NUMBER_SHIFT, ())
+        return location in self._running_crcs.get(location >> NUMBER_SHIFT, ())
 
     def _bound(self, location: int) -> int:
         return self._file_of(location).sizes.bound(location)

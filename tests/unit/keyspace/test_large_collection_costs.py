@@ -195,9 +195,19 @@ _WRITES = (
     "LSET l{k} {n} {v}", "HSET h{k} {n} {v} {w} {v}", "HDEL h{k} {n} {w}", "HPEXPIRE h{k} {n} FIELDS 2 {n} {w}",
     "HLEN h{k}", "SADD s{k} {v} {w}", "SMOVE s{k} s{j} {v}", "ZADD z{k} {n} {v} {j} {w}", "ZREM z{k} {v}",
     "ZREMRANGEBYRANK z{k} {n} {n}", "XADD x{k} MAXLEN 60 * {v} {w}", "XGROUP CREATE x{k} g 0",
-    "XREADGROUP GROUP g c COUNT 2 STREAMS x{k} x{j} > >", "XAUTOCLAIM x{k} g c{j} 0 0 COUNT 9 JUSTID",
+    "XREADGROUP GROUP g c COUNT 2 STREAMS x{k} x{j} x{k} > > >", "XAUTOCLAIM x{k} g c{j} 0 0 COUNT 9 JUSTID",
 )  # fmt: skip
-_RARE_WRITES = ("RENAME l{k} l{j}", "COPY h{k} h{j} REPLACE", "LTRIM l{k} 20 -1", "XTRIM x{k} MAXLEN 9 DELREF")
+_RARE_WRITES = (
+    "RENAME l{k} l{j}", "RENAME h{k} h{j}", "RENAME x{k} x{j}", "COPY h{k} h{j} REPLACE", "LTRIM l{k} 20 -1",
+    "XTRIM x{k} MAXLEN 9 DELREF", "XTRIM x{k} MAXLEN 9 ACKED", "XGROUP DESTROY x{k} g",
+    "ZUNIONSTORE z{k} 3 z{k} s{j} z{k}",
+)  # fmt: skip
+
+
+def random_writes(rng: random.Random, count: int) -> Iterator[str]:
+    for form in rng.choices(_WRITES * 10 + _RARE_WRITES, k=count):
+        k, j, n, v, w = map(rng.randrange, (2, 2, 60, 150, 150))
+        yield form.format(k=k, j=j, n=n, v=f"{v:0150}", w=f"{w:0150}")
 
 
 def contents(shard: OneShard) -> list[Any]:
@@ -214,10 +224,12 @@ def test_eviction_during_write_transactions_changes_no_result(tmp_path: Path, se
     with closing(small.engine), closing(large.engine):
         for _ in range(25):
             small.db.pages.limit(rng.choice((0, 20_000, 80_000)))
+            small.db.begin()  # an abandoned execution must leave no trace
+            for line in random_writes(rng, rng.choice((0, 0, 20))):
+                run(small, line)
+            small.db.discard_transaction()
             with small.batch(), large.batch():
-                for form in rng.choices(_WRITES * 10 + _RARE_WRITES, k=80):
-                    k, j, n, v, w = map(rng.randrange, (2, 2, 60, 150, 150))
-                    line = form.format(k=k, j=j, n=n, v=f"{v:0150}", w=f"{w:0150}")
+                for line in random_writes(rng, 80):
                     assert run(small, line) == run(large, line), line
             for each in shards:
                 each.db.now_ms += 10

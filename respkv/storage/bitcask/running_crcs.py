@@ -1,6 +1,6 @@
 """Verifies part of a large value, although its record has only one checksum.
 
-The first read verifies the whole record, and keeps the running CRC at regular offsets of the value: its *checkpoints*.
+The first read verifies the whole record, and keeps the running CRC at regular offsets of the value.
 The bytes between two of them are intact if they lead from the first CRC to the second.
 """
 
@@ -16,15 +16,15 @@ from respkv.storage.record import CRC_RESIDUE, HEADER_BYTES, TRAILER_BYTES, head
 SPACING_BYTES: Final = 16 << 10
 
 
-class Checkpoints(NamedTuple):
-    """The verified type and value length of a record, and its checkpoints."""
+class RunningCrcs(NamedTuple):
+    """The verified type and value length of a record, and its running CRC at every `SPACING_BYTES`."""
 
     type: int
     value_bytes: int
     crcs: array[int]
 
     def around(self, start: int, stop: int) -> tuple[int, int]:
-        """Widens a range of the value to the nearest checkpoints."""
+        """Widens a range of the value to the nearest offsets with a known CRC."""
         return start - start % SPACING_BYTES, min(stop + -stop % SPACING_BYTES, self.value_bytes)
 
     def cut(self, data: bytes, start: int, stop: int) -> bytes | None:
@@ -34,7 +34,7 @@ class Checkpoints(NamedTuple):
         return data[skipped : skipped + stop - start] if is_intact else None
 
 
-def read_checkpoints(contents: Contents, offset: int, key: bytes) -> Checkpoints | None:
+def read_running_crcs(contents: Contents, offset: int, key: bytes) -> RunningCrcs | None:
     """Reads the record at `offset` in chunks. Returns None if it is corrupt or belongs to another key."""
     start = offset + HEADER_BYTES + len(key)
     head = contents[offset:start]
@@ -49,4 +49,4 @@ def read_checkpoints(contents: Contents, offset: int, key: bytes) -> Checkpoints
         for at in range(0, len(chunk), SPACING_BYTES):
             crcs.append(crc32(chunk[at : at + SPACING_BYTES], crcs[-1]))
     is_intact = crc32(contents[end : end + TRAILER_BYTES], crcs[-1]) == CRC_RESIDUE
-    return Checkpoints(record_type, value_bytes, crcs) if is_intact else None
+    return RunningCrcs(record_type, value_bytes, crcs) if is_intact else None
