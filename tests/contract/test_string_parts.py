@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -110,6 +111,17 @@ def test_a_repeated_read_is_cached_until_the_string_is_replaced(shard: Any) -> N
         assert shard("GETRANGE k 0 3") == value[:4]
         with reading_at_most(shard, 0):
             assert shard("GETRANGE k 4 7") == value[4:8]
+
+
+@pytest.mark.slow
+def test_bitcount_does_not_hold_the_whole_string(shard: Any) -> None:
+    shard(f"SETBIT sparse {32 * MIB * 8} 1")
+    tracemalloc.start()
+    try:
+        assert shard("BITCOUNT sparse") == 1
+        assert tracemalloc.get_traced_memory()[1] < 24 * MIB
+    finally:
+        tracemalloc.stop()
 
 
 def test_bitcount_of_a_range_that_takes_several_reads(shard: Any) -> None:

@@ -138,14 +138,12 @@ def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
 )
 def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
-    if len(args) == 2:
-        return popcount(db.string(key) or b"", db.suspender.check)
     length = db.string_length(key)
     if length is None:
         return 0
-    if len(args) not in (4, 5):
+    if len(args) not in (2, 4, 5):
         raise errors.syntax()
-    start, end = integer(args[2]), integer(args[3])
+    start, end = (integer(args[2]), integer(args[3])) if len(args) > 2 else (0, -1)
     if start < 0 and end < 0 and start > end:
         return 0
     in_bits = len(args) == 5 and _is_bits(args[4])
