@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import ssl
+from unittest.mock import AsyncMock
 
 import pytest
 import trustme
@@ -66,6 +67,7 @@ async def test_nodes_connect_unless_one_requires_tls_and_the_other_lacks_it(dial
 @in_a_loop
 async def test_a_link_is_replaced_only_when_the_peer_accepts_the_new_one() -> None:
     one, two = pair(settings("no"), settings("no"))
+    two.peers._connector._dial_each = AsyncMock()  # a link that n2 has dialed could replace n1's at any moment
     async with started(one, two):
         await until(lambda: uses_tls(one, two) == [False, False] and not one.peers._handshaking)
         for first, second, mode, is_tls in ((one, two, "optional", True), (one, two, "no", False)):
