@@ -34,6 +34,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """A large value is written, and read from a Bitcask, in chunks of at most this size."""
     append_slice_bytes: int = 8 << 20
     """The bytes that one job of `Writer.append_in_slices` writes."""
+    block_cache_bytes_min: int = 32 << 20
+    """The size of RocksDB's block cache, without its share of the read cache."""
     maintenance_slice_records: int = 500
     """The number of records that one slice of Bitcask's maintenance handles."""
     merge_keys_per_record: int = 8

@@ -41,6 +41,8 @@ OPTIONS = {
     "ELECTION_TIMEOUT_MS": "5000",
     "CLUSTER_TIMEOUT_MS": "100000",
 }
+# RocksDB's usual block caches would hold all the data, and still be filling at the end.
+TUNABLES = Tunables(block_cache_bytes_min=0, **SHORT_TRANSFER_BACKOFF)
 HELD_FOR_CLIENTS = (
     "blocked_clients tracking_clients tracking_total_keys tracking_total_items tracking_total_prefixes"
     " pubsub_channels pubsub_patterns pubsubshard_channels"
@@ -62,9 +64,9 @@ GROWTH_MAX = {"resident_mib": (1.05, 2), "disk_mib": (1.2, 10), "idle_percent": 
 
 
 def formula_mib() -> float:
-    """Adds up the table under "Memory" in `docs/sizing.md` for this load."""
+    """Adds up the table under "Memory" in `docs/sizing.md` for this load, less RocksDB's block cache."""
     process = 90
-    engine = SHARDS * 100 if ENGINE == "rocksdb" else DATA_MIB * 200 / (16 << 10)
+    engine = SHARDS * (100 - 32) if ENGINE == "rocksdb" else DATA_MIB * 200 / (16 << 10)
     clients = VISITORS * ((30 << 10) + TRACKED_KEYS_PER_VISITOR * 500) / MIB
     scripts, largest_command = 2, 1
     return process + engine + READ_CACHE_MIB + COLLECTIONS_MIB + LOG_MIB + clients + scripts + 3 * largest_command
@@ -162,7 +164,7 @@ def rising_figures(samples: list[Sample]) -> list[str]:
 @pytest.mark.campaign
 @pytest.mark.timeout(DURATION_S + 1800)
 def test_resource_use_levels_off_under_a_steady_load(tmp_path: Path) -> None:
-    with stable_cluster(tmp_path, shards=SHARDS, tunables=Tunables(**SHORT_TRANSFER_BACKOFF), **OPTIONS) as cluster:
+    with stable_cluster(tmp_path, shards=SHARDS, tunables=TUNABLES, **OPTIONS) as cluster:
         load = Load(cluster.nodes, DATA_MIB * MIB)
 
         def for_each_key(action: Callable[[Wire, Key], None]) -> None:

@@ -35,7 +35,6 @@ from respkv.storage.rocksdb.throttle import Throttle
 from respkv.storage.rocksdb.update import Update
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
-BLOCK_CACHE_BYTES_MIN: Final = 32 << 20
 CLEARS_PER_MEMTABLE: Final = 64
 """After each clear, the next read indexes all range tombstones in the memtable again, so their number is limited."""
 _FILE_BYTES_MIN: Final = 1 << 20
@@ -127,7 +126,7 @@ class RocksDB(RocksDBReader):
         open_database = partial(
             Database,
             store,
-            cache_bytes=BLOCK_CACHE_BYTES_MIN + cache_bytes,
+            cache_bytes=self.tunables.block_cache_bytes_min + cache_bytes,
             file_bytes=min(max(self.segment_bytes, _FILE_BYTES_MIN), _FILE_BYTES_MAX),
             compacts=not (store / snapshot.ENTRIES_NAME).exists(),  # a corrupt block would fail those entries
             on_damage=self._report,
@@ -179,7 +178,7 @@ class RocksDB(RocksDBReader):
         self.fetcher.start(pool, wake, can_probe=False)
 
     def limit_caches(self, cache_bytes: int) -> None:
-        self._database.limit_cache(BLOCK_CACHE_BYTES_MIN + cache_bytes // 3)
+        self._database.limit_cache(self.tunables.block_cache_bytes_min + cache_bytes // 3)
         self.cache.limit_bytes = cache_bytes - cache_bytes // 3
 
     # --- writing

@@ -20,7 +20,6 @@ from respkv.storage.fetching import Fetcher
 from respkv.storage.opening import ENGINES
 from respkv.storage.overlay import Overlay
 from respkv.storage.record import STRING, Record
-from respkv.storage.rocksdb.rocksdb import BLOCK_CACHE_BYTES_MIN
 from tests.support.clock import stopped_clock
 from tests.support.one_shard import OneShard
 
@@ -93,7 +92,7 @@ def test_the_caches_of_an_engine_share_a_changed_limit(shard: Any) -> None:
     engine, block_bytes = shard.engine, 0
     engine.limit_caches(3000)
     if not engine.has_keys_in_memory:
-        block_bytes = engine._database.statistic("block-cache-capacity") - BLOCK_CACHE_BYTES_MIN
+        block_bytes = engine._database.statistic("block-cache-capacity") - engine.tunables.block_cache_bytes_min
     assert engine.cache.limit_bytes + block_bytes == 3000
 
 
