@@ -342,6 +342,8 @@ class Fields(Page):
         self.note(field, at_ms)
         self._expire(field, at_ms)
         if at_ms:
+            if at_ms < self.due_ms and not self.soonest and len(self.data) > _SOONEST_MAX:
+                self.soonest = [(self.due_ms, b"")]  # only a bound for the other fields, which spares the first scan
             self.due_ms = earliest((self.due_ms, at_ms))
             if self.soonest and at_ms < self.soonest[-1][0]:
                 insort(self.soonest, (at_ms, field))
@@ -360,12 +362,14 @@ class Fields(Page):
         expiries, count = self.expiries or {}, len(self.data)
         soonest = self.soonest or []
         for examined, (at_ms, field) in enumerate(soonest):
-            if expiries.get(field) == at_ms:
-                if at_ms > now_ms:
-                    self.due_ms = at_ms
-                    del soonest[:examined]
-                    return count - len(self.data), examined
-                self.pop(field)
+            is_current = expiries.get(field) == at_ms
+            if at_ms <= now_ms:
+                if is_current:
+                    self.pop(field)
+            elif is_current or (expiries and examined == len(soonest) - 1):
+                self.due_ms = at_ms
+                del soonest[:examined]
+                return count - len(self.data), examined
         due = [field for field, at_ms in expiries.items() if at_ms <= now_ms]
         if len(due) == len(self.data):  # the page will be removed or rewritten
             self.data, self.names, self.log, self.base_bytes = {}, None, (), 0

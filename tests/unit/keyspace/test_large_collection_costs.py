@@ -190,6 +190,19 @@ def test_expiring_a_field_rarely_scans_its_page(shard: OneShard) -> None:
     assert work < 200 * 100
 
 
+def test_a_field_that_expires_before_all_others_causes_no_scan(shard: OneShard) -> None:
+    fields = [b"", *(b"%d" % field for field in range(400))]
+    with shard.batch():
+        shard.db.set_collection(HashValue, b"h", dict.fromkeys(fields, b"v"))
+        shard.db.expire_fields(b"h", [*((field, NOW_MS + 9) for field in fields[1:]), (b"7", NOW_MS + 1)])
+        value = shard.db.changing(HashValue, b"h")
+        shard.db.now_ms = NOW_MS + 1
+        removed, work = value.remove_expired(1000)
+        assert (removed, work < 100, value.root.due_ms) == (1, True, NOW_MS + 9)
+        shard.db.now_ms = NOW_MS + 9
+        assert (value.remove_expired(1000)[0], list(value.fields())) == (399, [b""])
+
+
 _WRITES = (
     "RPUSH l{k} {v} {w} {v} {w}", "LINSERT l{k} AFTER {v} {w}", "LREM l{k} 0 {v}", "LMOVE l{k} l{j} LEFT RIGHT",
     "LSET l{k} {n} {v}", "HSET h{k} {n} {v} {w} {v}", "HDEL h{k} {n} {w}", "HPEXPIRE h{k} {n} FIELDS 2 {n} {w}",
