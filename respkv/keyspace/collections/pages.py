@@ -366,7 +366,7 @@ class Fields(Page):
             if at_ms <= now_ms:
                 if is_current:
                     self.pop(field)
-            elif is_current or (expiries and examined == len(soonest) - 1):
+            elif is_current or (expiries and not field):  # see `expire`
                 self.due_ms = at_ms
                 del soonest[:examined]
                 return count - len(self.data), examined
