@@ -8,7 +8,7 @@ import pytest
 
 from respkv.raft.messages import SNAPSHOT_BEGIN
 from respkv.shard.replica.quarantine import quarantines_of
-from tests.sim.capacity import Capacity, remove_limit
+from tests.sim.capacity import Capacity, refuse_opening, remove_limit
 from tests.sim.cluster import Sim
 from tests.sim.corruption import break_metadata, corrupt_value, has_intact_copy, store, value_of, wait_intact
 from tests.sim.mutations import finds
@@ -115,17 +115,32 @@ def test_two_corrupt_replicas_repair_each_other_and_then_refill_the_third(engine
 
 
 @pytest.mark.slow
-def test_a_node_without_space_for_an_empty_replica_starts_once_there_is_some():
+def test_a_node_without_space_for_an_empty_replica_is_refilled_once_there_is_some():
     with cluster() as sim:
         store(sim, KEYS)
         break_metadata(sim, "c")
         Capacity(sim["c"].disk, 0, is_contended=True)
         sim.start("c")
-        sim.start("c")
-        assert (sim.running, len(quarantines(sim, "c"))) == ("ab", 1)
+        sim.restart("c")
+        assert (sim.replica("c").group.is_halted, len(quarantines(sim, "c"))) == (True, 1)
         remove_limit(sim["c"].disk)
-        sim.start("c")
+        sim.run_until("replica_repaired", on="c")
         assert_all_values(sim)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_trimmed", [True, False])
+def test_a_replica_without_space_to_open_its_files_does_not_forget_the_password(is_trimmed, monkeypatch):
+    with Sim() as sim:
+        assert sim.call("a", "ACL SETUSER default resetpass >secret") == b"OK"
+        sim.run(3)
+        if is_trimmed:
+            trim_logs(sim, force=True)
+        sim.kill("abc")
+        refuse_opening(sim["c"].disk, monkeypatch)
+        sim.start("c")
+        sim.run(5)
+        assert sim.send("c", "CONFIG SET timeout 5").outcome() in ("NOAUTH", "LOADING")
 
 
 @pytest.mark.slow
