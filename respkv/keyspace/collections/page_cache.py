@@ -19,7 +19,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from respkv.keyspace.collections.document_pages import Document
-from respkv.keyspace.collections.generations import SLICE_BYTES as SLICE_BYTES  # noqa: PLC0414 - part of this interface
 from respkv.keyspace.collections.generations import Generations
 from respkv.keyspace.collections.pages import DELTA_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
 from respkv.keyspace.collections.read_ahead import pages_ahead

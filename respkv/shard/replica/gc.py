@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from respkv.keyspace.collections.page_cache import SLICE_BYTES
+from respkv.keyspace.collections.generations import SLICE_BYTES
 from respkv.reply import RespError
 from respkv.shard.pipeline.callers import awaited, fetched
 from respkv.shard.protocol.operations import SWEEP_OP

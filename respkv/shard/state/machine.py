@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Literal
 
 from respkv.commands.core.table import COMMANDS, Spec
-from respkv.keyspace.collections.page_cache import SLICE_BYTES
+from respkv.keyspace.collections.generations import SLICE_BYTES
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.slots import SlotSet, load_slot_record, slot_set
