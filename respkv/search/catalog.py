@@ -5,6 +5,7 @@ A definition's record holds the `Definition` in MessagePack, and an alias's reco
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
 
@@ -112,6 +113,11 @@ def remove(db: Db, definition: Definition) -> None:
 def stored_keys(db: Db) -> list[bytes]:
     """The internal keys of all definitions and aliases."""
     return db.system_keys(index_key(b"")) + db.system_keys(alias_key(b""))
+
+
+def records_of(all_definitions: Iterable[Definition]) -> dict[bytes, bytes]:
+    """The stored key and value of each definition."""
+    return {index_key(definition.name): msgspec.msgpack.encode(definition) for definition in all_definitions}
 
 
 def clear(db: Db) -> None:

@@ -2,7 +2,7 @@
 
 Applying an entry only marks the keys that it writes as *pending*. They are indexed in the background, and a query first
 indexes those that are left. They are the *index backlog*. A new index is *built* by scanning all keys, also
-if it was loaded from a file (`respkv.search.saving`).
+if it was loaded from a file (`respkv.search.saving`). Keys of hidden slots are deferred (`respkv.search.deferred`).
 
 A query inside an execution also indexes what that execution has written, and what has expired by its time. Neither may
 ever be committed, so those keys stay pending.
@@ -33,9 +33,10 @@ from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.cold_documents import WINDOW_DOCUMENTS
 from respkv.search.contents import Contents, Indexable, is_staged
+from respkv.search.deferred import DeferredKeys
 from respkv.search.filtering import Filter
 from respkv.search.index import Entry, Index, NotIndexable
-from respkv.search.key_scan import KeyScan
+from respkv.search.key_scan import KeyScan, Listing
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
 from respkv.search.saving import UNKNOWN, ContentHashes, content_hash
@@ -53,11 +54,12 @@ _TRANSIENT_CODES: Final = ("OOM", "TRYAGAIN")  # other replicas may index the do
 _SCAN_STEP_KEYS: Final = 500
 _STEP_BYTES: Final = 256 << 10  # a slow query begins only between two steps
 _HIDDEN_STEP_DOCUMENTS: Final = 20_000
+_UNREADY_BACKLOG: Final = 4  # back-pressure keeps a replica that has caught up with the log below this
 _UPKEEP_STEP_DOCUMENTS: Final = 4  # about as many vectors as one step adds to a graph
 
 
 class Indexer:
-    """The index of one definition on the shard of `db`. `is_empty` says that the shard has no documents to scan.
+    """The index of one definition on the shard of `db`. Its build scans the keys of `listing`, if there is one.
 
     Attributes:
         pending: the keys that may differ from what the index holds, each with the size of its largest write.
@@ -65,16 +67,17 @@ class Indexer:
         is_broken: indexing has hit a bug, so the index cannot be trusted.
         is_loading: the build waits for `restore`, unless a query finishes it first.
         unsaved_extra: is added to `unsaved`, and reset by `export`.
-        version: the `View.version`, which grows whenever a key is indexed.
+        version: the `View.version`, which grows whenever a key outside the hidden slots is indexed.
         queries: the number of queries that are using the index. It must not change while there are any.
         pin: that of the slow query that is using the index in the background. Only that query may change the index.
     """
 
-    def __init__(self, definition: Definition, db: Db, *, is_empty: bool = False) -> None:
+    def __init__(self, definition: Definition, db: Db, listing: Listing | None) -> None:
         self.definition = definition
         self.index = Index(definition)
         self.pending: dict[bytes, int] = {}
         self.pending_bytes = 0
+        self.deferred = DeferredKeys(db)
         self.failures: dict[bytes, str] = {}
         self.is_broken = self.is_loading = False
         self.unsaved_extra = 0
@@ -85,11 +88,10 @@ class Indexer:
         self._names = None if definition.on_json else definition.identifiers
         self._filter = Filter(definition.filter) if definition.filter else None
         self._parsed = ParsedDocuments()
-        self._scan = None if is_empty else KeyScan(db.engine, definition.prefixes)
+        self._scan = None if listing is None else KeyScan(listing, definition.prefixes)
         self._scanned: dict[bytes, int] = {}  # found by the scan, and not indexed yet
         self._in_progress: tuple[bytes, int] | None = None  # the key whose indexing is suspended, and its size
         self._unreadable: set[bytes] = set()  # keys with a corrupt record, or whose indexing has failed for now
-        self._staged: set[bytes] = set()  # large hashes of hidden slots, whose pages may be missing
         self._hashes = ContentHashes()
         self._slots = array("H")  # by document number
         self._due_ms = array("q")  # by document number: when it or one of its fields expires; 0 for never
@@ -99,10 +101,16 @@ class Indexer:
     # -- following the keyspace
 
     def mark(self, keys: Iterable[bytes], sizes: Iterable[int] = repeat(0)) -> None:
-        """Makes those of `keys`, which belong to database 0, pending that the definition covers."""
-        prefixes, pending = self.definition.prefixes, self.pending
-        for key, size_bytes in () if self.is_broken or self.is_loading else zip(keys, sizes, strict=False):
-            if key.startswith(prefixes) and size_bytes > (earlier_bytes := pending.setdefault(key, 0)):
+        """Makes those of `keys`, which belong to database 0, pending or deferred that the definition covers."""
+        prefixes, pending, hidden = self.definition.prefixes, self.pending, self._db.hidden
+        for key, size_bytes in () if self.is_broken else zip(keys, sizes, strict=False):
+            if not key.startswith(prefixes):
+                continue
+            if self.is_loading:  # other builds may have taken the listing past this key
+                self._scanned[key] = 0
+            elif hidden.slots and hidden.covers(key):
+                self.deferred.add(key, size_bytes)
+            elif size_bytes > (earlier_bytes := pending.setdefault(key, 0)):
                 pending[key] = size_bytes
                 self.pending_bytes += size_bytes - earlier_bytes
 
@@ -130,10 +138,15 @@ class Indexer:
         number = self.index.number_of(key)
         return key in self.pending or (number is not None and 0 < self._due_ms[number] <= now_ms)
 
+    def _is_hidden(self, key: bytes) -> bool:
+        return bool(self._db.hidden.slots) and self._db.hidden.covers(key)
+
     def on_slots_changed(self) -> None:
-        """Call it after the hidden slots have changed. A staged large hash may be complete now."""
-        staged, self._staged = self._staged, set()
-        self.mark(staged)
+        """Call it after the hidden slots have changed."""
+        if revealed := self.deferred.take_if_revealed():
+            self.pending.update(revealed | self.pending)
+        unreadable, self._unreadable = self._unreadable, set()
+        self.mark(unreadable)
         self._hidden = None
         self.version += 1
         self.unpin()
@@ -179,6 +192,25 @@ class Indexer:
         return max(unscanned + len(self._scanned), len(self._hashes.unconfirmed))
 
     @property
+    def lag_keys(self) -> int:
+        """About how many keys should be indexed before the hidden slots are handed over; 0 if they are few."""
+        if self.is_broken:
+            return 0
+        is_behind = self.is_unready or self.deferred.are_many
+        return max(1, self.unbuilt_keys + len(self.deferred.keys) + len(self.pending)) if is_behind else 0
+
+    @property
+    def is_unready(self) -> bool:
+        """Whether a query would wait for long, as on a replica that has just received much of the log."""
+        return not self.is_broken and (self.is_building or self.backlog > _UNREADY_BACKLOG)
+
+    @property
+    def visible_failures(self) -> dict[bytes, str]:
+        """The `failures` outside the hidden slots. Do not modify the result."""
+        hidden = self._db.hidden
+        return {key: self.failures[key] for key in hidden.exclude(list(self.failures))} if hidden else self.failures
+
+    @property
     def progress(self) -> float:
         """The part of the build that is done. It is 1 only after its end."""
         total = max(1, self._db.engine.key_count(buckets_of(0)))
@@ -187,7 +219,13 @@ class Indexer:
     @property
     def has_work(self) -> bool:
         is_idle = self.is_broken or self.is_loading
-        return not is_idle and (bool(self.pending) or self.is_building or self.index.has_upkeep)
+        return not is_idle and (bool(self.pending or self.deferred.keys) or self.is_building or self.index.has_upkeep)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the index may change without a write or a new query."""
+        is_used = self.queries or self.pin is not None or self._in_progress is not None
+        return bool(is_used or self.is_loading or self.has_work)
 
     @property
     def backlog(self) -> float:
@@ -205,7 +243,8 @@ class Indexer:
     @property
     def memory_bytes(self) -> int:
         own_bytes = _DOCUMENT_BYTES * len(self.index) + _DUE_BYTES * len(self._due) + self._parsed.memory_bytes
-        return self.index.memory_bytes + own_bytes + _KEY_BYTES * (len(self.pending) + len(self.failures))
+        keys = len(self.pending) + len(self.deferred.keys) + len(self.failures)
+        return self.index.memory_bytes + own_bytes + _KEY_BYTES * keys
 
     # -- indexing
 
@@ -213,7 +252,9 @@ class Indexer:
         """Does a bounded amount of background work. Raises `Damaged` if the keys cannot be listed."""
         self._index_some(self.pending, contents, check)
         self._build_further(contents, check)
-        if not (self.pending or self.is_building):
+        if self.deferred.keys:
+            self._index_some(self.deferred.keys, contents, check)
+        if not (self.pending or self.deferred.keys or self.is_building):
             self.index.keep_up()
             self.unsaved_extra += _UPKEEP_STEP_DOCUMENTS * self.index.has_upkeep
 
@@ -247,7 +288,7 @@ class Indexer:
             return self._index_applied(key, found, contents, check)
         except (Damaged, RespError):  # a query tries again, and fails if that does
             self.pending_bytes -= keys.pop(key, 0)
-            self._unreadable.add(key)
+            (self.deferred.unreadable if self._is_hidden(key) else self._unreadable).add(key)
             return 0
         except BaseException:
             if key not in keys:
@@ -259,8 +300,7 @@ class Indexer:
 
         def attempt() -> Indexable | None:
             if self._db.hidden and is_staged(self._db, key):
-                self._staged.add(key)
-                return None
+                return self.deferred.read_large(self.definition, key)
             return contents.indexable(self.definition, key)
 
         return contents.cold.read(key, attempt)
@@ -273,7 +313,7 @@ class Indexer:
 
     def _index(self, key: bytes, found: Indexable | None, contents: Contents | Pin, check: Check) -> None:
         """Replaces what the index holds for `key`. Whoever indexes during a `check` takes that over."""
-        self.version += 1
+        self.version += not self._is_hidden(key)
         if found is None:
             self._remove(key)
             return
@@ -370,7 +410,8 @@ class Indexer:
 
     def is_current(self, now_ms: int) -> bool:
         """Whether a read at the time `now_ms` can use the index as it is."""
-        is_stale = self.pending or self.is_building or self._in_progress is not None or self._unreadable
+        is_within_document = self._in_progress is not None and not self._is_hidden(self._in_progress[0])
+        is_stale = self.pending or self.is_building or is_within_document or self._unreadable
         return not is_stale and next(self._due_keys(now_ms), None) is None
 
     def catch_up(self, db: Db, check: Check, before_parsing: Callable[[int], None]) -> None:
@@ -452,6 +493,7 @@ class Indexer:
         self.is_broken = True
         self.unpin()
         self.pending.clear()
+        self.deferred.keys.clear()
         self.pending_bytes = 0
 
     def require_intact(self) -> None:

@@ -81,8 +81,11 @@ class Pin:
     def to_keep(self, keys: Iterable[bytes], is_stale: Callable[[bytes], bool]) -> list[bytes]:
         """Returns those of `keys` that `keep` would read."""
         fresh = (key for key in dict.fromkeys(keys) if key not in self.written and self._has_begun)
-        needed = (key for key in fresh if is_stale(key) or self._index.number_of(key) is not None)
+        needed = (key for key in fresh if is_stale(key) or self._is_visible(key))
         return list(islice(needed, self._db.tunables.index_pending_keys_max))
+
+    def _is_visible(self, key: bytes) -> bool:
+        return self._index.number_of(key) is not None and not (self._db.hidden and self._db.hidden.covers(key))
 
     def keep(self, keys: list[bytes], is_stale: Callable[[bytes], bool]) -> None:
         """Takes the keys that one entry is about to write. It skips contents that would delay the entry for long,

@@ -17,6 +17,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.background import Throttle
 from respkv.shard.protocol.migration import DropKeys, FinishDrop, request_args
 from respkv.shard.protocol.operations import SWEEP_OP
+from respkv.shard.state.indexes import Indexes
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
@@ -26,8 +27,11 @@ _SWEEP_STEPS: Final = 4  # the most steps of the search for orphans between two 
 Requests = Iterator[list[bytes] | Fetch]
 
 
-def _requests(engine: Reader, record: SlotRecord, throttle: Throttle) -> Requests:
-    """Yields the operations that complete the drop, and the fetches that they need. Each must end before the next."""
+def _requests(engine: Reader, record: SlotRecord, indexes: Indexes, throttle: Throttle) -> Requests:
+    """Yields the operations that complete the drop, and the fetches that they need. Each must end before the next.
+
+    An empty list waits for the next tick.
+    """
     for keys in slot_set(record.dropping).scan(engine):
         count = max(1, round(len(keys) / throttle.request_keys(engine.tunables.migration_delete_keys)))
         for number in range(count):
@@ -38,6 +42,8 @@ def _requests(engine: Reader, record: SlotRecord, throttle: Throttle) -> Request
             yield step
         elif step or number % _SWEEP_STEPS == 0:
             yield [SWEEP_OP, *step]
+    while indexes.has_many_deferred_keys:  # queries would wait for them once the slots are no longer hidden
+        yield []
     yield request_args(FinishDrop(record.drop_id))
 
 
@@ -64,8 +70,9 @@ class Dropper:
         if due != self._started_for:
             self._started_for, self._requests, self._is_in_flight = due, None, False
             if due is not None:
-                assert self._handle.state.writer is not None
-                self._requests = _requests(due[0], self._handle.state.writer.db.slot_record, self._throttle)
+                machine = self._handle.state.writer
+                assert machine is not None
+                self._requests = _requests(due[0], machine.db.slot_record, machine.indexes, self._throttle)
         if self._requests is not None and not self._is_in_flight:
             self._send_next(self._requests)
 
@@ -79,6 +86,7 @@ class Dropper:
             step = None
         if step is None:
             self._stop()
+        if not step:
             return
         self._is_in_flight = True
         if isinstance(step, Fetch):

@@ -22,13 +22,14 @@ from respkv.shard.state.migration import is_recreated
 class Move(NamedTuple):
     """The migration `id`, which moves `slots` from the shard `source` to the shard `target`.
 
-    Ids are positive and increase from one migration to the next.
+    Ids are positive and increase from one migration to the next. `is_target_new` says that the target owns no slots.
     """
 
     id: int
     source: int
     target: int
     slots: frozenset[int]
+    is_target_new: bool = False
 
 
 class Phase(Enum):
@@ -162,7 +163,14 @@ class Mover:
         if self._sender is None:
             target, new_attempt = partial(self._handle_of, move.target), partial(self._new_attempt, move.id)
             self._sender = Sender(
-                machine, move.slots, target, new_attempt, self._announce_stall, self._throttle, self._repair()
+                machine,
+                move.slots,
+                target,
+                new_attempt,
+                self._announce_stall,
+                self._throttle,
+                self._repair(),
+                is_target_new=move.is_target_new,
             )
             self._sender_for = move, machine
         self._sender.tick()

@@ -17,10 +17,12 @@ from respkv import errors
 from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.values import ColdRead
 from respkv.reply import RespError
+from respkv.search import catalog
+from respkv.search.schema import Definition
 from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.copy import SlotCopy
 from respkv.shard.pipeline.background import Throttle
-from respkv.shard.protocol.migration import ACCEPTED, NOT_YET, STAGE_OP, Import, request_args
+from respkv.shard.protocol.migration import ACCEPTED, NOT_YET, STAGE_OP, Import, Stage, request_args
 from respkv.shard.replica.repair import Repair
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
@@ -37,7 +39,8 @@ class Sender:
     """Copies `slots` from `machine`, the state machine of the source's leader, until it is closed.
 
     `target` returns the target's handle, or None to pause the copy. `new_attempt` returns a copy attempt above all
-    earlier ones. `repair` is that of the source's replica.
+    earlier ones. `repair` is that of the source's replica. `is_target_new` says that the target owns no slots, and so
+    misses the commands that change index definitions.
 
     Attributes:
         copy: the current attempt, if any.
@@ -52,6 +55,8 @@ class Sender:
         announce_stall: Callable[[], None],
         throttle: Throttle,
         repair: Repair,
+        *,
+        is_target_new: bool,
     ) -> None:
         self.copy: SlotCopy | None = None
         self._problem = ""  # why the last request failed, or none can be sent
@@ -64,6 +69,8 @@ class Sender:
         self._announce_stall = announce_stall
         self._throttle = throttle
         self._repair = repair
+        self._is_target_new = is_target_new
+        self._definitions: list[Definition] | None = None  # the last that this attempt has sent
         self._request: list[bytes] | None = None  # not acknowledged yet
         self._is_in_flight = False  # also while its part waits for the disk
         self._idle_ticks = self._backoff_ticks = 0
@@ -104,9 +111,11 @@ class Sender:
                 self._machine.engine, self._new_attempt(), self._slots, self._announce_stall, self._repair.keys.is_lost
             )
             self.copy = self._machine.migration.copy = copy
+            self._definitions = None
             self._request, self._is_in_flight = request_args(Import(copy.attempt, self._slots)), False
         self._idle_ticks += 1
-        if not self._is_in_flight and (self._request or copy.has_changes or self._idle_ticks >= IDLE_TICKS):
+        has_changes = copy.has_changes or self._has_unsent_definitions
+        if not self._is_in_flight and (self._request or has_changes or self._idle_ticks >= IDLE_TICKS):
             self._send(copy)
 
     def resume(self) -> None:
@@ -136,7 +145,7 @@ class Sender:
             if copy.is_scanning:
                 rows_max = self._throttle.request_keys(rows_max)
             try:
-                self._request = request_args(copy.next_part(rows_max))
+                self._request = request_args(self._with_definitions(copy.next_part(rows_max)))
             except ColdRead as cold:
                 cold.fetch.then(partial(self._build_and_submit, copy, target))
                 return
@@ -146,6 +155,18 @@ class Sender:
                 self._problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS
                 return
         target.submit(self._request, partial(self._on_outcome, copy, self._request[0] == STAGE_OP))
+
+    @property
+    def _has_unsent_definitions(self) -> bool:
+        return self._is_target_new and self._definitions != list(self._machine.indexes.indexers)
+
+    def _with_definitions(self, part: Stage) -> Stage:
+        if part.purge is not None:  # a flush of the target deletes them too
+            self._definitions = None
+        elif self._has_unsent_definitions:
+            self._definitions = list(self._machine.indexes.indexers)
+            part.definitions = catalog.records_of(self._definitions)
+        return part
 
     def _on_outcome(self, copy: SlotCopy, is_part: bool, reply: Any) -> None:
         if not self._is_current(copy):

@@ -59,6 +59,9 @@ class Stage(_Struct):
     If the part has a `purge` or the target has been flushed, the reply is a list instead of `ACCEPTED`: the bucket at
     which the purge must continue or `PURGED`, followed by the flushed databases. Release 0.2 ignores `purge` as a
     target, and takes a list for `REFUSED` as a source.
+
+    `definitions` has the stored key and value of all index definitions, if the target owns no slots and may lack them.
+    It can then index the keys as they arrive. Releases up to 0.4 ignore them.
     """
 
     attempt: CopyAttempt
@@ -66,6 +69,7 @@ class Stage(_Struct):
     rows: list[Row]
     chunk: Chunk | None = None
     purge: Purge | None = None
+    definitions: dict[bytes, bytes] | None = None
 
 
 class Import(_Struct):

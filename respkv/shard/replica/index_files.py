@@ -17,7 +17,7 @@ import os
 import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from struct import Struct
 from typing import TYPE_CHECKING, Final
@@ -30,6 +30,7 @@ from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.suspension import Suspender
 from respkv.printable import printable
+from respkv.search.catalog import INDEXES_MAX
 from respkv.search.schema import Definition
 from respkv.shard.replica.quarantine import DELETE_PAUSE_S, INDEX_SUFFIX, delete_in_steps, index_files_in
 from respkv.shard.replica.store import ReplicaStore
@@ -95,6 +96,11 @@ def _header(definition: Definition) -> bytes:
     return b"RKVINDX1" + CODE_VERSION + msgspec.msgpack.encode(definition)
 
 
+@lru_cache(4 * INDEXES_MAX)
+def _path_in(directory: Path, definition: Definition) -> Path:
+    return directory / (xxh3_64_hexdigest(msgspec.msgpack.encode(definition)) + INDEX_SUFFIX)
+
+
 class IndexFiles:
     """The index files in the directory of `store`. `lacks_space` says whether the replica needs their disk space."""
 
@@ -158,7 +164,7 @@ class IndexFiles:
         return self._is_saving or (self._indexes is not None and any(map(self._is_due, self._indexes.started)))
 
     async def _run(self, indexes: Indexes) -> None:
-        for indexer in indexes.started:
+        for indexer in indexes.busy:
             if indexer.is_loading:
                 await self._load(indexes, indexer)
         await self._delete_unwanted(indexes)
@@ -174,7 +180,7 @@ class IndexFiles:
         self._save_at = max(self._save_at, self._now() + seconds)
 
     def _path(self, definition: Definition) -> Path:
-        return self._store.path / (xxh3_64_hexdigest(msgspec.msgpack.encode(definition)) + INDEX_SUFFIX)
+        return _path_in(self._store.path, definition)
 
     async def _run_job(self, job: Job, *, is_slow: bool = True) -> None:
         indexes = self._indexes
@@ -238,7 +244,8 @@ class IndexFiles:
     # -- saving
 
     def _deserves_file(self, indexer: Indexer) -> bool:
-        is_large = indexer.is_building or indexer.index.memory_bytes >= self._tunables.index_save_bytes_min
+        assert self._indexes is not None
+        is_large = indexer.is_building or self._indexes.memory_bytes_of(indexer) >= self._tunables.index_save_bytes_min
         return is_large and not indexer.is_broken  # its file may be the cause
 
     def _is_due(self, indexer: Indexer) -> bool:

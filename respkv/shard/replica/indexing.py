@@ -110,7 +110,7 @@ class IndexingTask:
         if indexes.suspender.expects_stall or queries.suspender.expects_stall:
             self._announce_stall()
         # A step of a build that finds no documents is short too.
-        is_building = any(each.is_building and each.has_work and each.pin is None for each in indexes.started)
+        is_building = any(each.is_building and each.has_work and each.pin is None for each in indexes.busy)
         return now() - began_at > (0 if is_building and indexes.suspender.fetch is None else _SLICE_S_MIN)
 
     def _log_build(self, is_building: bool) -> None:

@@ -207,4 +207,5 @@ def _is_far_from_built(indexer: Indexer, db: Db) -> bool:
 
 
 def _failures(indexer: Indexer) -> tuple[int, tuple[bytes, str] | None]:
-    return len(indexer.failures), next(reversed(indexer.failures.items()), None)
+    failures = indexer.visible_failures
+    return len(failures), next(reversed(failures.items()), None)

@@ -219,6 +219,8 @@ class MigrationOps:
             return RespError(restriction.error.text)
         if part.chunk is not None and not self._add_chunk(part.chunk, (part.attempt, part.number - part.chunk.index)):
             return REFUSED
+        if part.definitions is not None:
+            self._install_code(part.definitions)
         self._write_rows(_without_flushed(record, part.rows))
         bucket, flushed = PURGED, record.flushed
         if part.purge is not None:

@@ -8,7 +8,7 @@ from itertools import count, islice
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.values import ColdRead
 from respkv.search.cold_documents import ATTEMPTS_MAX, ColdDocuments
-from respkv.search.key_scan import KeyScan
+from respkv.search.key_scan import KeyScan, Listing
 from respkv.shard.state.indexes import BUILD_SLICE_S
 from respkv.storage.fetching import Fetch
 from tests.support.one_shard import OneShard
@@ -43,7 +43,7 @@ def test_an_interrupted_scan_misses_no_key(shard: OneShard, monkeypatch) -> None
             raise ColdRead(Fetch())
 
     monkeypatch.setattr(shard.engine, "scan", interrupted)
-    scan = KeyScan(shard.engine, (b"k",))
+    scan = KeyScan(Listing(shard.engine), (b"k",))
     for _ in keys:
         with suppress(ColdRead):
             scan.advance(found, 1000)
@@ -53,7 +53,7 @@ def test_an_interrupted_scan_misses_no_key(shard: OneShard, monkeypatch) -> None
 def test_a_cold_bitcask_is_scanned_in_the_order_of_its_records(tmp_path) -> None:
     shard, order = OneShard(tmp_path, "bitcask"), []
     with closing(shard.engine):
-        keys, scan = add_hashes(shard), KeyScan(shard.engine, (b"k",))
+        keys, scan = add_hashes(shard), KeyScan(Listing(shard.engine), (b"k",))
         shard.engine.fetcher.is_cold = True
         while not scan.is_done:
             scan.advance(found := {}, 7)
