@@ -11,7 +11,7 @@ from msgspec import UNSET
 from respkv import errors
 from respkv.documents.paths import compile_path
 from respkv.printable import printable
-from respkv.search.libraries import IMPORT_LOCK
+from respkv.search import libraries
 from respkv.search.schema import (
     AnyField,
     Component,
@@ -138,8 +138,8 @@ def _index_option(words: Words) -> dict[str, Any]:
         case b"SCORE_FIELD":
             return {"score_field": checked_name(words.take("SCORE_FIELD"), "SCORE_FIELD")}
         case b"FILTER":
-            with IMPORT_LOCK:
-                from respkv.search.aggregate.expressions import ExpressionParser  # loads the search libraries
+            libraries.require()
+            from respkv.search.aggregate.expressions import ExpressionParser
 
             text = words.take("FILTER")
             return {"filter": text, "filter_reads": ExpressionParser().parse(text).reads}

@@ -15,8 +15,7 @@ from respkv.commands.search.reads import IndexHeader, IndexRead, check_version, 
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import OrderedSet, Reply, Simple
-from respkv.search import catalog, describing
-from respkv.search.libraries import IMPORT_LOCK
+from respkv.search import catalog, describing, libraries
 from respkv.search.schema import Definition
 
 TAG_VALUES_MAX: Final = 100_000
@@ -91,8 +90,8 @@ def ft_aliaslist(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 def _explanation(db: Db, args: list[bytes], ctx: Context) -> bytes:
     definition = definition_to_read(db, args[1], args, ctx)
-    with IMPORT_LOCK:
-        from respkv.search.explaining import explain  # imports numpy, which only a node with an index loads
+    libraries.require()
+    from respkv.search.explaining import explain
 
     return explain(definition, args)
 
