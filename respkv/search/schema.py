@@ -99,12 +99,14 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True, dic
         others += [self.score_field] if self.score_field else []
         return [*(field.identifier for field in self.fields), *others]
 
+    def extends(self, earlier: Definition) -> bool:
+        """Whether this is `earlier` with further fields."""
+        shortened = replace(self, fields=self.fields[: len(earlier.fields)], scanned_fields=earlier.scanned_fields)
+        return len(earlier.fields) < len(self.fields) and shortened == earlier
+
     def extends_without_scan(self, earlier: Definition) -> bool:
         """Whether this is `earlier` with only fields that FT.ALTER SKIPINITIALSCAN has added."""
-        count = len(earlier.fields)
-        if self.scanned_fields is UNSET or not self.scanned_fields <= count < len(self.fields):
-            return False
-        return replace(self, fields=self.fields[:count], scanned_fields=earlier.scanned_fields) == earlier
+        return self.scanned_fields is not UNSET and self.scanned_fields <= len(earlier.fields) and self.extends(earlier)
 
     def field_named(self, name: bytes) -> AnyField | None:
         return next((field for field in self.fields if field.name == name), None)

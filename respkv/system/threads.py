@@ -76,25 +76,38 @@ class Worker:
         self._jobs: deque[tuple[Job, Done, threading.Event] | None] = deque()
         self._ready = threading.Semaphore(0)
         self._pacing = asyncio.Lock()
-        self._slow_worker: Worker | None = None
+        self._others: dict[str, Worker] = {}
         self._stopping = threading.Event()
         self._thread = start_thread(self._run, name)
 
     def submit(self, job: Job, done: Done) -> Wait:
         """Queues `job` and returns a function that blocks until it has finished."""
+        return self._queue(job, done).wait
+
+    def _queue(self, job: Job, done: Done) -> threading.Event:
         ended = threading.Event()
         self._jobs.append((job, done, ended))
         self._ready.release()
-        return ended.wait
+        return ended
 
     def submit_slow(self, job: Job, done: Done) -> Wait:
         """Like `submit`, for a job that takes seconds. Such jobs run in order in a second thread, so that they delay no
         others. If that thread cannot be started, they share the first.
         """
-        if self._slow_worker is None:
+        return self._other("slow").submit(job, done)
+
+    def compute(self, thread: str, job: Job) -> Callable[[float], object]:
+        """Queues a CPU-bound job in the further thread named `thread`. It is skipped once `stop` has been called.
+
+        The job must release the GIL and handle its errors. Returns a function that waits for it, with a timeout.
+        """
+        return self._other(thread)._queue(lambda: None if self._stopping.is_set() else job(), lambda _: None).wait
+
+    def _other(self, name: str) -> Worker:
+        if name not in self._others and not self._stopping.is_set():
             with suppress(ConfigError):
-                self._slow_worker = Worker(self._loop, f"{self._thread.name}-slow")
-        return (self._slow_worker or self).submit(job, done)
+                self._others[name] = Worker(self._loop, f"{self._thread.name}-{name}")
+        return self._others.get(name, self)
 
     def sleep(self, seconds: float) -> None:
         """Sleeps within a `submit_slow` job. Returns early once `stop` has been called."""
@@ -134,8 +147,8 @@ class Worker:
     def stop(self) -> None:
         """Finishes the jobs submitted so far and ends the threads."""
         self._stopping.set()
-        if self._slow_worker is not None:
-            self._slow_worker.stop()
+        for other in self._others.values():
+            other.stop()
         self._jobs.append(None)
         self._ready.release()
         self._thread.join()

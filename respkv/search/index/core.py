@@ -26,6 +26,7 @@ from respkv.search.index.ordering import Order
 from respkv.search.index.positions import Operand
 from respkv.search.index.selection import QueryTerms, Selection
 from respkv.search.index.text import TextIndex
+from respkv.search.jobs import Compute, compute_inline
 from respkv.search.query.tree import Query
 from respkv.search.schema import AnyField, Definition, GeoField, NumericField, TagField, TextField, VectorField
 
@@ -52,8 +53,9 @@ class Index:
         numbers: the numbers of all documents. Do not modify it.
     """
 
-    def __init__(self, definition: Definition, earlier: Index | None = None) -> None:
+    def __init__(self, definition: Definition, earlier: Index | None = None, compute: Compute = compute_inline) -> None:
         self.definition = definition
+        self._compute = compute
         self.language = Language(definition)
         self._keys: Dictionary = Dictionary(summarized=True) if earlier is None else earlier._keys
         self.numbers = self._keys.numbers
@@ -73,7 +75,7 @@ class Index:
 
         This index must not change any more.
         """
-        index = Index(definition, self)
+        index = Index(definition, self, self._compute)
         for field in definition.fields[len(self._fields) :]:
             for column in index._fields[field.name].columns:
                 column.reserve(self._keys.end)
@@ -86,7 +88,7 @@ class Index:
             return NumericIndex(field)
         if isinstance(field, GeoField):
             return GeoIndex(field)
-        return TextIndex(field, self.language) if isinstance(field, TextField) else VectorIndex(field)
+        return TextIndex(field, self.language) if isinstance(field, TextField) else VectorIndex(field, self._compute)
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -174,12 +176,14 @@ class Index:
         """Whether background work is left. Queries are correct without it, but slower."""
         return any(vectors.has_upkeep for vectors in self._vectors)
 
-    def keep_up(self) -> None:
-        """Does a few milliseconds of background work."""
-        for vectors in self._vectors:
-            if vectors.has_upkeep:
-                vectors.keep_up()
-                return
+    @property
+    def unlinked_vectors(self) -> int:
+        """The number of documents that are waiting for a graph, counted once per field."""
+        return sum(vectors.unlinked for vectors in self._vectors)
+
+    def keep_up(self) -> int:
+        """Does a short step of background work. Returns how many documents have been added to a graph."""
+        return next((vectors.keep_up() for vectors in self._vectors if vectors.has_upkeep), 0)
 
     def release(self) -> Iterator[None]:
         """Frees the memory in small steps. The index must not be used once this has begun."""

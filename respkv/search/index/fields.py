@@ -17,6 +17,7 @@ from respkv.search.index.column import Column
 from respkv.search.index.extraction import NotIndexable, encode, fold
 from respkv.search.index.postings import Postings, size_of, unite
 from respkv.search.index.vectors import open_vectors
+from respkv.search.jobs import Compute
 from respkv.search.query.tree import Affix
 from respkv.search.schema import AnyField, TagField, VectorField
 
@@ -202,9 +203,9 @@ class TagIndex(FieldIndex):
 class VectorIndex(FieldIndex):
     """Its vectors are exported apart from the documents, together with their graphs."""
 
-    def __init__(self, field: VectorField) -> None:
+    def __init__(self, field: VectorField, compute: Compute) -> None:
         super().__init__(field)
-        self.vectors = open_vectors(field)
+        self.vectors = open_vectors(field, compute)
 
     @property
     def memory_bytes(self) -> int:

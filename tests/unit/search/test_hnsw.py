@@ -87,9 +87,9 @@ def test_an_unchanged_vector_causes_no_upkeep() -> None:
 
 def test_a_document_with_many_vectors_is_added_in_several_steps() -> None:
     vectors, steps = build(points(600)), 0
-    put(vectors, 600, *points(100, seed=1))
+    put(vectors, 600, *points(700, seed=1))
     while vectors.has_upkeep:
-        assert vectors.nearest(blob(vectors, points(100, seed=1)[-1]), 1, ALL, no_check, 10) == {600: 0}
+        assert vectors.nearest(blob(vectors, points(700, seed=1)[-1]), 1, ALL, no_check, 10) == {600: 0}
         vectors.keep_up()
         steps += 1
     assert steps > 5
@@ -168,7 +168,11 @@ def test_replacing_all_vectors_many_times_keeps_the_recall_and_bounds_the_memory
         assert len(vectors._rows) < 1700
     finish_upkeep(vectors)
     assert recall(vectors, matrix, points(50, seed=3)) >= 0.97
-    assert vectors.scanned < 100
+    scans = 0
+    for query in points(20, seed=3):
+        vectors.nearest(blob(vectors, query), 10, ALL, no_check, 20)
+        scans += vectors.scanned >= 100
+    assert scans <= 2  # a search that finds mostly dead rows is replaced by a scan
 
 
 def test_removing_all_documents_frees_the_graphs_and_blocks() -> None:

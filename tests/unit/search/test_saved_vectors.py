@@ -195,9 +195,9 @@ def test_parts_from_another_installation_or_field_are_refused(
 ) -> None:
     parts, without_extra = list(original.export(no_check)), Vectors(original.field)
     without_extra.restore(without_extra.export(no_check), ALL, no_check)
-    with pytest.raises(ValueError, match="not installed"):
+    with pytest.raises(ValueError, match="cannot be loaded"):
         without_extra.restore(parts, ALL, no_check)
-    with pytest.raises(ValueError, match="Header"):
+    with pytest.raises(ValueError, match="malformed"):
         restored(original, without_extra.export(no_check))
     with pytest.raises(ValueError, match="another field"):
         restored(build(points(0), metric="IP"), parts)

@@ -194,4 +194,4 @@ for query in (vectors.nearest, vectors.within):
     except Exception as error:
         print(type(error).__name__, "pip install 'respkv[search]'" in str(error))
 """
-    assert run_python(code) == "False 0 False\nRespError True\nRespError True\n"
+    assert run_python(code).endswith("\nFalse 0 False\nRespError True\nRespError True\n")

@@ -10,15 +10,16 @@ A *vector row* is the place of one stored vector. A document may have several, a
 from __future__ import annotations
 
 from respkv.search.index.vectors.base import Vector, Vectors
-from respkv.search.libraries import has_usearch
+from respkv.search.jobs import Compute, compute_inline
+from respkv.search.libraries import load_vectors
 from respkv.search.schema import VectorField
 
 __all__ = ["Vector", "Vectors", "open_vectors"]
 
 
-def open_vectors(field: VectorField) -> Vectors:
-    """An empty index. Without the extra `search`, it validates vectors but stores none, and refuses queries."""
-    if not has_usearch():
+def open_vectors(field: VectorField, compute: Compute = compute_inline) -> Vectors:
+    """An empty index. If usearch cannot be loaded, it validates vectors but stores none, and refuses queries."""
+    if not load_vectors():
         return Vectors(field)
     if field.algorithm == "FLAT":
         from respkv.search.index.vectors.flat import FlatVectors
@@ -26,4 +27,4 @@ def open_vectors(field: VectorField) -> Vectors:
         return FlatVectors(field)
     from respkv.search.index.vectors.hnsw import HnswVectors
 
-    return HnswVectors(field)
+    return HnswVectors(field, compute=compute)

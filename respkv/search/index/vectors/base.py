@@ -14,8 +14,8 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.keyspace.suspension import Check
-from respkv.reply import RespError
 from respkv.search.arrays import Array, np
+from respkv.search.libraries import vectors_unavailable
 from respkv.search.schema import Component, VectorField
 
 FORMATS: Final[dict[Component, str]] = {
@@ -27,6 +27,7 @@ FORMATS: Final[dict[Component, str]] = {
     "UINT8": "B",
 }
 """The format character of each component type, for both `struct` and numpy."""
+_NOT_STORED: Final = b"not stored"  # an export that a node with a working usearch refuses, since it lacks the vectors
 _SQUARES_MIN: Final = 1e-280  # a smaller sum of squares may have lost precision
 
 
@@ -100,13 +101,13 @@ class Vectors:
 
         There are fewer only if fewer of them have a vector. Ties are ordered by `key_of(number)`.
         """
-        raise _not_installed()
+        raise vectors_unavailable()
 
     def within(
         self, query: bytes, radius: float, among: BitMap, check: Check, epsilon: float | None = None
     ) -> dict[int, float]:
         """The distances of the documents of `among` that are at most `radius` from `query`, in no order."""
-        raise _not_installed()
+        raise vectors_unavailable()
 
     def __len__(self) -> int:
         """The number of stored vectors."""
@@ -124,8 +125,14 @@ class Vectors:
     def has_upkeep(self) -> bool:
         return False
 
-    def keep_up(self) -> None:
-        """Does a few milliseconds of the work that makes queries faster."""
+    @property
+    def unlinked(self) -> int:
+        """The number of documents that queries scan until `keep_up` has added them to a graph."""
+        return 0
+
+    def keep_up(self) -> int:
+        """Does a short step of the work that makes queries faster. Returns how many documents it has completed."""
+        return 0
 
     def export(self, check: Check) -> Iterator[bytes]:
         """Yields the index in parts of at most a few megabytes, for `restore`.
@@ -134,7 +141,7 @@ class Vectors:
         first part was requested; the caller must put or remove the others again after `restore`. Raises an
         OSError if the system lacks the resources.
         """
-        return iter(())
+        yield _NOT_STORED
 
     def restore(self, parts: Iterable[bytes], numbers: BitMap, check: Check) -> None:
         """Fills an empty index from all the parts of one export, and keeps only the documents of `numbers`.
@@ -142,16 +149,12 @@ class Vectors:
         Raises a ValueError if the parts are malformed, or were written with other libraries or for another field. The
         index must then be discarded. Checksums are left to the caller.
         """
-        if next(iter(parts), None) is not None:
-            raise ValueError("the vectors were saved with the extra 'search', which is not installed")
+        if any(part != _NOT_STORED for part in parts):
+            raise ValueError("the vectors were saved with usearch, which cannot be loaded")
 
     def release(self) -> Iterator[None]:
         """Frees the memory in short steps. The index must not be used afterwards."""
         return iter(())
-
-
-def _not_installed() -> RespError:
-    return errors.generic("vector search needs usearch on every node: pip install 'respkv[search]'")
 
 
 @np.errstate(invalid="ignore")  # converting a signaling NaN

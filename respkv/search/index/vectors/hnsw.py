@@ -1,8 +1,8 @@
 """The HNSW algorithm: graphs select the documents that a query scans.
 
-Adding a row to a graph takes up to a millisecond, so a write only stores the row, and `keep_up` adds it later. A query
-scans every document that no graph has yet. It also scans when that is cheaper than searching a graph, as it is for a
-selective filter, or when the search would block the node for too long.
+Adding a row to a graph takes about a millisecond, so a write only stores the row, and `keep_up` passes it to a thread
+later. A query scans every document that no graph has yet. It also scans when that is cheaper than searching a graph, as
+it is for a selective filter.
 
 The *width* of a graph search is the length of its candidate list, which Redis calls EF.
 
@@ -15,7 +15,8 @@ newest graph has half its size, if both fit into one, so that restarts do not ac
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
 
 from pyroaring import BitMap
 
@@ -24,8 +25,9 @@ from respkv.search.arrays import Array, np, to_array, to_bitmap
 from respkv.search.index.vectors import saved
 from respkv.search.index.vectors.base import Vector
 from respkv.search.index.vectors.flat import FlatVectors, Mask
-from respkv.search.index.vectors.graph import Graph
+from respkv.search.index.vectors.graph import Graph, search_cost
 from respkv.search.index.vectors.rows import take
+from respkv.search.jobs import Compute, Job, compute_inline
 from respkv.search.schema import VectorField
 
 ROWS_MIN: Final = 1000
@@ -36,11 +38,9 @@ GRAPH_ROWS_MAX: Final = 250_000
 _WIDTH_MIN: Final = 10
 _DEFAULT_WIDTH: Final = 128
 _SCANNED_ROWS_PER_WIDTH: Final = 20  # a search costs as much as a scan of this many rows for each unit of its width
-# The cost of a search or an insertion is estimated as width * M * (dimensions + _VISIT_COST).
-_VISIT_COST: Final = 128
 _INSERTION_OVERHEAD_WIDTH: Final = 50
-_STEP_COST: Final = 9_000_000  # most of a time slice, because a pause follows each step
-_SEARCH_COST_MAX: Final = 8_000_000
+_INSERTION_COST: Final = 100_000_000  # about 50 ms: the thread idles between two insertions, and shutdown waits for one
+_INSERTION_ROWS_MAX: Final = 128
 _FREED_TOGETHER: Final = 1000
 _LINK_BYTES: Final = 4
 _NODE_OVERHEAD_BYTES: Final = 80
@@ -52,18 +52,32 @@ _Suffices = Callable[[BitMap, Array], bool]
 """Whether a search was wide enough, given the wanted documents that it found and the distances in its list."""
 
 
+class _Insertion(NamedTuple):
+    """A job that adds rows to `graph`. It completes the documents `numbers`, which then leave `source`."""
+
+    job: Job[None]
+    graph: Graph
+    numbers: BitMap
+    source: BitMap
+
+
 class HnswVectors(FlatVectors):
     """Approximate search. The distances that it reports are exact."""
 
-    def __init__(self, field: VectorField, rows_min: int = ROWS_MIN, graph_rows_max: int = GRAPH_ROWS_MAX) -> None:
+    def __init__(
+        self,
+        field: VectorField,
+        rows_min: int = ROWS_MIN,
+        graph_rows_max: int = GRAPH_ROWS_MAX,
+        compute: Compute = compute_inline,
+    ) -> None:
         super().__init__(field)
         self._rows_min = rows_min
         self._graph_rows_max = graph_rows_max
-        cost_per_width = field.m * (field.dimensions + _VISIT_COST)
-        self._width_max = max(_DEFAULT_WIDTH, _SEARCH_COST_MAX // cost_per_width)
-        self._ef_construction = min(max(field.ef_construction, field.m), self._width_max)
-        cost_per_row = cost_per_width * (self._ef_construction + _INSERTION_OVERHEAD_WIDTH)
-        self._rows_per_step = max(1, min(16, _STEP_COST // cost_per_row))
+        self._compute = compute
+        cost_per_row = search_cost(field, field.ef_construction + _INSERTION_OVERHEAD_WIDTH)
+        self._rows_per_insertion = max(1, min(_INSERTION_ROWS_MAX, _INSERTION_COST // cost_per_row))
+        self._insertion: _Insertion | None = None
         self._graphs: list[Graph] = []  # the oldest first; a document is in the `numbers` of at most one
         self._retired: list[Graph] = []
         self._waiting = BitMap()  # the documents that are in no graph yet
@@ -74,6 +88,11 @@ class HnswVectors(FlatVectors):
         return super().memory_bytes + len(self) * (2 * self.field.m * _LINK_BYTES + _NODE_OVERHEAD_BYTES)
 
     def release(self) -> Iterator[None]:
+        if self._insertion is not None:
+            job, self._insertion = self._insertion.job, None
+            job.cancel()
+            while not job.poll():  # the thread reads the rows
+                yield
         for graphs in (self._retired, self._graphs):
             while graphs:
                 graphs.pop()
@@ -89,6 +108,8 @@ class HnswVectors(FlatVectors):
         super()._assign(number, rows)
         for graph in self._all_graphs():
             graph.numbers.discard(number)
+        if self._insertion is not None:
+            self._insertion.numbers.discard(number)
         if rows and all(_NORM_MIN < self._rows.norms[row] < _NORM_MAX for row in rows):
             self._waiting.add(number)
         else:
@@ -116,9 +137,26 @@ class HnswVectors(FlatVectors):
 
     @property
     def has_upkeep(self) -> bool:
-        return bool(self._retired or self._unused or (self._waiting and len(self) >= self._rows_min))
+        return bool(self._insertion or self._retired or self._unused or (self._waiting and len(self) >= self._rows_min))
 
-    def keep_up(self) -> None:
+    @property
+    def unlinked(self) -> int:
+        return len(self._waiting) if len(self) >= self._rows_min else 0
+
+    def keep_up(self) -> int:
+        completed = 0
+        if self._insertion is not None:
+            job, graph, numbers, source = self._insertion
+            if not job.is_done:
+                return 0
+            self._insertion, completed = None, len(numbers)
+            job.result()
+            source -= numbers
+            graph.numbers |= numbers
+        self._begin_step()
+        return completed
+
+    def _begin_step(self) -> None:
         if self._unused:
             self._free_unused()
         elif self._retired and not (self._retired[0].numbers and len(self) >= self._rows_min):
@@ -132,26 +170,24 @@ class HnswVectors(FlatVectors):
 
     def _retire_outgrown(self) -> None:
         size = len(self._graphs[-1].rows)
-        for graph in self._graphs[:-1]:
+        for graph in reversed(self._graphs[:-1]):
             if graph.is_sealed and len(graph.rows) <= min(2 * size, self._graph_rows_max - size):
                 self._retire(graph)
-                return
+                size += len(graph.rows)
 
-    def _link(self, numbers: BitMap) -> None:
-        """Adds a few rows of the given documents to the newest graph, and moves each complete document there."""
-        budget = self._rows_per_step
-        while numbers and budget:
-            number = numbers.min()
-            if not self._graphs or self._is_full(self._graphs[-1], number):
-                self._graphs.append(Graph(self.field, self._rows, self._ef_construction))
-            graph = self._graphs[-1]
-            missing = BitMap(self._rows_of(number)) - graph.rows
-            for row in missing[:budget]:
-                graph.add(row)
-            if len(missing) <= budget:
-                numbers.remove(number)
-                graph.numbers.add(number)
-            budget = max(0, budget - max(1, len(missing)))
+    def _link(self, source: BitMap) -> None:
+        """Starts adding the rows of the first documents of `source` to the newest graph."""
+        if not self._graphs or self._is_full(self._graphs[-1], source.min()):
+            self._graphs.append(Graph(self.field, self._rows, self._compute))
+        graph, rows, numbers = self._graphs[-1], BitMap(), BitMap()
+        for number in source[: self._rows_per_insertion]:
+            missing, room = BitMap(self._rows_of(number)) - graph.rows, self._rows_per_insertion - len(rows)
+            rows.update(islice(missing, room))
+            if len(missing) <= room:
+                numbers.add(number)
+            if len(missing) >= room or len(graph.rows) + len(rows) >= self._graph_rows_max:
+                break
+        self._insertion = _Insertion(graph.add(rows), graph, numbers, source)
 
     def _is_full(self, graph: Graph, number: int) -> bool:
         """Whether a document needs a new graph. One that is partly in `graph` is completed there."""
@@ -193,7 +229,7 @@ class HnswVectors(FlatVectors):
 
     def _restore_graphs(self, reader: saved.Reader, wanted: Mask, check: Check) -> None:
         while reader.has(saved.GraphStart):
-            graph = Graph(self.field, self._rows, self._ef_construction)
+            graph = Graph(self.field, self._rows, self._compute)
             graph.restore(reader, check)
             while reader.has(saved.Labels):
                 labels = np.frombuffer(reader.take(saved.Labels).labels, saved.LABEL)
@@ -252,8 +288,8 @@ class HnswVectors(FlatVectors):
     ) -> BitMap:
         """Widens a search until it suffices, and returns what it found of `wanted`; or all, if a scan is better."""
         wanted_rows = len(wanted) * len(self) // len(self._numbers)
-        while width <= min(self._width_max, wanted_rows // _SCANNED_ROWS_PER_WIDTH):
-            rows, distances = graph.search(self._rows.components(query), width)
+        while width <= wanted_rows // _SCANNED_ROWS_PER_WIDTH:
+            rows, distances = graph.search(self._rows.components(query), width, check)
             check()
             if len(distances) < width:  # the search may have been trapped in a part of the graph
                 break

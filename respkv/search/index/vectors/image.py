@@ -29,10 +29,15 @@ _SILENT_POLLS_MAX: Final = 2000
 
 
 def write(index: Index, check: Check) -> Iterator[bytes]:
-    """Yields the image that `index` has when the first piece is requested. Raises an OSError if the child fails."""
+    """Yields the image that `index` has when the first piece is requested. Raises an OSError if the child fails.
+
+    That piece is empty, and precedes any check. The index may change from then on.
+    """
     size = index.serialized_length
     if size <= IN_PROCESS_BYTES_MAX:
-        yield from pieces(index.save())
+        whole = index.save()
+        yield b""
+        yield from pieces(whole)
         return
     reader, writer = os.pipe()
     with open(reader, "rb", buffering=0) as pipe:  # closing it also ends the child
@@ -40,6 +45,7 @@ def write(index: Index, check: Check) -> Iterator[bytes]:
             _save_in_child(index, writer)
         finally:
             os.close(writer)
+        yield b""
         poller, piece, silent_polls = select.poll(), bytearray(), 0
         poller.register(pipe, select.POLLIN)
         while size:
