@@ -154,8 +154,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     placement_busy_per_s: float = 500
     """Below this command rate, leadership does not follow clients."""
     placement_sample_every_s: float = 1.0
-    placement_quiet_s: float = 5.0
-    """Leadership returns to the preferred replica after this long below `placement_busy_per_s`."""
+    placement_lasting_s: float = 30.0
+    """Leadership follows clients whose load has lasted this long, and returns this long after its end."""
     placement_backoff_s: float = 10.0
     """Leadership does not move to a node for this long after a transfer to or from it."""
     placement_tenure_min_s: float = 3.0

@@ -65,9 +65,10 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
             Earlier releases omit them.
         is_disk_critical: less than half of its `disk-headroom-bytes` is free.
         handover_problem: why it has postponed the running migration's handover as shard 0's leader, if it has.
-        unready: the shards that leader placement must not give to it: those whose search indexes it is building, and
-            shard 0 while it cannot reach another shard's leader.
+        building: the shards whose search indexes it is building. Release 0.4.0 also lists shard 0 while it cannot
+            reach another shard's leader.
         unreachable: the nodes of its map that it is not connected to. Releases up to 0.3.0 omit them.
+        cluster_clients: the number of connections to its cluster view, up to a limit.
     """
 
     is_marked: bool = False
@@ -87,8 +88,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     shortages: tuple[str, ...] = ()
     is_disk_critical: bool = False
     handover_problem: str = ""
-    unready: tuple[int, ...] = msgspec.field(default=(), name="building")
+    building: tuple[int, ...] = ()
     unreachable: tuple[str, ...] = ()
+    cluster_clients: int = 0
 
     def is_marked_for(self, version: int) -> bool:
         """Returns whether releases that do not support the cluster version `version` refuse the node's directory."""

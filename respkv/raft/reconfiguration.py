@@ -32,7 +32,6 @@ class Member(NamedTuple):
             status is `VOTER` if it may vote, `LEARNER` while it is refilled or halted, and `STRANGER` or `NEW` if it is
             wiped or new.
         lag: the number of entries that it has not acknowledged.
-        is_degraded: the node should lead only if no other can.
         is_repair_source: its replica may have data intact that another replica is waiting for.
     """
 
@@ -42,7 +41,6 @@ class Member(NamedTuple):
     status: VoterStatus | None = None
     incarnation: str = ""
     lag: int = 0
-    is_degraded: bool = False
     is_repair_source: bool = False
 
     @property
@@ -61,13 +59,12 @@ class Wait(NamedTuple):
     reason: str
 
 
-class TransferTo(NamedTuple):
-    """The leader must transfer leadership to `node`, which will then remove the former leader from the voters."""
+@dataclass(frozen=True)
+class Leave:
+    """The leader must transfer its leadership. The next leader then removes it from the voters."""
 
-    node: str
 
-
-Step = Configuration | TransferTo | Wait
+Step = Configuration | Leave | Wait
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -203,10 +200,7 @@ def _remove_surplus_voter(situation: Situation) -> Step | None:
 def _leave(situation: Situation) -> Step:
     """Transfers leadership away from a leader that is to be removed. A leader never removes itself."""
     removal = _remove_one_of([situation.leader], situation)
-    if isinstance(removal, Wait):
-        return removal
-    candidates = [name for name in situation.target if situation.members[name].is_healthy]
-    return TransferTo(min(candidates, key=lambda name: situation.members[name].is_degraded))
+    return removal if isinstance(removal, Wait) else Leave()
 
 
 def _remove_one_of(names: list[str], situation: Situation) -> Step:

@@ -63,7 +63,7 @@ from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.server.limits.client_limits import ClientLimits
-from respkv.server.limits.connectivity import Connectivity
+from respkv.server.limits.cluster_facts import FactCollector
 from respkv.server.limits.degradation import Degradation
 from respkv.server.limits.disk_space import DiskSpaceMonitor
 from respkv.server.limits.eviction import Evictor
@@ -355,7 +355,9 @@ class ServerComponents:
         self.evictor = Evictor(handles, self.replicas, messenger, self.timekeeper.latency.note, clock)
         self.disk_space = DiskSpaceMonitor(config, node.disk, handles, lambda: node.journal.is_full)
         self.degradation = Degradation(self.node, node.replicas, self.disk_space, self.evictor, clock)
-        self.connectivity = Connectivity(self.node, node.replicas, maps, clock)
+        self.facts = FactCollector(
+            self.node, node.replicas, maps, self.degradation, lambda: self.clients.in_cluster_view, clock
+        )
         self.shared_users = SharedUsers(
             self.access,
             handles[users.SHARD],
@@ -426,7 +428,7 @@ class ServerComponents:
         self.notifier.update_subscription()
 
     def _extend_report(self, report: Report) -> Report:
-        report = self.connectivity.extend_report(self.degradation.extend_report(report), self.changes.view())
+        report = self.facts.extend_report(self.degradation.extend_report(report), self.changes.view())
         return self.migrations.extend_report(report)
 
     def _wake_migrations(self) -> None:

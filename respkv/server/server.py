@@ -214,7 +214,7 @@ class Server(ServerComponents):
             self.remove_expired()
         view = self.changes.view()
         self.degradation.tick(view)
-        self.connectivity.tick(view)
+        self.facts.tick(view)
         self.readiness.tick()
 
     def maintain(self) -> None:

@@ -1,4 +1,4 @@
-"""A link that stays cut (`respkv.server.limits.connectivity`), and the checks of the cluster meanwhile."""
+"""A link that stays cut, and the checks of the cluster meanwhile."""
 
 from __future__ import annotations
 

@@ -11,6 +11,7 @@ from tests.sim.invariants import Broken
 from tests.sim.leftovers import leftovers
 from tests.sim.linearizable import Operation, check
 from tests.sim.parameters import Parameters
+from tests.sim.settling import check_leadership_settles
 from tests.sim.world import World
 
 RECOVERY_S = 30.0
@@ -36,6 +37,8 @@ def run(world: World, operator: Operator) -> None:
     if parameters.fills_disks:
         full_disk.check_availability(world)
         _serve_all(world)
+    if parameters.corrupts or parameters.requests:
+        check_leadership_settles(world, "no fault is left")
     last_reads = _read_all(world)
     _check_converged(world)
     _check_history(world, last_reads)

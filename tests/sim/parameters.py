@@ -179,7 +179,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         clock_jump_accepted_after_s=1.5,
         placement_busy_per_s=parameters.busy_per_s,
         placement_sample_every_s=0.3,
-        placement_quiet_s=parameters.return_after_s,
+        placement_lasting_s=parameters.return_after_s,
         placement_backoff_s=parameters.return_after_s,
         placement_tenure_min_s=parameters.return_after_s,
         slot_scan_step_keys=8,

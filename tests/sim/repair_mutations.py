@@ -44,12 +44,6 @@ def empty_replica_drops_log(replace: Replace) -> None:
     replace(ReplicaStore, "_report_loss", report_loss)
 
 
-@mutation("a leader without data does not transfer its leadership")
-def empty_leader_keeps_leading(replace: Replace) -> None:
-    original = Replacement.tick
-    replace(Replacement, "tick", lambda self: None if self.condition is Condition.EMPTY else original(self))
-
-
 @mutation("a replica without data reports itself as a voter")
 def empty_replica_hides_condition(replace: Replace) -> None:
     replace(VoterRecovery, "_is_unfit_voter", property(lambda self: self._group.votes and self._group.is_halted))

@@ -56,7 +56,7 @@ DEFAULT_OPTIONS = SMALL_FILES | {"CLUSTER_TIMEOUT_MS": "15000"}
 # return, and a stall of half a second on a loaded machine causes an election.
 STABLE_LEADERS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "2000", "CLUSTER_TIMEOUT_MS": "20000"}
 # Tunables for tests that restart nodes and then wait for leadership to return to them.
-SHORT_TRANSFER_BACKOFF = {"placement_backoff_s": 1.0, "placement_quiet_s": 1.0}
+SHORT_TRANSFER_BACKOFF = {"placement_backoff_s": 1.0, "placement_lasting_s": 1.0}
 # Tunables for tests in which no link may break. By default, a stall of 4 s closes a node's links.
 STABLE_LINKS = {"link_dead_after_s": 12.0}
 # Tunables for the first start of a cluster. No node has lost its data or had a leader, so none needs to wait, and the

@@ -40,6 +40,7 @@ class ClientRegistry(Mapping[int, Connection]):
     Attributes:
         slow_path_reasons: a bit mask of node-wide conditions, such as MONITOR or CLIENT PAUSE, that make every
             client, including future ones, take the slow path.
+        in_cluster_view: the number of connections to the cluster view.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class ClientRegistry(Mapping[int, Connection]):
         probe_response: ProbeResponse,
     ) -> None:
         self.clock = clock
-        self.slow_path_reasons = 0
+        self.slow_path_reasons = self.in_cluster_view = 0
         self._on_unsubscribe = on_unsubscribe
         self._on_remove = on_remove
         self._connections: dict[int, Connection] = {}
@@ -95,6 +96,7 @@ class ClientRegistry(Mapping[int, Connection]):
         self._stats.connections += 1
         session.created_at = session.last_at = self.clock.now()
         self._connections[session.id] = connection
+        self.in_cluster_view += session.cluster_view
         self.activate(connection)
         if self._seen is not None:
             heapq.heappush(self._seen, (session.last_at, session.id))
@@ -108,7 +110,8 @@ class ClientRegistry(Mapping[int, Connection]):
 
     def remove(self, connection: Connection) -> None:
         """Forgets a client that has disconnected."""
-        self._connections.pop(connection.session.id, None)
+        if self._connections.pop(connection.session.id, None) is not None:
+            self.in_cluster_view -= connection.session.cluster_view
         self.activity.forget(connection)
         self.capacity.forget(connection.session)
         self.unsubscribe(connection)

@@ -55,14 +55,19 @@ _TOO_FULL: Final = "its disk is too full to store the writes of shard{} {}"
 
 @dataclass
 class _Episode:
-    """A period in which a node is degraded, with the times of its first and its latest shortage."""
+    """A period in which a node is degraded, with the times of its first and its latest shortage, and its cause."""
 
     began_at: float
     seen_at: float
+    cause: str
 
 
 class Degradation:
-    """Tracks which nodes are degraded, and applies the module's rules to this node's `replicas`."""
+    """Tracks which nodes are degraded, and applies the module's rules to this node's `replicas`.
+
+    Attributes:
+        confirmed_shortage: what this node is short of now, once that has lasted for `CONFIRM_S`; otherwise empty.
+    """
 
     def __init__(
         self,
@@ -72,6 +77,7 @@ class Degradation:
         evictor: Evictor,
         clock: Clock,
     ) -> None:
+        self.confirmed_shortage = ""
         self._node = node
         self._replicas = replicas
         self._disk = disk
@@ -84,8 +90,12 @@ class Degradation:
         """Whether this node is degraded."""
         return self._node in self._episodes
 
+    def shortage_of(self, node: str) -> str:
+        """Returns why `node` is degraded, or an empty string."""
+        return self._episodes[node].cause if node in self._episodes else ""
+
     def extend_report(self, report: Report) -> Report:
-        """Adds this node's current shortages, and the shards whose search indexes it is building, to its report."""
+        """Adds this node's current shortages to its report."""
         full = [str(shard) for shard, replica in self._replicas.items() if replica.space.lacks_space]
         is_short = {
             "disk": self._disk.is_low or bool(full),
@@ -96,9 +106,8 @@ class Degradation:
         shortages = tuple(resource for resource in CAUSES if is_short[resource])
         causes = CAUSES | {"disk": _TOO_FULL.format("s" * (len(full) > 1), ", ".join(full))} if full else CAUSES
         cause = " and ".join(causes[resource] for resource in shortages)
-        building = tuple(shard for shard, replica in self._replicas.items() if replica.machine.indexes.is_building)
         is_critical = self._disk.is_critical or bool(full)
-        return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical, unready=building)
+        return replace(report, no_room=cause, shortages=shortages, is_disk_critical=is_critical)
 
     def tick(self, view: ReportView) -> None:
         """Applies the rules to the latest reports. Call it about ten times per second."""
@@ -107,10 +116,10 @@ class Degradation:
         degraded = frozenset(self._episodes)
         confirmed = {node for node, episode in self._episodes.items() if now - episode.began_at >= CONFIRM_S}
         short = {node: report for node, report in view.reports.items() if report.no_room and node in confirmed}
+        self.confirmed_shortage = short.get(self._node, _NO_REPORT).no_room
         for replica in self._replicas.values():
             group, handle = replica.group, replica.handle
             group.degraded = degraded
-            replica.transfers.unready = {node for node, each in view.reports.items() if group.shard in each.unready}
             is_exhausted = self._disk.is_exhausted
             is_needed = (is_exhausted or group.is_halted) and _is_needed(group, view)
             replica.space.poll(is_exhausted=is_exhausted, is_needed=is_needed)
@@ -118,10 +127,6 @@ class Degradation:
             group.elections.campaigns_last = has_substitute
             is_waived = has_substitute and self._node in confirmed
             handle.waive(is_waived)
-            if is_waived and self._node in short:
-                replica.transfers.leave_degraded_node(short[self._node].no_room)
-            is_building = replica.machine.indexes.is_building
-            replica.transfers.leave_unready_node(is_building=is_building, reporting=view.reports)
             # A degraded leader's own restrictions protect the majority, and end without waiting for any report.
             protects = bool(short) and group.leader and (is_waived or self._node not in degraded)
             handle.refuse("disk", _disk_restriction(group, view, short) if protects else None, "majority")
@@ -132,7 +137,7 @@ class Degradation:
             if report.no_room:
                 if node not in self._episodes:
                     log.warning("node_degraded", node=node, reason=report.no_room)
-                self._episodes.setdefault(node, _Episode(now, now)).seen_at = now
+                self._episodes.setdefault(node, _Episode(now, now, report.no_room)).seen_at = now
         for node, episode in list(self._episodes.items()):
             if now - episode.seen_at >= RECOVERY_S:
                 del self._episodes[node]

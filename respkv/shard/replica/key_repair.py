@@ -33,8 +33,7 @@ from respkv.raft.group import Group
 from respkv.raft.timing import NEVER
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.entry import records_in_log
-from respkv.shard.replica.leader_transfer import LeaderTransfers
-from respkv.shard.replica.replacement import Replacement
+from respkv.shard.replica.replacement import Replacement, able_successors, absent_voters
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, Record
@@ -70,22 +69,24 @@ class KeyRepair:
     """Tracks one replica's unreadable keys, and repairs those of all replicas while it leads.
 
     `engine` returns the replica's current storage engine. `announce_stall` is that of `ServerHooks`.
+
+    Attributes:
+        sources: the replicas that this leader wants to hand over to, because they have one of its unreadable keys.
     """
 
     def __init__(
         self,
         group: Group,
         handle: ShardHandle,
-        transfers: LeaderTransfers,
         replacement: Replacement,
         *,
         engine: Callable[[], Reader],
         announce_stall: Callable[[], None],
     ) -> None:
         self.unreadable: OrderedDict[bytes, _Unreadable] = OrderedDict()
+        self.sources: list[str] = []
         self._group = group
         self._handle = handle
-        self._transfers = transfers
         self._replacement = replacement
         self._engine = engine
         self._announce_stall = announce_stall
@@ -112,7 +113,7 @@ class KeyRepair:
         That replica may need a rebuild first.
         """
         known = self.unreadable.get(key)
-        return any(known is None or name not in known.lacking for name in self._transfers.able_successors())
+        return any(known is None or name not in known.lacking for name in able_successors(self._group))
 
     def may_be_on(self, name: str) -> bool:
         """Returns whether the replica on node `name` may have one of the unreadable keys intact."""
@@ -144,7 +145,7 @@ class KeyRepair:
         if self._may_transfer_for(known) or not known.is_searched or (key in self._from_log and group.readable):
             return True
         lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - known.lacking
-        absent = self._transfers.absent_voters()
+        absent = absent_voters(self._group)
         return bool(lagging - absent and absent - known.lacking)
 
     @property
@@ -171,6 +172,7 @@ class KeyRepair:
 
     def step(self) -> list[bytes]:
         """Advances the repairs, and returns the keys to ask the other members about. Call it at every tick."""
+        self.sources = []
         if self._wanted and self._group.leader and (self._fetching is None or self._fetching.is_done):
             self._fetching = self.prefetch(self._wanted)
             self._fetching.then(self._request_rewrite)
@@ -305,10 +307,10 @@ class KeyRepair:
     @property
     def _needs_snapshot_to_commit(self) -> bool:
         group = self._group
-        return group.leader and bool(group.needs_snapshot) and not self._transfers.able_successors()
+        return group.leader and bool(group.needs_snapshot) and not able_successors(self._group)
 
     def _lead(self, keys: list[bytes]) -> None:
-        """Transfers leadership to a replica that has one of the unreadable `keys`, or else searches the log for one."""
+        """Requests a transfer to a replica that has one of the unreadable `keys`, or else searches the log for one."""
         group, now = self._group, self._now()
         holders = {name for key in keys for name in self.unreadable[key].holders}
         # A node of an older release does not respond. It can at least serve the key.
@@ -317,7 +319,7 @@ class KeyRepair:
         if able and keys:
             # The next leader may lack the keys that the others want, and would hand leadership back.
             if now - self._leader_since >= (WANTED_S if self._wanted else TENURE_MIN_S):
-                self._transfers.start_or_retry(max(able, key=group.matched))
+                self.sources = able
             return
         for key in keys:
             self._search_log_if_due(key, self.unreadable[key])

@@ -23,7 +23,7 @@ from respkv.raft.group import Group
 from respkv.raft.identity import Identity
 from respkv.raft.log import ShardLog, VoterStatus
 from respkv.raft.messages import DISMISSAL, INVITATION, Dismissal, Invitation, Message
-from respkv.raft.reconfiguration import Member, Situation, Step, TransferTo, Wait, next_step
+from respkv.raft.reconfiguration import Leave, Member, Situation, Wait, next_step
 from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.timing import NEVER
 
@@ -31,7 +31,6 @@ log = structlog.get_logger()
 
 REVIEW_EVERY_S = 0.2  # how often a leader repeats invitations and, if no change is running, looks for a step
 ASK_EVERY_S = 1.0  # how often a replica without a leader asks whether it is still a member
-TRANSFER_RETRY_S = 2.0  # a failed transfer pauses writes for one election timeout
 
 
 class MemberProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,6 +111,7 @@ class Membership:
 
     Attributes:
         is_removed: this replica's removal is committed, and the node may drop it. It never becomes false again.
+        must_leave: this replica leads, and its own removal is the next step.
         is_step_deferred: the leader's next step was held up by a slow command, or by a large one still being appended.
             Call `advance` before more commands are executed, because under continuous load every `tick` may find
             another such command in progress.
@@ -128,7 +128,7 @@ class Membership:
         copied: Callable[[str], tuple[int, int]],
         is_repair_source: Callable[[str], bool],
     ) -> None:
-        self.is_removed = False
+        self.is_removed = self.must_leave = False
         self.is_step_deferred = False
         self._group = group
         self._recovery = recovery
@@ -145,7 +145,7 @@ class Membership:
         self._led_in = -1
         self._dismissed_at = -1
         self._is_changing = False  # the last review found something to do
-        self._review_at = self._ask_at = self._transfer_at = NEVER
+        self._review_at = self._ask_at = NEVER
         _keep(identity, group.shard, self._committed)
 
     def follow(self, target: tuple[str, ...], epoch: int) -> None:
@@ -163,6 +163,7 @@ class Membership:
         if group.leader:
             self._lead(now)
         else:
+            self.must_leave = False
             self.is_removed = self.is_removed or self._may_be_dropped
             self._ask_for_dismissal(now)
 
@@ -196,19 +197,12 @@ class Membership:
         """On a leader, takes the next step towards the target if one is possible now."""
         group = self._group
         self.is_step_deferred = group.leader and (group.appending or self._is_suspended())
+        self.must_leave = False
         if group.may_reconfigure and not self.is_step_deferred and group.term == self._led_in:
             step = next_step(self._situation())
-            self._is_changing = step is not None
-            self._take(step, group.clock.now())
-
-    def _take(self, step: Step | None, now: float) -> None:
-        group = self._group
-        if isinstance(step, Configuration):
-            group.propose_configuration(step)
-        elif isinstance(step, TransferTo) and now >= self._transfer_at and group.may_lead(step.node):
-            self._transfer_at = now + TRANSFER_RETRY_S
-            log.info("leadership_given_up", shard=group.shard, to=step.node, reason="this replica is being removed")
-            group.transfer(step.node)
+            self._is_changing, self.must_leave = step is not None, isinstance(step, Leave)
+            if isinstance(step, Configuration):
+                group.propose_configuration(step)
 
     def _invite(self) -> None:
         """Sends an `Invitation` to each connected member that is not known to have a healthy replica.
@@ -245,7 +239,6 @@ class Membership:
             status=None if report is None else report.status,
             incarnation="" if report is None else report.incarnation,
             lag=group.log.last_index - group.matched(name),
-            is_degraded=name in group.degraded,
         )
 
     # -- joining
@@ -319,6 +312,6 @@ class Membership:
         step = next_step(self._situation())
         if isinstance(step, Wait):
             return step.reason
-        if isinstance(step, TransferTo):
-            return f"Leadership is being transferred to {step.node}."
+        if isinstance(step, Leave):
+            return f"The leader, {self._group.id}, has yet to transfer its leadership."
         return "" if step is None else "The leader is about to write the next configuration."

@@ -1,9 +1,9 @@
-"""Decides on which node a shard's leader should be.
+"""Leader placement: on which node a shard's leader should be while its replicas are equally fit.
 
 By default that is the shard's first replica, its preferred leader, which spreads leaders over the nodes. If nearly all
-commands for the shard arrive through another node, each costs a network round trip, so leadership moves there and
-returns when that load ends. Cluster-aware clients connect to the leader wherever it is; their commands count for the
-first replica.
+commands for the shard arrive through another node, each costs a network round trip, so leadership *follows* those
+clients, and returns when their load ends. Cluster clients connect to the leader wherever it is; their commands count
+for the first replica. Each move costs them a new slot map, so the more are connected, the longer the load must last.
 
 Only the leader sees all commands, so each new leader starts without history. A node that has just transferred
 leadership does not get it back immediately, because it may be about to stop. A transfer *bounces* if its target soon
@@ -19,43 +19,44 @@ from respkv.tunables import Tunables
 
 MOVE_SHARE = 0.75  # the share of commands that attracts leadership to a node
 STAY_SHARE = 0.5  # the share that keeps it there
-AGREEING_SAMPLES = 2  # consecutive samples that must agree
+COUNTED_CLIENTS_MAX = 19  # each cluster client adds `placement_lasting_s` to the wait, up to this many
 BOUNCE_BACKOFFS = 3  # a transfer has bounced if leadership is back within this many times `placement_backoff_s`
 BACKOFF_DOUBLINGS_MAX = 5
 
 
 class Placement:
-    """The placement decision of one replica while it leads. `target` is the node that should lead.
+    """The placement decision of the replica on `node` while it leads.
 
     `replicas` are node ids, with the preferred leader first. Times are in seconds of any one clock.
     """
 
-    def __init__(self, replicas: tuple[str, ...], tunables: Tunables) -> None:
-        self.target = replicas[0]
+    def __init__(self, node: str, replicas: tuple[str, ...], tunables: Tunables) -> None:
+        self._node = node
         self._tunables = tunables
         self._replicas = replicas
-        self._followed = False  # `target` was chosen for its clients
-        self._next = self.target
-        self._agreed = 0
-        self._sampled_at = self._busy_at = 0.0
+        self._followed: str | None = None  # the node whose clients leadership follows
+        self._followed_busy_at = 0.0  # when it last had `STAY_SHARE`
+        self._busiest: str | None = None  # the node that has had `MOVE_SHARE` since `_busiest_since`
+        self._busiest_since = self._sampled_at = self._elected_at = 0.0
         self._backoff_until: dict[str, float] = {}
         self._last_transfer: tuple[str, float] | None = None  # its target and time
         self._bounces = 0  # consecutive ones
 
+    @property
+    def target(self) -> str:
+        """The node that should lead."""
+        return self._followed or self._replicas[0]
+
     def follow(self, replicas: tuple[str, ...]) -> None:
-        """Sets the shard's replicas after a membership change. They may include nodes that are not voters yet, to
-        which the caller must not transfer leadership."""
+        """Sets the shard's replicas after a membership change. They may include nodes that are not voters yet."""
         self._replicas = replicas
         if self.target not in replicas:
-            self.reset_target()
+            self.stop_following_clients()
 
-    def begin(self, node: str, transferred_by: str | None, now: float) -> None:
-        """Resets the state when this replica, on `node`, becomes leader. `transferred_by` is the node that transferred
-        leadership to it, if any."""
-        self.target = node
-        self._followed = False
-        self._agreed = 0
-        self._sampled_at = self._busy_at = now
+    def begin(self, transferred_by: str | None, now: float) -> None:
+        """Starts over in a new term. `transferred_by` is the node that transferred leadership to this one, if any."""
+        self.stop_following_clients()
+        self._sampled_at = self._elected_at = now
         self._backoff_until = {}
         self._bounces = min(self._bounces + 1, BACKOFF_DOUBLINGS_MAX) if self._has_bounced(transferred_by, now) else 0
         self.forget_transfer()
@@ -72,35 +73,30 @@ class Placement:
         """Whether it is time to call `sample` with the next command counts."""
         return now - self._sampled_at >= self._tunables.placement_sample_every_s
 
-    def sample(self, counts: Mapping[str, int], now: float) -> None:
+    def sample(self, counts: Mapping[str, int], cluster_clients: int, now: float) -> None:
         """Updates `target` from `counts`: how many commands arrived through each node since the previous sample."""
-        elapsed_s, self._sampled_at = now - self._sampled_at, now
-        total = sum(counts.values())
-        if total < self._tunables.placement_busy_per_s * elapsed_s or total == 0:
-            self._agreed = 0
-            if now - self._busy_at >= self._tunables.placement_quiet_s:
-                self.reset_target()
-            return
-        self._busy_at = now
-        busiest = max(counts, key=counts.__getitem__)
-        follows = counts[busiest] >= MOVE_SHARE * total and busiest in self._replicas
-        if not follows and self._followed and counts.get(self.target, 0) >= STAY_SHARE * total:
-            self._agreed = 0
-            return
-        wanted = busiest if follows else self._replicas[0]
-        if wanted != self._next:
-            self._next, self._agreed = wanted, 0
-        self._agreed += 1
-        if self._agreed >= AGREEING_SAMPLES:
-            self.target, self._followed = wanted, follows
+        total, elapsed_s, self._sampled_at = sum(counts.values()), now - self._sampled_at, now
+        is_busy = total > 0 and total >= self._tunables.placement_busy_per_s * elapsed_s
+        shares = {name: counts.get(name, 0) / total if is_busy else 0.0 for name in self._replicas}
+        lasting_s = self._tunables.placement_lasting_s * (1 + min(cluster_clients, COUNTED_CLIENTS_MAX))
+        busiest = next((name for name, share in shares.items() if share >= MOVE_SHARE), None)
+        if busiest != self._busiest:
+            self._busiest, self._busiest_since = busiest, now
+        if busiest == self._node or (busiest is not None and now - self._busiest_since >= lasting_s):  # staying is free
+            self._followed = busiest
+        if shares[self.target] >= STAY_SHARE:
+            self._followed_busy_at = now
+        elif now - self._followed_busy_at >= lasting_s and busiest in {None, self._replicas[0]}:  # or it moves twice
+            self._followed = None
 
-    def reset_target(self) -> None:
-        """Makes the preferred replica the target again."""
-        self.target, self._followed, self._agreed = self._replicas[0], False, 0
+    def stop_following_clients(self) -> None:
+        """Makes the preferred leader the target again."""
+        self._followed = self._busiest = None
 
-    def is_backing_off(self, now: float) -> bool:
-        """Whether leadership must not move to `target` yet, after a recent transfer to or from it."""
-        return now < self._backoff_until.get(self.target, now)
+    def wants_transfer(self, now: float) -> bool:
+        """Whether `target` is another node, and neither the election nor a transfer to or from it is too recent."""
+        has_tenure = now - self._elected_at >= self._tunables.placement_tenure_min_s
+        return self.target != self._node and has_tenure and now >= self._backoff_until.get(self.target, now)
 
     def note_transfer(self, now: float) -> None:
         """Records a leadership transfer to `target`, so that a failed one is not retried for `placement_backoff_s`."""

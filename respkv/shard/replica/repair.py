@@ -30,7 +30,6 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.discard import Discard, Need, is_passed_by_all
 from respkv.shard.replica.key_repair import KeyRepair
-from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.shard.replica.quarantine import DELETE_PAUSE_S, quarantines_of, size_of
 from respkv.shard.replica.replacement import Condition, Replacement
 from respkv.shard.replica.store import ReplicaStore
@@ -59,7 +58,6 @@ class Repair:
         group: Group,
         handle: ShardHandle,
         store: ReplicaStore,
-        transfers: LeaderTransfers,
         hooks: ServerHooks,
         *,
         engine: Callable[[], Engine],
@@ -67,16 +65,13 @@ class Repair:
         worker: Worker,
         on_error: Callable[[BaseException], None],
     ) -> None:
-        self.replacement = Replacement(group, transfers)
-        self.keys = KeyRepair(
-            group, handle, transfers, self.replacement, engine=engine, announce_stall=hooks.announce_stall
-        )
+        self.replacement = Replacement(group)
+        self.keys = KeyRepair(group, handle, self.replacement, engine=engine, announce_stall=hooks.announce_stall)
         self.discard = Discard(group)
         self.may_mark = hooks.may_mark
         self._group = group
         self._handle = handle
         self._store = store
-        self._transfers = transfers
         self._engine = engine
         self._start_over = start_over
         self._worker = worker
@@ -186,7 +181,6 @@ class Repair:
     def maintain(self) -> None:
         """Follows the state of the repairs. Call it about once a second."""
         group, leader = self._group, self._group.leader_id
-        self._transfers.corrupt = self.keys.askers | self.replacement.peers.keys()
         self._handle.avoid_plain_reads(self.is_needed)
         if self.is_needed and leader not in (None, group.id) and 0 < self._handle.peer_version(leader) < REPAIR_VERSION:
             if group.lacks_data:

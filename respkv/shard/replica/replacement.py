@@ -19,7 +19,6 @@ from typing import Final
 import structlog
 
 from respkv.raft.group import Group
-from respkv.shard.replica.leader_transfer import LeaderTransfers
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger()
@@ -41,6 +40,21 @@ class Condition(IntEnum):
     EMPTY = 3  # it has only its Raft log. If it leads, it passes that on, and has no files to offer
 
 
+def able_successors(group: Group) -> list[str]:
+    """On a leader, returns the replicas that could take over without a snapshot, which a corrupt leader cannot send."""
+    available = (name for name in group.other_voters if group.may_lead(name) and group.is_responsive(name))
+    return sorted(name for name in available if name not in group.needs_snapshot)
+
+
+def absent_voters(group: Group) -> set[str]:
+    """On a leader, returns the voters that are disconnected, are stopping or do not respond.
+
+    A voter still counts as responsive for an election timeout after its node has stopped.
+    """
+    present = {name for name in group.other_voters if group.is_connected(name) and group.is_responsive(name)}
+    return set(group.other_voters) - (present - group.elections.stopping_peers)
+
+
 class Replacement:
     """The conditions of a shard's replicas, as one of them knows them.
 
@@ -50,12 +64,11 @@ class Replacement:
         has_given_up: all offers and the attempt alone have failed.
     """
 
-    def __init__(self, group: Group, transfers: LeaderTransfers) -> None:
+    def __init__(self, group: Group) -> None:
         self.corruption: Damaged | None = None
         self.condition = Condition.INTACT
         self.peers: dict[str, Condition] = {}
         self._group = group
-        self._transfers = transfers
         self._offers: Counter[str] = Counter()
         self._tried_logs: set[str] = set()  # the empty replicas to which this one has transferred leadership
         self._has_tried_alone = self.has_given_up = False
@@ -92,31 +105,23 @@ class Replacement:
 
         Any other would hand leadership back at once.
         """
-        able = self._transfers.able_successors()
+        able = able_successors(self._group)
         return [name for name in able if self.peers.get(name, Condition.INTACT) <= self.condition]
 
-    def successor(self) -> str | None:
-        """On the leader, returns the replica in the best condition that could take over, if that is a better one."""
-        group, able = self._group, self._transfers.able_successors()
-        ranks = [(self.peers.get(name, Condition.INTACT), -group.matched(name), name) for name in able]
-        return min(ranks)[2] if ranks and min(ranks)[0] < self.condition else None
+    def _has_better_successor(self) -> bool:
+        return any(self.peers.get(name, Condition.INTACT) < self.condition for name in able_successors(self._group))
 
     @property
     def may_be_helped(self) -> bool:
         """On a corrupt leader, whether a peer could take over, at once or after a rebuild from both their files."""
-        return self.successor() is not None or bool(self._peers_to_offer() & self._group.nodes.keys())
+        return self._has_better_successor() or bool(self._peers_to_offer() & self._group.nodes.keys())
 
-    def tick(self) -> None:
-        group = self._group
-        if not self.is_required or not group.leader:
-            return
-        if (successor := self.successor()) is not None:
-            self._transfers.start_or_retry(successor)
-        elif group.transferring is None and (untried := self._other_logs()):
-            self._tried_logs.add(untried[0])
-            group.transfer(untried[0])
+    def note_transfer(self, to: str) -> None:
+        """Records a transfer for a repair request, so that each of `other_logs` is tried only once."""
+        if to in self.other_logs():
+            self._tried_logs.add(to)
 
-    def _other_logs(self) -> list[str]:
+    def other_logs(self) -> list[str]:
         """On an empty leader whose log does not reach back to a peer's data, the empty voters whose log may."""
         group, empty = self._group, {name for name, its in self.peers.items() if its is Condition.EMPTY}
         if self.condition is not Condition.EMPTY or not group.needs_snapshot - empty:
@@ -125,7 +130,7 @@ class Replacement:
 
     def take_offers(self, wanted: set[str]) -> set[str]:
         """On a corrupt leader, returns those of the followers that want a snapshot to which it may offer its files."""
-        if self.successor() is not None:
+        if self._has_better_successor():
             return set()
         offers = wanted & self._peers_to_offer()
         self._offers.update(offers)
@@ -136,7 +141,7 @@ class Replacement:
         if self.may_be_helped or self._awaits_absent_voter() or self._group.clock.now() < self._retry_at:
             return False
         if self.condition is Condition.EMPTY:
-            if self._transfers.absent_voters() or self._other_logs() or self._group.transferring is not None:
+            if absent_voters(self._group) or self.other_logs() or self._group.transferring is not None:
                 return False
         elif not self._has_tried_alone:
             self._has_tried_alone = True
@@ -159,6 +164,6 @@ class Replacement:
 
     def _awaits_absent_voter(self) -> bool:
         """Whether a snapshot with markers would replace an intact voter's files, although an absent one could lead."""
-        group, absent = self._group, self._transfers.absent_voters()
+        group, absent = self._group, absent_voters(self._group)
         lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - self.peers.keys()
         return bool(absent and lagging - absent)

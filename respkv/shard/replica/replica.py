@@ -150,12 +150,10 @@ class Replica:
             pace=pace,
         )
         self.cleanup = GarbageCollector(handle, worker, fatal)
-        self.transfers = LeaderTransfers(shard, node, group, handle, self.leader_role)
         self.repair = Repair(
             group,
             handle,
             store,
-            self.transfers,
             hooks,
             engine=lambda: self.engine,
             start_over=self._start_over,
@@ -173,6 +171,7 @@ class Replica:
             is_repair_source=self.repair.is_source,
         )
         self.membership.follow(shard.replicas, epoch)
+        self.transfers = LeaderTransfers(shard, group, handle, self.leader_role, self.repair, self.membership)
         if invitation is not None:
             self.voter_recovery.on_invitation(invitation)
         self.installer = Installer(
@@ -316,6 +315,7 @@ class Replica:
         self.dirty = False
         if self.membership.is_step_deferred:
             self.membership.advance()
+            self.transfers.review()
         self._run(self.handle.pump)
         if self.snapshots.senders:  # single chunks delay clients less than a whole tick's worth
             self.snapshots.resume()
@@ -363,7 +363,7 @@ class Replica:
         self.voter_recovery.tick()
         self.membership.tick()
         self.snapshots.resume()
-        self.repair.replacement.tick()
+        self.transfers.review()
 
     def receive(self, peer: str, fields: list[Any]) -> None:
         """Handles a Raft or snapshot message from the replica on `peer`.
@@ -599,7 +599,7 @@ class Replica:
 
         No transfer starts while a snapshot is in flight, because the next leader would have to send it again.
         """
-        if not self.repair.replacement.is_required and not self.snapshots.senders:
+        if not self.snapshots.senders:
             self.transfers.place_leader(follow_clients=follow_clients)
 
     def close(self) -> None:

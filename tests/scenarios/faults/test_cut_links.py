@@ -19,19 +19,18 @@ def write_to_all_shards(sim: Sim, through: str):
 
 
 def report_no_links(sim: Sim, names: str) -> None:
-    """Makes the nodes report as release 0.3.0 does."""
     for name in names:
-        sim[name].server.connectivity.extend_report = lambda report, _view: replace(report, unreachable=())
+        sim[name].server.facts.extend_report = lambda report, _view: replace(report, unreachable=())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("notice", [True, False])
-def test_shard_0_stays_on_the_node_that_reaches_all_leaders(notice):
+def test_the_shards_stay_on_the_node_that_reaches_all_others(notice):
     with Sim(shards=3) as sim:
         sim.partition("ac", "bc", notice=notice)
-        sim.wait_for_leaders("cbc")
+        sim.wait_for_leaders("ccc")
         sim.run(3 * BACKOFF_S)
-        assert (sim.leaders, sim.events("leadership_returned")) == ("cbc", [])
+        assert (sim.leaders, sim.events("leadership_returned")) == ("ccc", [])
         assert [write_to_all_shards(sim, name) for name in "abc"] == [b"OK"] * 3
         sim.heal()
         sim.wait_for_leaders("abc")
@@ -53,7 +52,7 @@ def test_a_shard_that_is_cut_off_while_prepared_learns_the_outcome_without_furth
         sim.send("c", f"MSET {first} 1 {second} 1")
         sim.run_until("decision_proposed")
         sim.disconnect("a", "b")
-        sim.wait_for_leaders("cb")
+        sim.wait_for_leaders("cc")
         assert sim.call("b", f"INCR {second}") == 2
 
 
@@ -64,7 +63,7 @@ def test_a_shard_does_not_return_to_a_node_that_some_clients_cannot_reach():
         sim.transfer(0, "c")
         sim.disconnect("a", "b")
         sim.run(2 * BACKOFF_S)
-        assert sim.leaders == "c"
+        assert (sim.leaders, sim.events("leadership_returned")) == ("c", [])
         assert [sim.call(name, "INCR key") for name in "abc"] == [1, 2, 3]
         sim.heal()
         sim.wait_for_leaders("a")
@@ -102,11 +101,11 @@ def test_shard_0_stays_while_another_shard_is_down():
 def test_shard_0_does_not_move_between_a_degraded_node_and_one_that_is_cut_off():
     with Sim(shards=2) as sim:
         sim.disconnect("a", "b")
-        sim.wait_for_leaders("cb")
+        sim.wait_for_leaders("cc")
         degrade(sim["c"])
         check_leadership_settles(sim.world, "a link is cut and c is degraded")
         free_disk(sim["c"])
-        sim.wait_for_leaders("cb")
+        sim.wait_for_leaders("cc")
 
 
 @pytest.mark.slow
@@ -119,26 +118,22 @@ def test_one_end_of_a_link_is_enough_to_report_it(sim, earlier):
     assert sim.leaders == "c"
 
 
-@pytest.mark.slow
-@finds("cut_off_node_is_ready")
-def test_a_leader_that_ignores_links_keeps_shard_0():
-    with Sim(shards=2) as sim:
-        sim["c"].server.connectivity.tick = lambda _view: None  # as in release 0.3.0
+def test_a_link_that_is_down_briefly_moves_no_leader(sim):
+    for _ in range(3):
         sim.disconnect("a", "b")
-        sim.wait_for_leaders("cb")
-        sim.run(2 * BACKOFF_S)
-        assert sim.events("leadership_returned") == []
+        sim.run(1.5)
         sim.heal()
-        sim.wait_for_leaders("ab")
+        sim.run(1)
+    assert (sim.leaders, sim.events("leadership_given_up")) == ("a", [])
 
 
 @pytest.mark.slow
 @finds("bounces_ignored")
 def test_placement_backs_off_if_no_node_reports_the_cause():
-    with Sim(shards=2) as sim:
+    with Sim() as sim:
         report_no_links(sim, "ab")
         sim.disconnect("a", "b")
         sim.run(7 * BACKOFF_S)
         assert len(sim.events("leadership_returned")) == 2
         sim.heal()
-        sim.wait_for_leaders("ab")
+        sim.wait_for_leaders("a")

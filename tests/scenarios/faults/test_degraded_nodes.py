@@ -15,7 +15,7 @@ from tests.sim.mutations import finds
 
 HANDOVER_S = CONFIRM_S + 0.5
 # Long enough for placement to move the leader.
-PLACEMENT_S = RECOVERY_S + DEFAULT_TUNABLES.placement_backoff_s + DEFAULT_TUNABLES.placement_quiet_s
+PLACEMENT_S = RECOVERY_S + DEFAULT_TUNABLES.placement_backoff_s + DEFAULT_TUNABLES.placement_tenure_min_s
 
 
 def run_short(sim: Sim, name: str, resource: str, *, is_short: bool = True) -> None:

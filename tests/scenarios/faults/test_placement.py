@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.raft.messages import TIMEOUT_NOW
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import Client, Round, clients_on, running
 from tests.sim.cluster import Sim
+from tests.sim.degraded import degrade
+from tests.sim.mutations import finds
 
-SENSITIVE = Tunables(placement_busy_per_s=1)  # any traffic counts as busy, which keeps the load cheap
+SENSITIVE = Tunables(placement_busy_per_s=1, placement_lasting_s=2)  # keeps the load cheap
 
 
 class Counting(Client):
@@ -63,3 +66,92 @@ def test_leaders_do_not_move_when_follow_clients_is_off():
             assert (sim.leaders, sim.events("leadership_follows_clients")) == ("abc", [])
             assert {sim.call(name, "CONFIG SET cluster-follow-clients yes") for name in "abc"} == {b"OK"}
             sim.wait_for_leaders("bbb")
+
+
+def seconds_until_led_by(sim: Sim, name: str, command: str = "PING") -> float:
+    """Sends `command` through that node until it leads."""
+    began_at = sim.world.now
+    while sim.leaders != name and sim.world.now < began_at + 90:
+        sim.call(name, command)
+        sim.run(0.25)
+    return sim.world.now - began_at
+
+
+@pytest.mark.slow
+def test_the_cluster_clients_of_all_nodes_delay_a_move():
+    with Sim(tunables=SENSITIVE) as sim:
+        for name in "abcc":
+            sim.connect(name, cluster_view=True)
+        assert 10 < seconds_until_led_by(sim, "b", "GET k") < 14
+
+
+@pytest.mark.slow
+def test_a_leader_that_rejects_writes_does_not_follow_clients():
+    with Sim(tunables=SENSITIVE) as sim:
+        for name in "abc":
+            degrade(sim[name])
+        for _ in range(30):
+            sim.call("b", "GET k")
+            sim.run(0.25)
+        assert sim.leaders == "a"
+
+
+def be_absent(sim: Sim, name: str, seconds: float) -> None:
+    sim.kill(name)
+    sim.run(seconds)
+    sim.start(name)
+
+
+@pytest.mark.slow
+@finds("returning_node_leads_at_once")
+def test_a_returning_node_leads_later_the_longer_cluster_clients_have_missed_it():
+    with Sim() as sim:
+        client = sim.connect("c", cluster_view=True)
+        be_absent(sim, "a", 5)
+        assert 9 < seconds_until_led_by(sim, "a") < 13
+        be_absent(sim, "a", 40)
+        assert 60 < seconds_until_led_by(sim, "a") < 63
+        client.socket.close()
+        be_absent(sim, "a", 5)
+        assert seconds_until_led_by(sim, "a") < 2
+
+
+@pytest.mark.slow
+def test_a_returning_node_takes_over_at_once_if_no_other_is_fit(sim):
+    sim.connect("c", cluster_view=True)
+    be_absent(sim, "a", 10)
+    for name in "bc":
+        degrade(sim[name])
+    assert seconds_until_led_by(sim, "a") < 4
+
+
+def test_a_stopping_leader_prefers_a_node_that_cluster_clients_are_connected_to(sim):
+    sim.connect("c", cluster_view=True)
+    be_absent(sim, "b", 3)
+    sim.run(1)
+    sim.act("a", sim.replica("a").transfers.prepare_shutdown)
+    sim.run(0.5)
+    assert sim.leaders == "c"
+
+
+@pytest.mark.slow
+def test_leadership_returns_only_to_a_replica_that_has_caught_up(sim, monkeypatch):
+    monkeypatch.setattr("respkv.shard.replica.leader_transfer.CAUGHT_UP_ENTRIES", 3)
+    sim.transfer(0, "b")
+    sim.slow_disk("a", 20)
+    assert [sim.call("b", "INCR k") for _ in range(4)] == [1, 2, 3, 4]
+    sim.run(15)
+    assert sim.events("leadership_returned") == []
+    sim.repair_disk("a")
+    sim.wait_for_leaders("a")
+
+
+@pytest.mark.slow
+def test_a_failed_return_is_not_repeated_at_once(sim):
+    sim.transfer(0, "b")
+    lost = sim.hold(TIMEOUT_NOW)
+    sim.run_until("leadership_returned")
+    sim.run(5)
+    assert (len(sim.events("leadership_returned")), sim.call("a", "INCR k")) == (1, 1)
+    lost.discard()
+    sim.wait_for_leaders("a")

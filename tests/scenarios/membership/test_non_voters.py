@@ -96,7 +96,7 @@ def test_wait_does_not_count_a_non_voter():
 @finds("transfer_to_non_voter")
 def test_leadership_is_not_transferred_to_a_preferred_non_voter():
     """It would not campaign, so the transfer would only block writes."""
-    eager = Tunables(placement_sample_every_s=0.1, placement_quiet_s=0.1, placement_tenure_min_s=0.1)
+    eager = Tunables(placement_sample_every_s=0.1, placement_lasting_s=0.1, placement_tenure_min_s=0.1)
     with cluster(3, tunables=eager) as sim, filled_non_voters(sim, "c"):
         change_map(sim, "cb")
         assert not sim.world.step_until(lambda: group(sim, "b").transferring, 1.0), "b begins a transfer"

@@ -53,6 +53,15 @@ def test_a_leader_stays_if_its_followers_build_a_new_index_sooner():
 
 
 @pytest.mark.slow
+def test_a_leader_hands_over_if_its_followers_build_a_new_index_much_sooner():
+    with Sim(tunables=SMALL_STEPS) as sim:
+        sim.run(0.5)
+        keys = create_index(sim, stalled="a")
+        sim.wait_for_leaders("b")
+        assert found(sim.call("a", RED)) == keys
+
+
+@pytest.mark.slow
 def test_writes_continue_after_a_failed_transfer():
     with Sim(tunables=SMALL_STEPS) as sim:
         create_index(sim, stalled="b")

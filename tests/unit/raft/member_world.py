@@ -13,6 +13,7 @@ from respkv.raft.messages import DISMISSAL, INTRODUCE, INTRODUCED, INVITATION, I
 from respkv.raft.rejoin import VoterRecovery
 from respkv.raft.validation import check
 from respkv.shard.replica.membership import Membership, prepare_start
+from respkv.shard.replica.replacement import able_successors
 from tests.unit.raft.world import World, WorldNode
 
 LOSSES = ("journal", "data", "both", "running")
@@ -177,6 +178,8 @@ class MemberNode(StateLossNode):
         if self.has_replica:
             super().tick()
             self.membership.tick()
+            if self.membership.must_leave and (able := able_successors(self.group)):
+                self.group.transfer(able[0])
             self.wake()
             if self.membership.is_removed:
                 self.removed_at = self.group.committed_configuration_index

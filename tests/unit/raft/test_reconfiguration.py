@@ -6,7 +6,7 @@ import pytest
 
 from respkv.raft.configuration import Configuration, ConfigurationHistory, Indexed
 from respkv.raft.log import NO_OP, VoterStatus
-from respkv.raft.reconfiguration import PROMOTION_LAG_MAX, Member, Situation, Step, TransferTo, Wait, next_step
+from respkv.raft.reconfiguration import PROMOTION_LAG_MAX, Leave, Member, Situation, Step, Wait, next_step
 
 HEALTHY = Member(is_connected=True, is_responsive=True, is_replicating=True, status=VoterStatus.VOTER)
 DEAD = Member()
@@ -78,14 +78,8 @@ def test_nothing_is_done_at_the_target_even_if_a_voter_is_dead_or_being_refilled
     assert step("abcde", "edcba", b=DEAD, c=LEARNER) is None
 
 
-def test_the_leader_transfers_leadership_to_a_healthy_voter_instead_of_removing_itself() -> None:
-    assert step("abcd", "bcd", b=DEAD) == TransferTo("c")
-
-
-def test_a_leader_that_is_removed_prefers_a_successor_that_is_not_degraded() -> None:
-    degraded = HEALTHY._replace(is_degraded=True)
-    assert step("abcd", "bcd", b=degraded) == TransferTo("c")
-    assert step("abcd", "bcd", b=degraded, c=degraded, d=degraded) == TransferTo("b")
+def test_the_leader_transfers_leadership_instead_of_removing_itself() -> None:
+    assert step("abcd", "bcd", b=DEAD) == Leave()
 
 
 def test_a_new_epoch_is_recorded_and_an_older_map_changes_nothing() -> None:

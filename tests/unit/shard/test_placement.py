@@ -2,37 +2,38 @@
 
 from __future__ import annotations
 
-from math import ceil
-
 import pytest
 
-from respkv.shard.replica.placement import AGREEING_SAMPLES, BOUNCE_BACKOFFS, Placement
+from respkv.shard.replica.placement import BOUNCE_BACKOFFS, Placement
 from respkv.tunables import DEFAULT_TUNABLES
 
-REPLICAS = ("a", "b", "c")
 BACKOFF_S = DEFAULT_TUNABLES.placement_backoff_s
 BUSY_PER_S = int(DEFAULT_TUNABLES.placement_busy_per_s)
-SAMPLE_EVERY_S = DEFAULT_TUNABLES.placement_sample_every_s
-QUIET_SAMPLES = ceil(DEFAULT_TUNABLES.placement_quiet_s / SAMPLE_EVERY_S)
+LASTING_S = int(DEFAULT_TUNABLES.placement_lasting_s)
 
 
 class Leader:
-    """A leader that samples its command counts at every sampling interval."""
+    """A leader that samples its command counts every second."""
 
-    def __init__(self, node: str, transferred_by: str | None = None) -> None:
-        self.now = 100.0
-        self.placement = Placement(REPLICAS, DEFAULT_TUNABLES)
-        self.lead(node, transferred_by)
+    def __init__(self, node: str, transferred_by: str | None = None, cluster_clients: int = 0) -> None:
+        self.now, self.cluster_clients = 100.0, cluster_clients
+        self.placement = Placement(node, ("a", "b", "c"), DEFAULT_TUNABLES)
+        self.placement.begin(transferred_by, self.now)
 
-    def lead(self, node: str, transferred_by: str | None = None) -> None:
-        self.placement.begin(node, transferred_by, self.now)
-
-    def sample(self, times: int = 1, **rates: int) -> str:
-        """Takes `times` samples of `rates` (commands per second by node) and returns the target node."""
-        for _ in range(times):
-            self.now += SAMPLE_EVERY_S
-            self.placement.sample(rates, self.now)
+    def sample(self, seconds: int, **rates: int) -> str:
+        """Takes samples of `rates` (commands per second by node) and returns the target node."""
+        for _ in range(seconds):
+            assert not self.placement.is_due(self.now + 0.9)
+            self.now += 1
+            assert self.placement.is_due(self.now)
+            self.placement.sample(rates, self.cluster_clients, self.now)
         return self.placement.target
+
+    def wait_s(self) -> int:
+        """Waits until a transfer is wanted, and returns how long that took."""
+        waited_s = next(each for each in range(1000) if self.placement.wants_transfer(self.now + each))
+        self.now += waited_s
+        return waited_s
 
 
 @pytest.mark.parametrize(
@@ -49,104 +50,72 @@ class Leader:
     ],
 )
 def test_leadership_moves_to_the_node_that_receives_nearly_all_commands(rates: dict[str, int], target: str) -> None:
-    assert Leader("a").sample(AGREEING_SAMPLES, **rates) == target
-    assert Leader("c").sample(max(AGREEING_SAMPLES, QUIET_SAMPLES), **rates) == target
+    assert [Leader(node).sample(LASTING_S + 1, **rates) for node in "ac"] == [target, target]
 
 
-@pytest.mark.parametrize("between", [{"a": 700, "b": 700, "c": 700}, {"b": 10}, {}])
-def test_consecutive_samples_must_agree(between: dict[str, int]) -> None:
-    leader = Leader("a")
+@pytest.mark.parametrize("between", [{"a": 700, "b": 700, "c": 700}, {"c": 2000}, {"b": 10}, {}])
+@pytest.mark.parametrize("node", "ac")
+def test_bursts_attract_no_leader(node: str, between: dict[str, int]) -> None:
+    leader = Leader(node)
     for _ in range(5):
-        assert leader.sample(AGREEING_SAMPLES - 1, b=2000) == "a"
-        assert leader.sample(1, **between) == "a"
+        assert "b" not in {leader.sample(LASTING_S, b=2000), leader.sample(1, **between)}
+
+
+@pytest.mark.parametrize(("cluster_clients", "lasting_s"), [(0, 30), (1, 60), (3, 120), (19, 600), (5000, 600)])
+def test_each_cluster_client_delays_a_move_and_the_return(cluster_clients: int, lasting_s: int) -> None:
+    leader = Leader("a", cluster_clients=cluster_clients)
+    assert [leader.sample(lasting_s, b=2000), leader.sample(1, b=2000)] == ["a", "b"]
+    leader = Leader("b", "a", cluster_clients)
+    assert [leader.sample(1, b=2000), leader.sample(lasting_s - 1), leader.sample(1)] == ["b", "b", "a"]
 
 
 def test_moved_leadership_stays_while_its_node_receives_most_commands() -> None:
     leader = Leader("b", "a")
-    assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
-    assert leader.sample(10, a=400, b=600) == "b"
-    assert leader.sample(AGREEING_SAMPLES - 1, a=600, b=400) == "b"
-    assert leader.sample(1, a=600, b=400) == "a"
+    assert leader.sample(1, b=2000) == leader.sample(3 * LASTING_S, a=400, b=600) == "b"
+    assert not leader.placement.wants_transfer(leader.now)
+    assert leader.sample(LASTING_S, a=600, b=400) == "a"
 
 
 def test_a_simple_majority_of_commands_does_not_keep_an_elected_leader() -> None:
     """The lower `STAY_SHARE` applies only to a node that has reached `MOVE_SHARE` before."""
-    leader = Leader("b")
-    assert leader.sample(AGREEING_SAMPLES - 1, a=400, b=600) == "b"
-    assert leader.sample(1, a=400, b=600) == "a"
+    assert Leader("b").sample(1, a=400, b=600) == "a"
 
 
-def test_leadership_follows_the_load_from_node_to_node() -> None:
+def test_leadership_follows_the_load_from_node_to_node_without_a_detour() -> None:
     leader = Leader("b", "a")
-    assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
-    assert leader.sample(AGREEING_SAMPLES, c=2000) == "c"
-
-
-def test_leadership_returns_to_the_preferred_replica_after_a_quiet_period() -> None:
-    leader = Leader("b")
-    assert leader.sample(QUIET_SAMPLES - 1, b=3) == "b"
-    assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
-    assert leader.sample(QUIET_SAMPLES - 1) == "b"
-    assert leader.sample() == "a"
+    assert leader.sample(1, b=2000) == leader.sample(5) == leader.sample(LASTING_S, c=2000) == "b"
+    assert leader.sample(1, c=2000) == "c"
 
 
 def test_a_late_sample_is_scaled_to_commands_per_second() -> None:
-    leader = Leader("a")
-    for _ in range(AGREEING_SAMPLES):
-        leader.now += 9 * SAMPLE_EVERY_S
-        leader.sample(b=9 * BUSY_PER_S)
+    leader = Leader("b")
+    leader.placement.sample({"b": 9 * BUSY_PER_S}, 0, leader.now + 10)
     assert leader.placement.target == "a"
 
 
-def test_a_sample_is_due_once_per_interval() -> None:
+def test_a_new_term_or_the_removal_of_the_followed_node_restores_the_preferred_leader() -> None:
     leader = Leader("a")
-    assert not leader.placement.is_due(leader.now + 0.9 * SAMPLE_EVERY_S)
-    assert leader.placement.is_due(leader.now + SAMPLE_EVERY_S)
-    leader.sample()
-    assert not leader.placement.is_due(leader.now + 0.9 * SAMPLE_EVERY_S)
-
-
-def test_a_new_leader_starts_without_samples_and_targets_itself() -> None:
-    leader = Leader("a")
-    assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
-    leader.lead("a", "b")
-    assert leader.sample(AGREEING_SAMPLES - 1, b=2000) == "a"
-    leader.lead("c")
-    assert leader.sample(1, b=2000) == "c"
+    assert leader.sample(LASTING_S + 1, b=2000) == "b"
+    leader.placement.begin("b", leader.now)
+    assert [leader.sample(LASTING_S, b=2000), leader.sample(1, b=2000)] == ["a", "b"]
+    leader.placement.follow(("d", "a", "c"))
+    assert leader.sample(LASTING_S + 1, b=2000) == "d"
 
 
 def test_transfers_back_off_from_the_previous_leader_and_after_a_failed_transfer() -> None:
-    leader = Leader("b", "a")
-    leader.placement.reset_target()
-    assert leader.placement.target == "a"
-    assert leader.placement.is_backing_off(leader.now + BACKOFF_S - 0.1)
-    assert not leader.placement.is_backing_off(leader.now + BACKOFF_S)
-    leader.sample(AGREEING_SAMPLES, c=2000)
-    assert not leader.placement.is_backing_off(leader.now), "c is not the previous leader"
-    leader.placement.note_transfer(leader.now)
-    assert leader.placement.is_backing_off(leader.now + BACKOFF_S - 0.1)
-    assert not leader.placement.is_backing_off(leader.now + BACKOFF_S)
-    leader.lead("b")
-    assert not leader.placement.is_backing_off(leader.now)
-
-
-def test_reset_target_selects_the_preferred_replica_immediately() -> None:
+    assert Leader("b", "a").wait_s() == BACKOFF_S
     leader = Leader("b", "c")
-    assert leader.sample(AGREEING_SAMPLES, b=2000) == "b"
-    leader.placement.reset_target()
-    assert leader.placement.target == "a"
+    assert leader.wait_s() == DEFAULT_TUNABLES.placement_tenure_min_s
+    leader.placement.note_transfer(leader.now)
+    assert leader.wait_s() == BACKOFF_S
 
 
 def backoff_after_transfer(leader: Leader, back_after_s: float, returned_by: str = "a") -> float:
-    """Lets b transfer leadership to a and get it back, and returns how long it then keeps it."""
-    leader.placement.reset_target()
+    """Lets b transfer leadership to a and get it back, and returns for how many backoffs it then keeps it."""
     leader.placement.note_transfer(leader.now)
-    leader.now = since = leader.now + back_after_s
-    leader.lead("b", returned_by)
-    leader.placement.reset_target()
-    while leader.placement.is_backing_off(leader.now):
-        leader.now += 1
-    return (leader.now - since) / BACKOFF_S
+    leader.now += back_after_s
+    leader.placement.begin(returned_by, leader.now)
+    return leader.wait_s() // BACKOFF_S
 
 
 def test_each_consecutive_bounce_doubles_the_backoff_up_to_a_limit() -> None:

@@ -1,15 +1,13 @@
-"""A replica's lifecycle: reconciling journal and data at startup, receiving snapshots, and leadership transfer."""
+"""A replica's lifecycle: reconciling journal and data at startup, and receiving snapshots."""
 
 import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from respkv import errors
 from respkv.config import Config
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.system import LAYOUT
@@ -32,7 +30,6 @@ from respkv.shard.replica.replica import Replica
 from respkv.storage import Bitcask, Damaged, NewerFormat
 from respkv.storage.batch import Columns
 from respkv.storage.record import encode_puts
-from tests.support.clock import ManualTime
 from tests.support.fault_disk import FaultDisk
 from tests.support.lone_replica import THREE, lone_replica, small_config
 from tests.unit.node.support import files, set_version
@@ -299,93 +296,6 @@ def test_maintenance_drops_an_obsolete_incoming_snapshot(
     assert asked == [replica.group.applied]
 
 
-class StubGroup:
-    """A stub Raft group that leads on n1 and records its leadership transfers."""
-
-    leader = True
-    transferring: str | None = None
-
-    def __init__(self) -> None:
-        self.learners: set[str] = set()
-        self.degraded: set[str] = set()
-        self.needs_snapshot: set[str] = set()
-        self.connected = {"n2", "n3"}
-        self.behind = {"n2": 0, "n3": 0}
-        self.transferees: list[str] = []
-        self.transfer = self.transferees.append
-
-    def may_lead(self, name: str) -> bool:
-        return name in self.connected and name not in self.learners
-
-    def successor(self) -> str | None:
-        return min(filter(self.may_lead, self.behind), key=self.behind.__getitem__, default=None)
-
-    def lag(self) -> dict[str, int]:
-        return self.behind
-
-
-@pytest.mark.parametrize(
-    ("obstacle", "transferees"),
-    [
-        (lambda replica, group: None, ["n2"]),
-        (lambda replica, group: group.connected.remove("n2"), []),
-        (lambda replica, group: group.learners.add("n2"), []),
-        (lambda replica, group: group.degraded.add("n2"), []),
-        (lambda replica, group: group.behind.update(n2=1000), []),
-        (lambda replica, group: group.needs_snapshot.add("n2"), []),
-        (lambda replica, group: setattr(group, "transferring", "n3"), []),
-        (lambda replica, group: setattr(group, "leader", False), []),
-        (lambda replica, group: setattr(replica.repair.replacement, "corruption", Damaged(Path(), 0, "bad")), []),
-        (lambda replica, group: setattr(replica.transfers, "_elected_at", 98.0), []),
-        (lambda replica, group: replica.transfers.placement.begin("n1", "n2", 95.0), []),
-        (lambda replica, group: setattr(replica.transfers, "_role", SimpleNamespace(is_executing=True)), []),
-    ],
-    ids=[
-        "none",
-        "no link",
-        "learner",
-        "degraded",
-        "lag",
-        "needs a snapshot",
-        "transfer",
-        "no leader",
-        "corruption",
-        "recently elected",
-        "backoff",
-        "suspended execution",
-    ],
-)
-def test_leadership_is_transferred_to_the_preferred_replica_only_when_it_is_ready(
-    make_replica: Callable[..., Replica], obstacle: Callable[..., None], transferees: list[str]
-) -> None:
-    time = ManualTime(now=0.0)
-    replica: Any = make_replica(("n2", "n1", "n3"), clock=time.clock)
-    replica.group = replica.transfers._group = group = StubGroup()
-    time.advance(100)
-    obstacle(replica, group)
-    for _ in range(2):
-        replica.place_leader(follow_clients=False)
-    assert group.transferees == transferees, "at most one transfer, followed by a backoff"
-
-
-@pytest.mark.parametrize(
-    ("busy_node", "refuses", "transferees"), [("n3", False, ["n3"]), ("n3", True, ["n2"]), ("n1", False, [])]
-)
-def test_leadership_follows_clients_unless_the_leader_rejects_writes(
-    make_replica: Callable[..., Replica], busy_node: str, refuses: bool, transferees: list[str]
-) -> None:
-    time = ManualTime(now=0.0)
-    replica: Any = make_replica(("n2", "n1", "n3"), clock=time.clock)
-    replica.group = replica.transfers._group = group = StubGroup()
-    replica.handle.restriction = errors.misconf("no disk") if refuses else None
-    replica.transfers.placement.begin("n1", None, 100.0)
-    for second in range(101, 104):
-        time.now = second
-        replica.handle.requests.counts[busy_node] += 10_000
-        replica.place_leader()
-    assert group.transferees == transferees
-
-
 @pytest.mark.parametrize("ends", ["close", "_start_over"])
 def test_the_engine_is_closed_only_after_a_large_write_in_flight_finishes(
     make_replica: Callable[..., Replica], monkeypatch: pytest.MonkeyPatch, ends: str
@@ -405,17 +315,3 @@ def test_the_engine_is_closed_only_after_a_large_write_in_flight_finishes(
     assert order == ["written", "closed"]
     if ends != "close":
         replica.close()
-
-
-def test_repair_and_shutdown_transfer_leadership_but_only_shutdown_stops_campaigning(
-    make_replica: Callable[..., Replica],
-) -> None:
-    replica: Any = make_replica()
-    replica.group = replica.transfers._group = group = StubGroup()
-    elections: Any = SimpleNamespace(accepts_leadership=True)
-    elections.decline_leadership = lambda: setattr(elections, "accepts_leadership", False)
-    group.elections = elections  # type: ignore[attr-defined]
-    replica.transfers.start_or_retry("n2")
-    assert (group.transferees, elections.accepts_leadership) == (["n2"], True)
-    replica.transfers.prepare_shutdown()
-    assert (group.transferees, elections.accepts_leadership) == (["n2", "n2"], False)
