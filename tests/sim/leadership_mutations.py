@@ -19,8 +19,8 @@ _CUT_LINK: dict[str, Any] = {
 
 def _never_for(replace: Replace, ignored: Cause) -> None:
     @wrap(replace, LeaderTransfers, "_is_due")
-    def is_due(original: Any, self: LeaderTransfers, cause: Cause, now: float) -> bool:
-        return cause is not ignored and original(self, cause, now)
+    def is_due(original: Any, self: LeaderTransfers, transfer: Any, now: float) -> bool:
+        return transfer.cause is not ignored and original(self, transfer, now)
 
 
 def _others_seem(replace: Replace, **fields: Any) -> None:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from respkv.cluster.map import REPAIR_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ReportView
+from respkv.search import libraries
 from respkv.server.limits.degradation import Degradation
 from respkv.shard.replica.leader_transfer import ClusterFacts, NodeFacts
 from respkv.shard.replica.placement import COUNTED_CLIENTS_MAX
@@ -71,7 +72,8 @@ class FactCollector:
             return own._replace(is_returning=is_returning)
         unreachable = frozenset(report.unreachable) if view.versions[peer] >= _LINKS_VERSION else own.unreachable
         unreachable |= {name for name, its in view.reports.items() if peer in its.unreachable}
-        return NodeFacts(self._degradation.shortage_of(peer), unreachable, report.building, is_returning)
+        building = report.building + report.refilling  # a build follows the refill
+        return NodeFacts(self._degradation.shortage_of(peer), unreachable, building, is_returning)
 
     def _track_absences(self, absent: tuple[str, ...]) -> None:
         now = self._now()
@@ -86,4 +88,5 @@ class FactCollector:
         return tuple(node for node in self._maps.current.node_ids if not view.is_alive(node))
 
     def _building(self) -> tuple[int, ...]:
-        return tuple(shard for shard, replica in self._replicas.items() if replica.machine.indexes.is_building)
+        indexes = {shard: replica.machine.indexes for shard, replica in self._replicas.items()}
+        return tuple(shard for shard, its in indexes.items() if its.is_unready or libraries.failure(its.indexers))

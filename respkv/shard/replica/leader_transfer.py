@@ -12,6 +12,7 @@ import structlog
 
 from respkv.cluster.topology import Shard
 from respkv.raft.group import Group
+from respkv.search import libraries
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
@@ -25,6 +26,7 @@ log = structlog.get_logger()
 
 CAUGHT_UP_ENTRIES: Final = 1000  # a follower that lags by fewer has caught up
 LATER_BUILD_CONFIRM_S: Final = 10.0  # all replicas build a new index, and the leader is often the last to finish
+SUCCESSOR_BUILD_WAIT_S: Final = 600.0  # how long a leaving leader answers queries while its successor builds
 _FLAWLESS: Final = Fitness()
 
 
@@ -59,7 +61,7 @@ class NodeFacts(NamedTuple):
     Attributes:
         shortage: why it is degraded; empty if it is not.
         unreachable: the nodes that it has no link to.
-        building: the shards whose search indexes it is building.
+        building: the shards whose queries it could not answer yet.
         is_returning: it is absent, or cluster clients may not have reconnected to it yet.
     """
 
@@ -142,7 +144,7 @@ class LeaderTransfers:
         cause = None if transfer is None else transfer.cause
         if cause is not self._cause:
             self._cause, self._cause_since = cause, now
-        if transfer is None or not self._is_due(transfer.cause, now):
+        if transfer is None or not self._is_due(transfer, now):
             return
         self._retry_at[transfer.cause] = now + _TIMING[transfer.cause].retry_s
         if cause is Cause.PLACEMENT:
@@ -165,8 +167,10 @@ class LeaderTransfers:
 
     def _own_fitness(self) -> Fitness:
         own, machine = self.facts.own, self._handle.machine
-        is_building = machine is not None and machine.indexes.is_building
-        self._has_built = self._has_built or (self._group.readable and not is_building)
+        assert machine is not None
+        cannot_build = bool(libraries.failure(machine.indexes.indexers))
+        is_building = cannot_build or machine.indexes.is_building
+        self._has_built = not cannot_build and (self._has_built or (self._group.readable and not is_building))
         condition, is_leaving = self._repair.replacement.condition, self._membership.must_leave
         return Fitness(condition, is_leaving, bool(own.shortage), len(own.unreachable), is_building)
 
@@ -187,11 +191,18 @@ class LeaderTransfers:
     def _has_caught_up(self, name: str) -> bool:
         return self._group.log.last_index - self._group.matched(name) < CAUGHT_UP_ENTRIES
 
-    def _is_due(self, cause: Cause, now: float) -> bool:
-        timing = _TIMING[cause]
-        confirm_s = LATER_BUILD_CONFIRM_S if cause is Cause.BUILDING and self._has_built else timing.confirm_s
-        is_time = now - self._cause_since >= confirm_s and now >= self._retry_at.get(cause, now)
-        return is_time and (timing.interrupts or not self._role.is_executing)
+    def _is_due(self, transfer: Transfer, now: float) -> bool:
+        if now - self._cause_since < self._confirm_s(transfer) or now < self._retry_at.get(transfer.cause, now):
+            return False
+        return _TIMING[transfer.cause].interrupts or not self._role.is_executing
+
+    def _confirm_s(self, transfer: Transfer) -> float:
+        if transfer.cause is Cause.BUILDING and self._has_built:
+            return LATER_BUILD_CONFIRM_S
+        if transfer.cause is Cause.LEAVING and self._shard.id in self.facts.of(transfer.to).building:
+            own = self._own_fitness()
+            return 0.0 if own.is_degraded or own.is_building else SUCCESSOR_BUILD_WAIT_S
+        return _TIMING[transfer.cause].confirm_s
 
     def _log(self, transfer: Transfer) -> None:
         shard, to, facts = self._shard.id, transfer.to, self.facts

@@ -27,7 +27,7 @@ class Fitness(NamedTuple):
         is_leaving: it is not among the shard's target replicas.
         is_degraded: its node is degraded, and would reject writes.
         missing_links: the number of nodes that its node cannot reach, and whose clients it could not serve.
-        is_building: it is building a search index, and would not answer queries.
+        is_building: it has yet to build a search index, and would not answer queries.
     """
 
     condition: Condition = Condition.INTACT

@@ -313,5 +313,5 @@ class Membership:
         if isinstance(step, Wait):
             return step.reason
         if isinstance(step, Leave):
-            return f"The leader, {self._group.id}, has yet to transfer its leadership."
+            return f"The leader, {self._group.id}, waits for a successor that has the data and its search indexes."
         return "" if step is None else "The leader is about to write the next configuration."
