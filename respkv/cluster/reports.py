@@ -65,10 +65,12 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
             Earlier releases omit them.
         is_disk_critical: less than half of its `disk-headroom-bytes` is free.
         handover_problem: why it has postponed the running migration's handover as shard 0's leader, if it has.
-        building: the shards whose search indexes it is building. Release 0.4.0 also lists shard 0 while it cannot
+        building: the shards whose search indexes are not ready. Release 0.4.0 also lists shard 0 while it cannot
             reach another shard's leader.
         unreachable: the nodes of its map that it is not connected to. Releases up to 0.3.0 omit them.
         cluster_clients: the number of connections to its cluster view, up to a limit.
+        stale_reads: the shards whose followers on this node have recently served reads after READONLY.
+        syncs_every_write: its `appendfsync` is `always`. Releases up to 0.4.0 omit it.
     """
 
     is_marked: bool = False
@@ -91,6 +93,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     building: tuple[int, ...] = ()
     unreachable: tuple[str, ...] = ()
     cluster_clients: int = 0
+    stale_reads: tuple[int, ...] = ()
+    syncs_every_write: bool | None = None
 
     def is_marked_for(self, version: int) -> bool:
         """Returns whether releases that do not support the cluster version `version` refuse the node's directory."""

@@ -11,7 +11,7 @@ message. If nothing is acknowledged for `LOST_AFTER_S`, one heartbeat names the 
 
 Every message says how far the follower may apply. When the last entry of the log has been applied and no further entry
 is pending, an early heartbeat announces this, so that a client who learns of a write and then asks a follower finds it
-there.
+there. Between back-to-back entries it is omitted, unless clients are reading from followers.
 """
 
 from __future__ import annotations
@@ -98,6 +98,7 @@ class Replicator:
         self._windows: dict[str, _Window] = {}
         self.held_until = 0  # no entries are sent until the log is durable up to here
         self.promised = 0  # entries up to here are applied, or will be before the lease resumes
+        self.has_follower_reads = False
         self._announced = 0  # the commit index announced in the newest message
         self._sent_at = NEVER
         self._back_to_back = False  # the newest entries were sent soon after the previous ones
@@ -152,7 +153,8 @@ class Replicator:
                 self._feed(name, node, now, heartbeat=False)
                 is_lagging = True
         if is_lagging:
-            self._back_to_back, self._sent_at = now - self._sent_at < BACK_TO_BACK_S, now
+            self._back_to_back = now - self._sent_at < BACK_TO_BACK_S and not self.has_follower_reads
+            self._sent_at = now
         elif self._announced < last and not self._back_to_back and max(core.applied, self.promised) == last:
             self.announce_commit()
 

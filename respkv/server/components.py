@@ -48,6 +48,7 @@ from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.runner import CommandRunner
+from respkv.server.dispatch.stale_reads import StaleReads
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.flushes import ScriptFlushLog
@@ -61,6 +62,7 @@ from respkv.server.host.acks import Acks
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
+from respkv.server.host.syncs import Syncs
 from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.server.limits.client_limits import ClientLimits
 from respkv.server.limits.cluster_facts import FactCollector
@@ -167,6 +169,7 @@ class ServerComponents:
             self.capabilities,
             self.endpoints,
             self.acks,
+            self.syncs,
             self.waiter_nodes,
             self.peer_messages,
             self.messaging,
@@ -262,6 +265,7 @@ class ServerComponents:
         self.cluster_view = ViewRouter(router)
         self.cross_shard = CrossShard(handles, lambda: router.ownership, messenger, router.is_reachable)
         self.acks = Acks(handles, messenger, self._tunables)
+        self.stale_reads = StaleReads(handles, self.clock)
         self.waiter_nodes = WaiterNodes(handles, messenger)
 
     def _build_clients(self, wake: Callable[[], None]) -> None:
@@ -343,6 +347,7 @@ class ServerComponents:
             renamed=self.renamed,
             handlers=self.handlers,
             cursors=self.cursors,
+            stale_reads=self.stale_reads,
             documents=DocumentsCheck(self.capabilities, self.handles[0].timeout_s, self.clock),
         )
         batched = BatchedRoute(self.router, self.cross_shard_route, self.hooks, self.timekeeper, self.renamed)
@@ -381,6 +386,15 @@ class ServerComponents:
             sync_journal=node.control.sync_journal,
             clock=clock,
             unix_ms=node.unix_ms,
+        )
+        self.syncs = Syncs(
+            handles,
+            messenger,
+            self.acks,
+            config,
+            node.journal,
+            sync_journal=node.control.sync_journal,
+            view=self.changes.view,
         )
         self.migrations: Migrations = Migrations(
             maps,
@@ -429,7 +443,9 @@ class ServerComponents:
 
     def _extend_report(self, report: Report) -> Report:
         report = self.facts.extend_report(self.degradation.extend_report(report), self.changes.view())
-        return self.migrations.extend_report(report)
+        for component in (self.stale_reads, self.syncs, self.migrations):
+            report = component.extend_report(report)
+        return report
 
     def _wake_migrations(self) -> None:
         self.migrations.wake_if_active()

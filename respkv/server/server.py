@@ -215,6 +215,7 @@ class Server(ServerComponents):
         view = self.changes.view()
         self.degradation.tick(view)
         self.facts.tick(view)
+        self.stale_reads.tick(view)
         self.readiness.tick()
 
     def maintain(self) -> None:

@@ -3,8 +3,8 @@
 An acknowledged write is already on a majority of its shard's replicas, so with three replicas `WAIT 1` returns
 immediately and `WAIT 2` waits for the last follower. The shards that a connection has written to are not tracked. The
 result is the minimum over all shards (for a Redis Cluster client, those that this node leads or has led for it) and
-also covers other clients' writes, so it is never too high. A replica has a write when it is in its Raft log as durably
-as `appendfsync` requires.
+also covers other clients' writes, so it is never too high. For WAIT, a replica has a write when it is in its Raft log
+as durably as `appendfsync` requires. For WAITAOF, it must have synced it.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from typing import Any
 from respkv import errors
 from respkv.commands.core.args import at_least, integer, integer_between, parse_timeout_ms
 from respkv.commands.core.table import command
-from respkv.config.live import Live
+from respkv.reply import Reply
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.host.acks import Acks
+from respkv.server.host.syncs import Synced, Syncs
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import awaited, gather
@@ -54,36 +55,44 @@ _durability = partial(
     summary="Wait until leaders and replicas have this connection's writes on disk",
     syntax="numlocal:integer numreplicas:integer timeout:integer",
 )
-def wait(call: Call, live: Live, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks) -> Later:
+def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks, syncs: Syncs) -> Later:
     is_aof = call.spec.name == "waitaof"
-    required = _parse_waitaof(call, live) if is_aof else integer(call.args[1])
+    required = _parse_waitaof(call) if is_aof else Synced(followers=integer(call.args[1]))
+    must_poll = is_aof and _must_poll(syncs)
     timeout_ms = parse_timeout_ms(call.args[-1])
     now = clients.clock.now()
     deadline = now + timeout_ms / 1000 if timeout_ms else _FOREVER
     handles = _written_shards(call, router, view)
-    waiting = _Waiting(call, now if call.in_transaction else deadline, handles, router, clients, acks)
+    waiting = _Waiting(call, now if call.in_transaction else deadline, handles, router, clients)
     answer = call.later()
 
+    async def count() -> Reply:
+        has_written = await waiting.pass_own_writes()
+        if must_poll:
+            return list(await syncs.wait(waiting.shards, required, waiting.should_stop) if has_written else Synced())
+        followers = await acks.followers(waiting.shards(), required.followers, waiting.should_stop, waiting.is_removed)
+        return [1, followers] if is_aof else followers
+
     async def wait_and_reply() -> None:
-        count = await waiting.followers(required)
-        if count is None:
-            answer(errors.unblocked())
-        else:
-            answer([1, count] if is_aof else count)
+        answer(waiting.end(await count()))
 
     acks.start(wait_and_reply())
     return LATER
 
 
-def _parse_waitaof(call: Call, live: Live) -> int:
-    """Returns WAITAOF's `numreplicas`. It requires `appendfsync always`, so that what is acknowledged is on disk."""
-    integer_between(call.args[1], 0, 1)
-    required = at_least(0, call.args[2], "value is out of range, must be positive")
-    if live.config.appendfsync != "always":
+def _parse_waitaof(call: Call) -> Synced:
+    local = integer_between(call.args[1], 0, 1)
+    return Synced(local, at_least(0, call.args[2], "value is out of range, must be positive"))
+
+
+def _must_poll(syncs: Syncs) -> bool:
+    """Returns whether some node acknowledges entries before it syncs them. Raises RespError if one cannot be polled."""
+    policies = syncs.policies()
+    if None in policies and not syncs.syncs_every_write:
         raise errors.generic(
-            "WAITAOF cannot be used unless appendfsync is 'always': otherwise replicas do not report what is on disk"
+            "WAITAOF cannot be used unless appendfsync is 'always' or all nodes run respkv 0.5.0 or newer"
         )
-    return required
+    return False in policies and None not in policies
 
 
 def _written_shards(call: Call, router: SlotRouter, view: ViewRouter) -> list[ShardHandle]:
@@ -107,12 +116,10 @@ class _Waiting:
         handles: list[ShardHandle],
         router: SlotRouter,
         clients: ClientRegistry,
-        acks: Acks,
     ) -> None:
         self._call = call
         self._router = router
         self._clients = clients
-        self._acks = acks
         self._deadline = deadline
         self._handles = handles
         self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
@@ -126,22 +133,27 @@ class _Waiting:
         self._call.session.blocked.remove(self._unblock)
         self._unblocked.set_result(as_error)
 
-    def _should_stop(self) -> bool:
+    def should_stop(self) -> bool:
         """Returns whether the wait has timed out, or the client has disconnected or been unblocked."""
         gone = self._call.session.id not in self._clients or self._call.connection.half_closed
         return gone or self._unblocked.done() or self._clients.clock.now() >= self._deadline
 
-    def _is_removed(self, shard: int) -> bool:
+    def is_removed(self, shard: int) -> bool:
         return self._router.topology.shards[shard].is_removed
 
-    async def followers(self, required: int) -> int | None:
-        """Returns the minimum number of up-to-date followers over the shards, or None after CLIENT UNBLOCK ERROR."""
+    def shards(self) -> list[int]:
+        return [handle.shard for handle in self._handles if not self.is_removed(handle.shard)]
+
+    async def pass_own_writes(self) -> bool:
+        """Waits for the client's writes in flight. Returns False if the wait has ended before them."""
         if self._barrier is not None:
             remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - self._clients.clock.now())
             ends: list[asyncio.Future[Any]] = [self._barrier, self._unblocked]
             await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
-        shards = [handle.shard for handle in self._handles]
-        count = await self._acks.followers(shards, required, self._should_stop, self._is_removed)
+        return self._barrier is None or self._barrier.done()
+
+    def end(self, reply: Reply) -> Reply:
+        """Ends the wait. Returns `reply`, or the error of CLIENT UNBLOCK ERROR."""
         if not self._unblocked.done():
             self._unblock(as_error=False)
-        return None if self._unblocked.result() else count
+        return errors.unblocked() if self._unblocked.result() else reply

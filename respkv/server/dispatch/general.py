@@ -65,7 +65,7 @@ from respkv.server.dispatch.shards import (
     has_writes_in_flight,
     read_local,
 )
-from respkv.server.dispatch.stale_reads import read_when_fetched, serves_stale_reads
+from respkv.server.dispatch.stale_reads import StaleReads, read_when_fetched, serves_stale_reads
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -102,6 +102,7 @@ class GeneralRoute:
         handlers: Handlers,
         cursors: Cursors,
         documents: DocumentsCheck,
+        stale_reads: StaleReads,
     ) -> None:
         self._config = config
         self._router = router
@@ -118,6 +119,7 @@ class GeneralRoute:
         self._handlers = handlers
         self._cursors = cursors
         self._documents = documents
+        self._stale_reads = stale_reads
 
     def dispatch(self, batch: PipelineBatch, args: list[bytes]) -> bool:
         """Executes one command. Its reply is stored at the next index of `batch.replies`, immediately or later.
@@ -379,7 +381,12 @@ class GeneralRoute:
             if self._scripts.takes_command(session, call):
                 return self._cross_shard.execute(call)
             flags = TENTATIVE
-        if is_stale and not is_restricted_script(session, spec):
+        is_stale = is_stale and not is_restricted_script(session, spec)
+        if is_stale and (index := self._stale_reads.begin(handle)):
+            if not flags:
+                call = MultiStepCall.of(call, self._router, self._gate)
+                return call.start(self._stale_reads.read_when_applied(call, keys[0], index))
+        elif is_stale:
             assert handle.machine is not None
             try:
                 reply = handle.machine.read(for_shard(session, call.args, flags=flags), stale=True)

@@ -1,12 +1,22 @@
-"""Serves the reads that a cluster client sends to a follower after READONLY, when their data is on the disk."""
+"""Serves the reads that a cluster client sends to a follower after READONLY.
+
+They are not linearizable, but clients such as Redisson expect to see the write that they have just made. So the node
+reports that it serves such reads, and the leader then announces each commit before it replies to the writer. A read
+waits briefly for the entries that are known to be committed or, until that report has had its effect, for all entries.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Final
 
+from msgspec.structs import replace
+
+from respkv.cluster.reports import Report, ReportView
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
+from respkv.raft.timing import NEVER
 from respkv.reply import Reply
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.dispatch.hooks import for_shard
@@ -15,7 +25,14 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.reads import ATTEMPTS_MAX
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
+from respkv.system.clock import Clock
 from respkv.system.fetch_pool import HUNG_AFTER_S
+
+REPORTED_S: Final = 10.0  # how long after the last read a shard stays in the report
+REPORT_DELAY_S: Final = 0.5  # by then, the leader has acted on it
+CATCH_UP_S: Final = 0.05  # longer than the leader delays the announcement of a commit
+CATCH_UP_POLL_S: Final = 0.001
+LAGGING_S: Final = 1.0  # how long reads do not wait for a follower that has failed to catch up
 
 
 def serves_stale_reads(handle: ShardHandle) -> bool:
@@ -26,19 +43,65 @@ def serves_stale_reads(handle: ShardHandle) -> bool:
     return not group.is_learner and not group.leader and group.leader_id is not None
 
 
-def read_when_fetched(call: MultiStepCall, key: bytes) -> Steps[Reply]:
-    """Repeats a cold read of `key`, after a prefetch for it and the rest of its pipeline.
+class StaleReads:
+    """Keeps the stale reads of a node's followers recent, and has its leaders do the same for other nodes."""
 
-    The leader answers instead if the local replica cannot, or takes too long.
-    """
+    def __init__(self, handles: Sequence[ShardHandle], clock: Clock) -> None:
+        self._handles = handles
+        self._now = clock.now
+        self._periods: dict[int, tuple[float, float]] = {}  # by shard, the times of the first and the last recent read
+        self._lagging_until: dict[int, float] = {}
+
+    def extend_report(self, report: Report) -> Report:
+        now = self._now()
+        self._periods = {shard: period for shard, period in self._periods.items() if now - period[1] < REPORTED_S}
+        return replace(report, stale_reads=tuple(self._periods))
+
+    def tick(self, view: ReportView) -> None:
+        read = {shard for report in view.reports.values() for shard in report.stale_reads}
+        for handle in self._handles:
+            if handle.group is not None:
+                handle.group.replicator.has_follower_reads = handle.shard in read
+
+    def begin(self, handle: ShardHandle) -> int:
+        """Records a read, and returns the index that the follower should apply first, or 0."""
+        group, now = handle.group, self._now()
+        assert group is not None
+        began_at, _ = self._periods.get(handle.shard, (now, now))
+        self._periods[handle.shard] = began_at, now
+        index = group.commit if now - began_at >= REPORT_DELAY_S else group.log.last_index
+        return index if index > group.applied and now >= self._lagging_until.get(handle.shard, NEVER) else 0
+
+    def read_when_applied(self, call: MultiStepCall, key: bytes, index: int) -> Steps[Reply]:
+        """Reads `key` once the follower has applied the entry `index`, or after `CATCH_UP_S`."""
+        handle, deadline = call.router.handle_of(key), self._now() + CATCH_UP_S
+        yield call.sleep(0)
+        while handle.group is not None and handle.group.applied < index:
+            if self._now() >= deadline:
+                self._lagging_until[handle.shard] = self._now() + LAGGING_S
+                break
+            yield call.sleep(CATCH_UP_POLL_S)
+        return (yield from _read(call, key, None))
+
+
+def read_when_fetched(call: MultiStepCall, key: bytes) -> Steps[Reply]:
+    """Repeats a cold read of `key`, after a prefetch for it and the rest of its pipeline."""
     handle, batch = call.router.handle_of(key), call.batch
     commands = batch.commands[call.token :] if isinstance(batch, PipelineBatch) else [call.args]
-    fetch: Fetch = handle.prefetcher.commands([for_shard(call.session, args) for args in commands])
+    fetch = handle.prefetcher.commands([for_shard(call.session, args) for args in commands])
+    return (yield from _read(call, key, fetch))
+
+
+def _read(call: MultiStepCall, key: bytes, fetch: Fetch | None) -> Steps[Reply]:
+    """Reads `key` after `fetch`. The leader answers instead if the local replica cannot, or takes too long."""
+    yield from call.begin()
+    handle = call.router.handle_of(key)
     for _ in range(0 if handle.state.fetcher.is_hung else ATTEMPTS_MAX):
-        yield partial(_wait_unless_hung, fetch)
-        yield from call.begin()
-        handle = call.router.handle_of(key)
-        if handle.machine is None or not (fetch.is_done and serves_stale_reads(handle)):
+        if fetch is not None:
+            yield partial(_wait_unless_hung, fetch)
+            yield from call.begin()
+            handle = call.router.handle_of(key)
+        if handle.machine is None or not serves_stale_reads(handle) or not (fetch is None or fetch.is_done):
             break
         try:
             return handle.machine.read(for_shard(call.session, call.args), stale=True)

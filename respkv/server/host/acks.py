@@ -64,7 +64,7 @@ class Acks(Service):
         self._requests = itertools.count(1)
         self._pending: dict[int, asyncio.Future[Progress | None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._stopping = False
+        self.is_stopping = False
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Runs a client's wait as a task, and counts it in `waiting`."""
@@ -79,7 +79,7 @@ class Acks(Service):
 
     def stop(self) -> None:
         """Makes every wait return at its next poll, because the node is stopping."""
-        self._stopping = True
+        self.is_stopping = True
 
     async def followers(
         self,
@@ -98,15 +98,15 @@ class Acks(Service):
         while True:
             shards = [shard for shard in shards if not is_removed(shard)]
             lagging = [shard for shard in shards if not index[shard] or acked[shard] < required]
-            answers = await asyncio.gather(*(self._query(shard, index[shard]) for shard in lagging))
+            answers = await asyncio.gather(*(self.query(shard, index[shard]) for shard in lagging))
             for shard, (known, count) in zip(lagging, answers, strict=True):
                 index[shard], acked[shard] = known, count
             least = min((acked[shard] for shard in shards), default=0)
-            if least >= required or self._stopping or should_stop():
+            if least >= required or self.is_stopping or should_stop():
                 return least
             await asyncio.sleep(POLL_S)
 
-    async def _query(self, shard: int, index: int) -> Progress:
+    async def query(self, shard: int, index: int) -> Progress:
         """Returns (index, number of followers that have it), with 0 followers if the leader cannot be queried."""
         handle = self._handles[shard]
         leader = handle.leader()

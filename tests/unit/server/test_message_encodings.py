@@ -13,12 +13,12 @@ from respkv.server.events import peer_messages
 from respkv.server.events.changes import Feed
 from respkv.server.events.notify import Notifier
 from respkv.server.events.pubsub import Messaging
-from respkv.server.host import acks, endpoints
+from respkv.server.host import acks, endpoints, syncs
 from respkv.server.limits import eviction
 from respkv.server.limits.pause import Pause
 
 SERVICES = (acks.Acks, users.SharedUsers, peer_messages.PeerMessages, Messaging, Notifier, Feed, Pause)
-SERVICES += (eviction.Evictor, endpoints.Endpoints)
+SERVICES += (eviction.Evictor, endpoints.Endpoints, syncs.Syncs)
 SHAPES = {each.__struct_config__.tag: each for service in SERVICES for each in service.messages}
 
 # Fields are passed by name, so that reordering them fails the test.
@@ -27,6 +27,8 @@ ENCODINGS: list[tuple[Message, list[Any]]] = [
     (acks.AcksResponse(shard=1, request=2, index=3, followers=4), [31, 1, 2, 3, 4]),
     (acks.AcksNotLeader(shard=1, request=2, leader=("n1", 3)), [32, 1, 2, ["n1", 3]]),
     (acks.AcksNotLeader(shard=1, request=2, leader=None), [32, 1, 2, None]),
+    (syncs.SyncRequest(shard=1), [33, 1]),
+    (syncs.SyncResponse(shard=1, index=2), [34, 1, 2]),
     (users.UsersRecord(shard=0, version=2, content=b"u"), [40, 0, 2, b"u"]),
     (users.UsersAck(shard=0, version=2), [41, 0, 2]),
     (peer_messages.Publish(shard=0, request=2, sharded=True, channel=b"c", payload=b"p"), [50, 0, 2, True, b"c", b"p"]),

@@ -1,0 +1,55 @@
+"""A read from a follower sees the preceding write, unless that follower lags."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.raft.messages import ACK, APPEND
+from respkv.server.dispatch.stale_reads import CATCH_UP_S, REPORTED_S
+from tests.sim.cluster import Sim
+
+
+def reader_on(sim: Sim, name: str):
+    reader = sim.connect(name, cluster_view=True)
+    assert reader("READONLY") == b"OK"
+    return reader
+
+
+def test_reads_see_back_to_back_writes_from_the_first_on(sim):
+    writer, reader, stale = sim.connect("a", cluster_view=True), reader_on(sim, "b"), []
+    for number in range(40):
+        assert writer("SET other 1") == writer(f"SET k {number}") == b"OK"
+        sim.run(2 * sim.world.network.latency_s)  # simulated clients are closer to all nodes than those to each other
+        stale.append(reader("GET k") != b"%d" % number)
+        sim.run(0.03)
+    assert not any(stale)
+
+
+def messages_per_write(sim: Sim) -> float:
+    writer, sent = sim.connect("a"), sim.record(APPEND, targets="b")
+    for _ in range(40):
+        writer("INCR k")
+    return len(sent) / 40
+
+
+@pytest.mark.slow
+def test_commits_are_announced_separately_only_while_a_follower_is_read(sim):
+    reader = reader_on(sim, "b")
+    sim.run(0.5)
+    assert messages_per_write(sim) < 1.5
+    reader("GET k")
+    sim.run(0.5)
+    assert messages_per_write(sim) > 1.9
+    sim.run(REPORTED_S)
+    assert messages_per_write(sim) < 1.5
+
+
+def test_a_pipeline_waits_only_once_for_an_entry_that_is_not_committed(sim):
+    reader = reader_on(sim, "b")
+    sim.call("a", "SET k old")
+    sim.hold(ACK)
+    sim.send("a", "SET k new")
+    sim.run(0.02)
+    began_at = sim.world.now
+    assert reader.pipeline(*["GET k"] * 10) == [b"old"] * 10
+    assert CATCH_UP_S <= sim.world.now - began_at < 2 * CATCH_UP_S
