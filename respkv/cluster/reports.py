@@ -71,6 +71,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         cluster_clients: the number of connections to its cluster view, up to a limit.
         stale_reads: the shards whose followers on this node have recently served reads after READONLY.
         syncs_every_write: its `appendfsync` is `always`. Releases up to 0.4.0 omit it.
+        unindexed_keys: about how many keys its replica of the migration's target should index before the handover.
     """
 
     is_marked: bool = False
@@ -95,6 +96,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     cluster_clients: int = 0
     stale_reads: tuple[int, ...] = ()
     syncs_every_write: bool | None = None
+    unindexed_keys: int = 0
 
     def is_marked_for(self, version: int) -> bool:
         """Returns whether releases that do not support the cluster version `version` refuse the node's directory."""

@@ -25,6 +25,7 @@ class View:
         may_repeat: whether the client's node can send the request again, which it cannot for a query in place.
         version: two views have the same only if no document, definition or slot has changed between them.
         in_windows: iterates over document numbers, so that `content` fetches their documents together.
+        before_slow_work: moves a query to the background at once, if it would get there after a brief attempt.
     """
 
     index: Index
@@ -35,6 +36,7 @@ class View:
     may_repeat: bool = False
     version: int = 0
     in_windows: Callable[[Sequence[int]], Iterator[int]] = iter
+    before_slow_work: Check = lambda: None
 
 
 @dataclass(frozen=True, slots=True)

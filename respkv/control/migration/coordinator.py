@@ -1,8 +1,9 @@
 """Decides when a migration is handed over. It runs on the coordinator.
 
-Once the source reports that its copy has caught up, the coordinator closes the gate (`respkv.server.clients.gate`) on
-all connected nodes, waits for their confirmations, executes the handover and publishes the new cluster map, which opens
-the gates. If that has not succeeded within a time limit, it opens them itself and retries later with twice the limit.
+Once the source reports that its copy has caught up, and the target has indexed it, the coordinator closes the gate
+(`respkv.server.clients.gate`) on all connected nodes, waits for their confirmations, executes the handover and
+publishes the new cluster map, which opens the gates. If that has not succeeded within a time limit, it opens them
+itself and retries later with twice the limit.
 
 A coordinator that loses its leadership sends nothing more, because its handover may still commit. The next one knows
 the outcome as soon as it has applied an entry of its own term.
@@ -22,6 +23,7 @@ from respkv.cluster.map import ClusterMap, Migration
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import ReportView
 from respkv.control.membership.changes import MembershipChanges
+from respkv.control.migration.index_wait import IndexWait
 from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, affected_shards
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning import steps
@@ -105,6 +107,7 @@ class HandoverCoordinator:
         self._now = clock.now
         self._closure: _GateClosure | None = None
         self._closures = 0
+        self._index_wait = IndexWait()
         self._limit_s = self._first_limit_s = tunables.handover_first_limit_s
         self._retry_at = float("-inf")
         self._gates: Announced[CloseGate | OpenGate] = Announced(messenger)
@@ -153,6 +156,9 @@ class HandoverCoordinator:
             return None
         if (busy := _busy_shard(migration, view)) is not None:
             self.problem = f"a script or a slow command is running on shard {busy}"
+            return None
+        if reason := self._index_wait.reason(migration, view, self._now()):
+            self.problem = reason
             return None
         successor = replace(after_handover(current, migration.id, report.keys), revision=current.revision + 1)
         record = SystemRecord(successor.revision, successor.to_bytes())

@@ -29,6 +29,7 @@ from respkv.shard.handle import ShardHandle, announce_stall
 from respkv.shard.migration.mover import Mover, Phase
 from respkv.shard.replica.repair import Repair
 from respkv.shard.replica.replica import Replica
+from respkv.shard.state.indexes import Indexes
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
@@ -138,7 +139,8 @@ class Migrations(Service):
         ]
         move, ended_id = None, cluster_map.revision
         if migration is not None:
-            move, ended_id = move_of(migration), migration.id if migration.state == "aborted" else migration.id - 1
+            move = move_of(migration)._replace(is_target_new=not cluster_map.topology.shards[migration.target].tokens)
+            ended_id = migration.id if migration.state == "aborted" else migration.id - 1
         for mover in self._movers:
             mover.follow(move, ended_id)
         if change is not None or self.is_active:
@@ -218,7 +220,15 @@ class Migrations(Service):
             return None
         shards = migration.source, migration.target
         phases = [status and status.phase for status in (self._movers[shard].status() for shard in shards)]
-        return migration.id, migration.state, phases, [self._handles[shard].state.slot_epoch for shard in shards]
+        epochs = [self._handles[shard].state.slot_epoch for shard in shards]
+        indexes = self._target_indexes(migration)
+        is_indexing = indexes is not None and (indexes.is_unready or indexes.has_many_deferred_keys)
+        return migration.id, migration.state, phases, epochs, is_indexing
+
+    def _target_indexes(self, migration: Migration) -> Indexes | None:
+        """Returns the search indexes of the local replica that is staging the keys of `migration`, if there is one."""
+        machine = self._handles[migration.target].state.writer
+        return None if migration.state != "copying" or machine is None or machine.engine.closed else machine.indexes
 
     def _on_progress(self) -> None:
         """Starts the next phase of the source or the target without waiting for a tick, and logs it."""
@@ -242,7 +252,9 @@ class Migrations(Service):
         if self._migration is None:
             return report
         shards = tuple(self._extend_shard_report(each, self._migration) for each in report.shards)
-        return replace(report, shards=shards, handover_problem=self._coordinator.problem)
+        indexes = self._target_indexes(self._migration)
+        unindexed_keys = 0 if indexes is None else indexes.unindexed_keys
+        return replace(report, shards=shards, handover_problem=self._coordinator.problem, unindexed_keys=unindexed_keys)
 
     def _extend_shard_report(self, report: ShardReport, migration: Migration) -> ShardReport:
         handle, status = self._handles[report.shard], self._movers[report.shard].status()

@@ -23,6 +23,7 @@ from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
 
 _SWEEP_STEPS: Final = 4  # the most steps of the search for orphans between two requests
+_INDEXING_TICKS_MAX: Final = 600  # so that an index which is stuck cannot block the change
 
 Requests = Iterator[list[bytes] | Fetch]
 
@@ -42,7 +43,9 @@ def _requests(engine: Reader, record: SlotRecord, indexes: Indexes, throttle: Th
             yield step
         elif step or number % _SWEEP_STEPS == 0:
             yield [SWEEP_OP, *step]
-    while indexes.has_many_deferred_keys:  # queries would wait for them once the slots are no longer hidden
+    for _ in range(_INDEXING_TICKS_MAX):
+        if not indexes.has_many_deferred_keys:  # queries would wait for them once the slots are no longer hidden
+            break
         yield []
     yield request_args(FinishDrop(record.drop_id))
 

@@ -78,11 +78,11 @@ class IndexThrottle:
         self._reported_at = 0.0
 
     def _own_backlogs(self, limit: float = 1) -> list[IndexBacklog]:
-        """Returns this replica's backlogs, as multiples of `limit` times their usual limit."""
+        """Returns the backlogs of this replica's busy indexes, as multiples of `limit` times their usual limit."""
         machine = self._state.writer
         return [
             IndexBacklog(each.definition.name, each.definition.on_json, each.definition.prefixes, each.backlog / limit)
-            for each in ([] if machine is None else machine.indexes.started)
+            for each in ([] if machine is None else machine.indexes.busy)
         ]
 
     def _behind(self, limit: float = 1) -> list[IndexBacklog]:
