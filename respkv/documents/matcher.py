@@ -20,12 +20,14 @@ from pathlib import Path
 from typing import Final
 
 from respkv import errors
+from respkv.documents.pattern_syntax import unsupported
 
 SEARCH_US_MAX: Final = 100_000
 """The limit on the CPU time to compile a pattern and search one text."""
 _SILENCE_S_MAX: Final = 10.0  # reached only if the process is stopped or gets no CPU
 _PIECE_LENGTH: Final = 1 << 20
 _REPLY_BYTES: Final = 5
+_UNSUPPORTED: Final = 2  # as in `matcher_main`
 
 
 def search(text: str, pattern: str, spend: Callable[[int], None]) -> bool | None:
@@ -54,15 +56,17 @@ class Matcher:
             spend(self._ask(text[start : min(start + _PIECE_LENGTH, last)], None)[1])
         found, used_us = self._ask(text[last:], pattern)
         spend(used_us)
-        return found
+        if found == _UNSUPPORTED:
+            raise unsupported("check its escapes, flags, group names and repetitions")
+        return None if found is None else bool(found)
 
-    def _ask(self, piece: str, pattern: str | None) -> tuple[bool | None, int]:
+    def _ask(self, piece: str, pattern: str | None) -> tuple[int | None, int]:
         with self._lock:
             try:
                 process, channel = self._running()
                 channel.sendall(pickle.dumps((piece, pattern)))
                 if reply := channel.recv(_REPLY_BYTES):
-                    return bool(reply[0]), int.from_bytes(reply[1:])
+                    return reply[0], int.from_bytes(reply[1:])
                 if process.wait() == -signal.SIGPROF:
                     self.close()
                     return None, SEARCH_US_MAX

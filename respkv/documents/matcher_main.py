@@ -1,7 +1,7 @@
 """The program of the matcher. Its argument is the limit on each search, in microseconds of CPU time.
 
 A request is a pickled pair: a piece of the text, and the pattern if that piece is the last. The reply is one byte for
-whether the pattern matches, and four for the microseconds used since the previous reply.
+whether the pattern matches or is `_UNSUPPORTED`, and four for the microseconds used since the previous reply.
 """
 
 from __future__ import annotations
@@ -15,16 +15,25 @@ from time import process_time
 
 import regex
 
+_UNSUPPORTED = 2
+# Redis rejects such patterns too, and lets them match nothing. After any other error, it might have found a match.
+_MALFORMED = (
+    "missing )", "unbalanced parenthesis", "unterminated character set", "nothing to repeat", "bad character range",
+    "min repeat greater than max repeat", "bad escape (end of pattern)",
+)  # fmt: skip
 
-def _search(text: str, pattern: str, limit_s: float) -> bool:
+
+def _search(text: str, pattern: str, limit_s: float) -> int:
     signal.setitimer(signal.ITIMER_PROF, limit_s)
     try:
         return regex.search(pattern, text) is not None
     except (RecursionError, MemoryError):
         signal.raise_signal(signal.SIGPROF)
         raise
-    except Exception:  # noqa: BLE001 - besides regex.error, bad flags and counts raise several built-in exceptions
-        return False
+    except Exception as error:  # noqa: BLE001 - bad flags and counts raise several built-in exceptions
+        # The library also reports an unknown flag as a missing parenthesis.
+        has_unknown_flag = regex.search(r"\(\?[a-zA-Z-]*R", pattern)
+        return 0 if str(error).startswith(_MALFORMED) and not has_unknown_flag else _UNSUPPORTED
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
@@ -36,7 +45,7 @@ def _serve(limit_s: float) -> None:
     while True:
         piece, pattern = pickle.load(sys.stdin.buffer)  # noqa: S301 - only the parent process can write to it
         text += piece
-        found = False
+        found = 0
         if pattern is not None:
             found, text = _search(text, pattern, limit_s), ""
         now = process_time()

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.documents import matcher
+from respkv.documents.pattern_syntax import SET_FLAGS, translate
 
 PATTERN_LENGTH_MAX: Final = 1024
 _EXPANDED_LENGTH_MAX: Final = 2000
@@ -27,13 +28,14 @@ _UNCOMMON_GROUP: Final = re.compile(r"\(\?(?![:=!<>]|P[<=]|[ims]+[:)])")
 
 
 def contains_pattern(text: str, pattern: str, spend: Callable[[int], None]) -> bool:
-    """Whether `pattern` matches somewhere in `text`. As in Redis, an invalid pattern matches nothing.
+    """Whether `pattern` matches somewhere in `text`. As in Redis, a malformed pattern matches nothing.
 
-    `spend` accounts for work in microseconds. Raises RespError if the pattern exceeds a limit.
+    `spend` accounts for work in microseconds. Raises RespError if the pattern exceeds a limit or is unsupported.
     """
     found = None
     if len(pattern) <= PATTERN_LENGTH_MAX:
         began_ns = thread_time_ns()
+        pattern = translate(pattern)
         found = _search_briefly(text, pattern)
         spend(1 + (thread_time_ns() - began_ns) // 1000)
         if found is None:
@@ -57,7 +59,7 @@ def _compile_small(pattern: str) -> Any:
     """Returns None if the pattern is invalid, or could be slow to compile."""
     import regex  # not at start: few paths need it
 
-    if _UNCOMMON_GROUP.search(pattern) or _expanded_length(pattern) > _EXPANDED_LENGTH_MAX:
+    if _UNCOMMON_GROUP.search(pattern.removeprefix(SET_FLAGS)) or _expanded_length(pattern) > _EXPANDED_LENGTH_MAX:
         return None
     try:
         return regex.compile(pattern, cache_pattern=False)

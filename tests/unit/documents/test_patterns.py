@@ -38,6 +38,51 @@ def test_a_pattern_matches(pattern: str, matching: str, other: str, padding: str
     assert [contains_pattern(text + padding, pattern, Mock()) for text in (matching, other)] == [True, False]
 
 
+@pytest.mark.parametrize(
+    ("pattern", "matching", "other"),
+    [
+        (r"\x{e9}\u{1F600}\U{61}", "é😀a", "e😀a"),
+        (r"[\x{e0}-\x{ff}]", "é", "x"),
+        (r"\\x{2}", r"\xx", "\2"),
+        ("[a-z&&[^aeiou]]", "b", "a]&"),
+        (r"[\w--\d]", "a", "1-"),
+        ("[a-c~~b-d]", "d", "bc~"),
+        ("[a-c~~b-d&&d]", "d", "a"),
+        ("[^a-z--b]", "b", "a"),
+        ("^[x[0-9]]$", "5", "5]"),
+        ("[[:alpha:]&&[^a]][a||b]", "b|", "a|"),
+        ("[]a&&[]]]", "]", "a"),
+        ("(?i)[a-z&&[^a]]ß", "Bß", "Bss Aß"),
+        (r"\p{sc!=Greek}", "a", "λ"),
+        (r"\b{start}a\b{end}", "a", "ab ba"),
+        (r"\b{start-half}-\b{end-half}", "-", "a- -a"),
+        (r"a\z", "a", "a\n"),
+        ("(?U)a+(?iU:b)(?-U:c)", "aBc", "aBC"),
+        ("^a{1, 2}$", "aa", "aaa"),
+        ("[[]a", "[a", "a"),
+        (r"[^[\]]", "a", "[]"),
+        ("[+--]", ",", "a"),
+        (r"[&&][\<]", "&<", "&"),
+    ],
+)
+def test_the_syntax_of_redis_is_translated(pattern: str, matching: str, other: str) -> None:
+    for padding in ("", "(?x)"):  # the flag selects the matcher
+        assert [contains_pattern(text, pattern + padding, Mock()) for text in (matching, other)] == [True, False]
+
+
+@pytest.mark.parametrize(
+    "pattern", [r"\<a\>", "(?-u)a", "(?-u:a)", "(?mR)a", "(?Rm)a", "(?R:a)", "a**", "(?<a.b>a)", r"\p{Age:3.0}"]
+)
+def test_other_syntax_of_redis_is_refused(pattern: str) -> None:
+    with pytest.raises(RespError, match="unsupported syntax"):
+        contains_pattern("a", pattern, Mock())
+
+
+@pytest.mark.parametrize("pattern", ["(a", "a)", "[a", "*a", "[z-a]", "a{2,1}", "a\\"])
+def test_a_malformed_pattern_matches_nothing(pattern: str) -> None:
+    assert not contains_pattern("a", pattern, Mock())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "length"),
