@@ -7,7 +7,7 @@ static. In their usual spellings they are compiled without the grammar, and they
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
@@ -41,6 +41,13 @@ class Path:
         self.is_root = not selectors
         steps = tuple(each.steps[0] for each in selectors if isinstance(each, Steps) and len(each.steps) == 1)
         self.steps = steps if len(steps) == len(selectors) else None
+
+    def leading_names(self) -> Iterator[str]:
+        """Yields the single names with which the path begins. It has no match in a document that lacks them."""
+        for each in self._selectors:
+            if not (isinstance(each, Steps) and len(each.steps) == 1 and isinstance(name := each.steps[0], str)):
+                return
+            yield name
 
     def values(self, document: Json, check: Callable[[], None]) -> list[Json]:
         """Returns the matching values, which are parts of `document` and not copies."""

@@ -126,6 +126,8 @@ class Contents:
         if not isinstance(value, HashValue):
             return None
         names = definition.identifiers
+        if not value.root.type & TREE_FLAG and len(value) < len(names):
+            names = [name for name, _ in Mapping.items(value) if name in definition.identifier_set]
         content = {name: text for name in names if (text := Mapping.get(value, name)) is not None}
         size_bytes = sum(map(len, content.values()))
         if not value.root.due_ms:
@@ -144,7 +146,7 @@ class Contents:
         records = [] if 0 < expire_ms <= engine.clock_ms else engine.versions(key, engine.bucket_of(key))
         if not records or (data := plain_hash(key, records)) is None:
             return None
-        content = {name: data[name] for name in definition.identifiers if name in data}
+        content = {name: data[name] for name in data.keys() & definition.identifier_set}
         return Indexable(content, sum(map(len, content.values())), expire_ms)
 
     def whole(self, key: bytes, check: Check) -> Any:

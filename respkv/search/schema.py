@@ -6,6 +6,7 @@ needs a new cluster version. Its default is UNSET, so that other definitions kee
 
 from __future__ import annotations
 
+from collections.abc import KeysView
 from functools import cached_property
 from typing import Literal
 
@@ -98,6 +99,11 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True, dic
         others = [name for name in self.filter_reads or () if self.field_named(name) is None]
         others += [self.score_field] if self.score_field else []
         return [*(field.identifier for field in self.fields), *others]
+
+    @cached_property
+    def identifier_set(self) -> KeysView[bytes]:
+        """The `identifiers`. Its intersection with the keys of a dict iterates over the smaller of the two."""
+        return dict.fromkeys(self.identifiers).keys()
 
     def extends(self, earlier: Definition) -> bool:
         """Whether this is `earlier` with further fields."""

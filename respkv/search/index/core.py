@@ -15,12 +15,14 @@ from respkv.keyspace.suspension import Check
 from respkv.printable import printable
 from respkv.search.arrays import Array, np, to_array
 from respkv.search.index import exporting, ordering, scoring
+from respkv.search.index.column import Column
 from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.evaluation import QueryEvaluation, find_field, ranks
 from respkv.search.index.extraction import NotIndexable, check_count
 from respkv.search.index.fields import NOTHING, Analyzed, Coerced, FieldIndex, TagIndex, VectorIndex
 from respkv.search.index.geo import GeoIndex
 from respkv.search.index.language import Language
+from respkv.search.index.locator import Locator
 from respkv.search.index.numeric import NumericIndex, ScoreIndex
 from respkv.search.index.ordering import Order
 from respkv.search.index.positions import Operand
@@ -30,8 +32,8 @@ from respkv.search.jobs import Compute, compute_inline
 from respkv.search.query.tree import Query
 from respkv.search.schema import AnyField, Definition, GeoField, NumericField, TagField, TextField, VectorField
 
-Entry = list[Analyzed | None]
-"""One element for each field of the definition, and then for its SCORE_FIELD; None if the document lacks the field."""
+Entry = dict[int, Analyzed]
+"""The fields that a document has, by their position in the definition. SCORE_FIELD has the position -1."""
 
 _WITH_JSON_COLUMN: Final = (TagIndex, NumericIndex, GeoIndex)
 
@@ -67,8 +69,21 @@ class Index:
             self._indexes.append(ScoreIndex(field) if earlier is None else earlier._indexes[-1])
         self._texts = [index for index in self._fields.values() if isinstance(index, TextIndex)]
         self._vectors = [index.vectors for index in self._fields.values() if isinstance(index, VectorIndex)]
-        self._column_bytes = sum(each.items.itemsize for index in self._indexes for each in index.columns)
         self._paths = [compile_path(each.field.identifier) if definition.on_json else None for each in self._indexes]
+        self._locator = Locator()
+        for at in range(-bool(source), len(self._fields)):
+            path = self._paths[at]
+            self._locator.add([self._indexes[at].field.identifier] if path is None else path.leading_names(), at)
+        self._with_missing = [(at, each.missing) for at, each in enumerate(self._indexes) if each.field.index_missing]
+        # For each document, a little-endian integer with the bit `position + 1` of each field that it has.
+        self._present: Column = Column(f"S{len(self._fields) // 8 + 1}", b"")
+        if earlier is not None:
+            self._present.items = earlier._present.items.astype(self._present.items.dtype)
+        self._columns = [self._present, *(each for index in self._indexes for each in index.columns)]
+        self._column_bytes = sum(each.items.itemsize for each in self._columns)
+        self._capacity = 0  # every column has at least this many items
+        self._unposted = dict.fromkeys(self._texts)  # those that may have waiting texts
+        self._overdue: dict[TextIndex, None] = {}  # those that may have many
 
     def extended(self, definition: Definition) -> Index:
         """An index that shares these documents, but in which they lack the further fields of `definition`.
@@ -76,10 +91,11 @@ class Index:
         This index must not change any more.
         """
         index = Index(definition, self, self._compute)
-        for field in definition.fields[len(self._fields) :]:
-            for column in index._fields[field.name].columns:
-                column.reserve(self._keys.end)
+        index._reserve(self._keys.end)
         return index
+
+    def _reserve(self, size: int) -> None:
+        self._capacity = min(len(column.reserve(size)) for column in self._columns)
 
     def _open(self, field: AnyField) -> FieldIndex:
         if isinstance(field, TagField):
@@ -118,23 +134,20 @@ class Index:
 
     def analyze(self, content: Any, check: Check) -> Entry:
         """Prepares a document's content for `put`, and changes nothing. Raises NotIndexable."""
-        entry: Entry = []
+        entry: Entry = {}
         values = 0
-        for index, path in zip(self._indexes, self._paths, strict=True):
+        for at in self._locator.positions_in(content):
+            index, path = self._indexes[at], self._paths[at]
             try:
-                if path is not None:
-                    found = path.values(content, check)
-                else:
-                    found = [] if (value := content.get(index.field.identifier)) is None else [value]
-                analyzed = index.analyze(found, check) if found else None
-                if analyzed is not None:
+                found = [content[index.field.identifier]] if path is None else path.values(content, check)
+                if found:
+                    analyzed = entry[at] = index.analyze(found, check)
                     values += len(analyzed[1])
                     check_count(values)
                     if type(found[0]) in (bool, NoneType, list) and isinstance(index, _WITH_JSON_COLUMN):
-                        analyzed = Coerced(analyzed)
+                        entry[at] = Coerced(analyzed)
             except NotIndexable as error:
                 raise NotIndexable(f"{error} (field `{printable(index.field.name)}`)") from None
-            entry.append(analyzed)
         return entry
 
     def put(self, key: bytes, entry: Entry) -> int:
@@ -142,34 +155,51 @@ class Index:
         number = self._keys.number_of(key)
         if number is None:
             number = self._keys.add(key)
-        for index, analyzed in zip(self._indexes, entry, strict=True):
-            index.put(number, analyzed or NOTHING)
-            if index.field.index_missing:
-                (index.missing.add if analyzed is None else index.missing.discard)(number)
-            if type(analyzed) is Coerced:
-                index.coerced.add(number)
-            elif index.coerced:
-                index.coerced.discard(number)
+        self._replace(number, entry)
+        for at, missing in self._with_missing:
+            (missing.discard if at in entry else missing.add)(number)
         return number
 
     def remove(self, key: bytes) -> int | None:
         """Removes a document. Returns the number that it had, which a later document may get."""
         number = self._keys.number_of(key)
         if number is not None:
-            for index in self._indexes:
-                index.put(number, NOTHING)
-                index.missing.discard(number)
-                index.coerced.discard(number)
+            self._replace(number, {})
+            for _, missing in self._with_missing:
+                missing.discard(number)
             self._keys.remove(number)
         return number
+
+    def _replace(self, number: int, entry: Entry) -> None:
+        """Updates only the fields that the document has or had."""
+        if number >= self._capacity:
+            self._reserve(number + 1)
+        bits = 0
+        for at, analyzed in entry.items():
+            bits |= 1 << at + 1
+            self._put_field(self._indexes[at], number, analyzed)
+        previous = self._present.replace(number, bits.to_bytes(self._present.items.itemsize, "little"))
+        lost = int.from_bytes(previous, "little") & ~bits
+        while lost:
+            bit = lost.bit_length() - 1
+            lost ^= 1 << bit
+            self._put_field(self._indexes[bit - 1], number, NOTHING)
+
+    def _put_field(self, index: FieldIndex, number: int, analyzed: Analyzed) -> None:
+        index.put(number, analyzed)
+        if type(analyzed) is Coerced:
+            index.coerced.add(number)
+        elif index.coerced:
+            index.coerced.discard(number)
+        if type(index) is TextIndex:
+            self._unposted[index] = None
+            if index.has_many_waiting:
+                self._overdue[index] = None
 
     def after_change(self, check: Check) -> None:
         """Does the work that `put` or `remove` has left, in steps. Otherwise the next change does it in one."""
         check()
-        for text in self._texts:
-            if text.has_many_waiting:
-                text.post_waiting()
-                check()
+        _post_waiting(self._overdue, check)
 
     @property
     def has_upkeep(self) -> bool:
@@ -196,11 +226,11 @@ class Index:
     def export(self, check: Check) -> Iterator[bytes]:
         """Yields the index in parts. It may change meanwhile; a restored index is then wrong only for the keys that
         were put or removed."""
-        return exporting.export(self._keys, self._indexes, check)
+        return exporting.export(self._keys, self._present, self._indexes, check)
 
     def restore(self, parts: Iterable[bytes], check: Check) -> None:
         """Fills an empty index from an export, with the same document numbers. Raises ValueError if it is invalid."""
-        exporting.restore(parts, self._keys, self._indexes, self.remove, check)
+        exporting.restore(parts, self._keys, self._present, self._indexes, self.remove, check)
 
     # --- queries
 
@@ -223,9 +253,7 @@ class Index:
         all documents have the same score. Unless `shows_scores` is set, the default scorer ignores the tags of a filter
         or a KNN query, which would only put short texts first, and cost a second pass.
         """
-        for text in self._texts:
-            text.post_waiting()
-            check()
+        _post_waiting(self._unposted, check)
         name = (scorer or "DOCSCORE").upper()
         is_scored = scoring.uses_terms(name)
         scores_tags = is_scored and (shows_scores or name != scoring.DEFAULT_SCORER or ranks(query))
@@ -310,3 +338,9 @@ class Index:
     def tag_values(self, name: bytes, among: BitMap, check: Check) -> Iterator[bytes]:
         """The distinct tags of the documents of `among`, in order. Raises RespError unless `name` is a TAG field."""
         return find_field(self._fields, name, TagIndex).postings.values_of(among, check)
+
+
+def _post_waiting(texts: dict[TextIndex, None], check: Check) -> None:
+    while texts:
+        texts.popitem()[0].post_waiting()
+        check()

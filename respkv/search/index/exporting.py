@@ -15,7 +15,8 @@ import msgspec
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-from respkv.search.arrays import np, to_array
+from respkv.search.arrays import np, to_array, to_bitmap
+from respkv.search.index.column import Column
 from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.fields import FieldIndex, VectorIndex
 
@@ -25,16 +26,17 @@ _KIND_BYTES: Final = 2  # each part starts with 0 for documents, or the position
 
 
 class _Documents(msgspec.Struct, array_like=True):
-    """`missing`, `coerced` and `fields` have an item for each field."""
+    """`present` says which fields each document has. `missing`, `coerced` and `fields` have an item for each field."""
 
     numbers: list[int]
     keys: list[bytes]
+    present: list[bytes]
     missing: list[list[int]]
     coerced: list[list[int]]
     fields: list[msgspec.Raw]
 
 
-def export(keys: Dictionary, fields: list[FieldIndex], check: Check) -> Iterator[bytes]:
+def export(keys: Dictionary, present: Column, fields: list[FieldIndex], check: Check) -> Iterator[bytes]:
     start, end, count = 0, keys.end, PART_DOCUMENTS_MAX
     while start < end:
         numbers = to_array(keys.numbers & BitMap(range(start, start + count)))
@@ -49,7 +51,7 @@ def export(keys: Dictionary, fields: list[FieldIndex], check: Check) -> Iterator
             missing = [list(field.missing & BitMap(listed)) if field.missing else [] for field in fields]
             coerced = [list(field.coerced & BitMap(listed)) if field.coerced else [] for field in fields]
             exported = [msgspec.Raw(msgspec.msgpack.encode(field.export(numbers))) for field in fields]
-            part = _Documents(listed, names[:fitting], missing, coerced, exported)
+            part = _Documents(listed, names[:fitting], present.items[numbers].tolist(), missing, coerced, exported)
             yield bytes(_KIND_BYTES) + msgspec.msgpack.encode(part)
         check()
     for kind, field in enumerate(fields, 1):
@@ -58,7 +60,12 @@ def export(keys: Dictionary, fields: list[FieldIndex], check: Check) -> Iterator
 
 
 def restore(
-    parts: Iterable[bytes], keys: Dictionary, fields: list[FieldIndex], remove: Callable[[bytes], object], check: Check
+    parts: Iterable[bytes],
+    keys: Dictionary,
+    present: Column,
+    fields: list[FieldIndex],
+    remove: Callable[[bytes], object],
+    check: Check,
 ) -> None:
     """`remove` removes a document from the index. Raises ValueError."""
     for kind, group in groupby(parts, lambda part: int.from_bytes(part[:_KIND_BYTES])):
@@ -66,17 +73,30 @@ def restore(
         try:
             if not kind:
                 for body in bodies:
-                    _restore_documents(msgspec.msgpack.decode(body, type=_Documents), keys, fields, remove, check)
+                    _restore_documents(
+                        msgspec.msgpack.decode(body, type=_Documents), keys, present, fields, remove, check
+                    )
             elif isinstance(field := fields[kind - 1], VectorIndex):
-                field.vectors.restore(bodies, keys.numbers, check)
+                # A document may have got its first vector after its part was exported, and would never lose it.
+                field.vectors.restore(bodies, keys.numbers & _with_bit(present, kind), check)
             else:
                 raise ValueError("a part has vectors for a field of another type")
         except (LookupError, msgspec.DecodeError) as error:
             raise ValueError(f"a part does not fit the index: {error}") from error
 
 
+def _with_bit(present: Column, bit: int) -> BitMap:
+    octets = present.items.view(np.uint8)[bit // 8 :: present.items.itemsize]
+    return to_bitmap(np.flatnonzero(octets & 1 << bit % 8))
+
+
 def _restore_documents(
-    part: _Documents, keys: Dictionary, fields: list[FieldIndex], remove: Callable[[bytes], object], check: Check
+    part: _Documents,
+    keys: Dictionary,
+    present: Column,
+    fields: list[FieldIndex],
+    remove: Callable[[bytes], object],
+    check: Check,
 ) -> None:
     if part.numbers[0] < keys.end:
         raise ValueError("the parts are not in order")
@@ -85,6 +105,7 @@ def _restore_documents(
             remove(keys.string_of(number))
             check()
     keys.extend(part.keys, part.numbers)
+    present.set_each(np.array(part.numbers), part.present)
     check()
     for field, missing, coerced, data in zip(fields, part.missing, part.coerced, part.fields, strict=True):
         field.missing.update(missing)
