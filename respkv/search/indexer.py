@@ -36,6 +36,7 @@ from respkv.search.contents import Contents, Indexable, is_staged
 from respkv.search.deferred import DeferredKeys
 from respkv.search.filtering import Filter
 from respkv.search.index import Entry, Index, NotIndexable
+from respkv.search.jobs import Compute, compute_inline
 from respkv.search.key_scan import KeyScan, Listing
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
@@ -55,7 +56,7 @@ _SCAN_STEP_KEYS: Final = 500
 _STEP_BYTES: Final = 256 << 10  # a slow query begins only between two steps
 _HIDDEN_STEP_DOCUMENTS: Final = 20_000
 _UNREADY_BACKLOG: Final = 4  # back-pressure keeps a replica that has caught up with the log below this
-_UPKEEP_STEP_DOCUMENTS: Final = 4  # about as many vectors as one step adds to a graph
+_UNREADY_VECTORS: Final = 20_000  # a query scans those that are in no graph yet
 
 
 class Indexer:
@@ -72,9 +73,11 @@ class Indexer:
         pin: that of the slow query that is using the index in the background. Only that query may change the index.
     """
 
-    def __init__(self, definition: Definition, db: Db, listing: Listing | None) -> None:
+    def __init__(
+        self, definition: Definition, db: Db, listing: Listing | None, compute: Compute = compute_inline
+    ) -> None:
         self.definition = definition
-        self.index = Index(definition)
+        self.index = Index(definition, compute=compute)
         self.pending: dict[bytes, int] = {}
         self.pending_bytes = 0
         self.deferred = DeferredKeys(db)
@@ -85,7 +88,7 @@ class Indexer:
         self.version = random.getrandbits(62)  # to differ from other replicas and builds
         self.pin: Pin | None = None
         self._db = db
-        self._names = None if definition.on_json else definition.identifiers
+        self._compute = compute
         self._filter = Filter(definition.filter) if definition.filter else None
         self._parsed = ParsedDocuments()
         self._scan = None if listing is None else KeyScan(listing, definition.prefixes)
@@ -156,8 +159,12 @@ class Indexer:
         self._abandon_document()
         self.unpin()
         self.definition, self.index = definition, self.index.extended(definition)
-        self._names = None if definition.on_json else definition.identifiers
         self._hashes.forget()
+
+    def scan_again(self) -> Iterator[None]:
+        """Starts a build that keeps what is unchanged, such as graphs. Returns the steps that free an earlier scan."""
+        earlier, self._scan = self._scan, KeyScan(Listing(self._db.engine), self.definition.prefixes)
+        return iter(()) if earlier is None else earlier.release()
 
     def unpin(self) -> None:
         """Removes the pin. If its query has not ended, that query's next check raises `PinLost`."""
@@ -178,7 +185,7 @@ class Indexer:
 
     @property
     def is_extensible(self) -> bool:
-        return not (self.is_building or self.is_broken or self.queries)
+        return not (self.is_loading or self.is_broken or self.queries)
 
     @property
     def is_within_large_document(self) -> bool:
@@ -197,12 +204,14 @@ class Indexer:
         if self.is_broken:
             return 0
         is_behind = self.is_unready or self.deferred.are_many
-        return max(1, self.unbuilt_keys + len(self.deferred.keys) + len(self.pending)) if is_behind else 0
+        keys = self.unbuilt_keys + len(self.deferred.keys) + len(self.pending) + self.index.unlinked_vectors
+        return max(1, keys) if is_behind else 0
 
     @property
     def is_unready(self) -> bool:
         """Whether a query would wait for long, as on a replica that has just received much of the log."""
-        return not self.is_broken and (self.is_building or self.backlog > _UNREADY_BACKLOG)
+        is_behind = self.backlog > _UNREADY_BACKLOG or self.index.unlinked_vectors > _UNREADY_VECTORS
+        return not self.is_broken and (self.is_building or is_behind)
 
     @property
     def visible_failures(self) -> dict[bytes, str]:
@@ -254,9 +263,8 @@ class Indexer:
         self._build_further(contents, check)
         if self.deferred.keys:
             self._index_some(self.deferred.keys, contents, check)
-        if not (self.pending or self.deferred.keys or self.is_building):
-            self.index.keep_up()
-            self.unsaved_extra += _UPKEEP_STEP_DOCUMENTS * self.index.has_upkeep
+        if not self.is_building:
+            self.unsaved_extra += self.index.keep_up()
 
     def _build_further(self, contents: Contents, check: Check) -> None:
         if not self._scanned:
@@ -264,7 +272,8 @@ class Indexer:
                 self._scanned.update((self.index.key_of(each), 0) for each in self._hashes.take(_SCAN_STEP_KEYS))
             else:
                 contents.cold.read(None, partial(scan.advance, self._scanned, _SCAN_STEP_KEYS))
-                self._scan = None if scan.is_done else scan
+                if scan.is_done and scan is self._scan:  # FT.ALTER may have replaced it during a cold read
+                    self._scan = None
         self._index_some(self._scanned, contents, check)
 
     def _index_some(self, keys: dict[bytes, int], contents: Contents, check: Check) -> None:
@@ -317,7 +326,7 @@ class Indexer:
         if found is None:
             self._remove(key)
             return
-        number, found_hash = self.index.number_of(key), content_hash(found.content, self._names)
+        number, found_hash = self.index.number_of(key), content_hash(found.content, is_json=self.definition.on_json)
         if number is not None and self._hashes.confirm(number, found_hash):
             self._track(number, key, found.due_ms)
             return
@@ -401,7 +410,7 @@ class Indexer:
 
     def restore(self, parts: Iterator[bytes], check: Check) -> None:
         """Lets the build start from a saved index. Abandon the call once `is_loading` is false. Raises ValueError."""
-        index, hashes = Index(self.definition), ContentHashes()
+        index, hashes = Index(self.definition, compute=self._compute), ContentHashes()
         hashes.restore(index, parts, check)
         self.index, self._hashes = index, hashes
         self._slots, self._due_ms = array("H", [0]) * len(hashes), array("q", [0]) * len(hashes)

@@ -48,10 +48,10 @@ def _code_version() -> bytes:
 CODE_VERSION: Final = _code_version()  # on import, because an upgrade replaces the files while the old code still runs
 
 
-def content_hash(content: Any, names: list[bytes] | None) -> int:
-    """Returns the content hash of a hash whose indexed fields are `names`, or of a JSON document if that is None."""
-    if names is not None:
-        return xxh3_64_intdigest(_encode([*map(content.get, names)]))
+def content_hash(content: Any, *, is_json: bool) -> int:
+    """Returns the content hash of a JSON document, or of the indexed fields of a hash."""
+    if not is_json:
+        return xxh3_64_intdigest(_encode(sorted(content.items())))
     return _hash_document(content) if isinstance(content, Document) else UNKNOWN  # an uncommitted one has no text
 
 

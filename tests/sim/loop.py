@@ -116,6 +116,10 @@ class Worker(threads.Worker):
 
     submit_slow = submit
 
+    def compute(self, thread: str, job: threads.Job) -> Callable[[float], object]:
+        wait = self.submit(job, lambda _error: None)
+        return lambda _timeout_s: wait()
+
     def sleep(self, seconds: float) -> None: ...
 
 

@@ -30,6 +30,7 @@ from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk, is_out_of_space
 from respkv.keyspace.suspension import Suspender
 from respkv.printable import printable
+from respkv.reply import RespError
 from respkv.search.catalog import INDEXES_MAX
 from respkv.search.schema import Definition
 from respkv.shard.replica.quarantine import DELETE_PAUSE_S, INDEX_SUFFIX, delete_in_steps, index_files_in
@@ -139,7 +140,8 @@ class IndexFiles:
             self._files = index_files_in(self._store.path)
         for definition in indexes.indexers:
             if self._path(definition) in self._files:
-                indexes.indexer_of(definition).is_loading = True
+                with suppress(RespError):  # the search libraries cannot be loaded
+                    indexes.indexer_of(definition).is_loading = True
 
     def stop(self) -> None:
         """Abandons all work. No job touches the directory afterwards."""

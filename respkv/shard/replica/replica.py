@@ -220,6 +220,7 @@ class Replica:
             on_lock_change=handle.state.refresh,
             on_slot_epoch=handle.state.follow_slot_epoch,
             on_index_work=self.indexing.start,
+            compute=self._worker.compute,
             announce_stall=hooks.announce_stall,
             restriction=lambda: handle.resource_restriction,
             script_server=hooks.script_server,

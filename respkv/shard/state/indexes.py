@@ -24,6 +24,7 @@ from respkv.reply import RespError
 from respkv.search import catalog, libraries
 from respkv.search.cold_documents import document_lookups
 from respkv.search.contents import Contents
+from respkv.search.jobs import Compute, compute_inline
 from respkv.search.key_scan import Listing
 from respkv.search.prefixes import PrefixTable
 from respkv.search.schema import Definition
@@ -41,12 +42,22 @@ def _in_database_0(columns: Columns) -> list[bool]:
     return list(map(buckets_of(0).__contains__, columns.buckets))
 
 
-def new_indexer(definition: Definition, db: Db, *, is_empty: bool = False, listing: Listing | None = None) -> Indexer:
-    """`is_empty` says that the shard has no documents to scan. `listing` is one that the build shares with others."""
-    with libraries.IMPORT_LOCK:
-        from respkv.search.indexer import Indexer
+def new_indexer(
+    definition: Definition,
+    db: Db,
+    *,
+    is_empty: bool = False,
+    listing: Listing | None = None,
+    compute: Compute = compute_inline,
+) -> Indexer:
+    """`is_empty` says that the shard has no documents to scan. `listing` is one that the build shares with others.
 
-        return Indexer(definition, db, None if is_empty else listing or Listing(db.engine))
+    Raises RespError if the search libraries cannot be loaded.
+    """
+    libraries.require()
+    from respkv.search.indexer import Indexer
+
+    return Indexer(definition, db, None if is_empty else listing or Listing(db.engine), compute)
 
 
 class Indexes:
@@ -56,13 +67,17 @@ class Indexes:
 
     Attributes:
         indexers: by definition. One is None until it is first needed, so that applying an entry cannot fail here.
+            All stay None if the search libraries cannot be loaded.
         is_suspended: the background work is in the middle of a step.
     """
 
-    def __init__(self, db: Db, now: Callable[[], float], on_work: Callable[[], None]) -> None:
+    def __init__(
+        self, db: Db, now: Callable[[], float], on_work: Callable[[], None], compute: Compute = compute_inline
+    ) -> None:
         self.indexers: dict[Definition, Indexer | None] = {}
         self.on_work = on_work
         self._db = db
+        self._compute = compute
         self.suspender = Suspender(now)
         self.is_suspended = False
         self._slice_began_at = 0.0
@@ -111,8 +126,7 @@ class Indexes:
         with suppress(Damaged):  # the engine has reported it to the replica
             stored = list(self._readable_definitions())
             self._unscanned = {each: keys for each, keys in self._unscanned.items() if each in stored}
-            if may_skip_scan:
-                self._skip_scans(stored)
+            self._follow_changes(stored, may_skip_scan)
             intact = {indexer.definition: indexer for indexer in self.started if not indexer.is_broken}
             self._adopt({each: intact.get(each) for each in stored})
 
@@ -132,15 +146,22 @@ class Indexes:
             except Damaged:
                 yield from (each for each in self.indexers if index_key(each.name) == key)
 
-    def _skip_scans(self, stored: list[Definition]) -> None:
+    def _follow_changes(self, stored: list[Definition], may_skip_scan: bool) -> None:
         by_name = {definition.name: indexer for definition, indexer in self.indexers.items()}
         for definition in stored:
             indexer = by_name.get(definition.name)
-            if definition.name not in by_name and definition.scanned_fields == 0:
+            if may_skip_scan and definition.name not in by_name and definition.scanned_fields == 0:
                 self._unscanned[definition] = set()
-            elif indexer is not None and indexer.is_extensible and definition.extends_without_scan(indexer.definition):
+            elif indexer is not None and indexer.is_extensible and definition.extends(indexer.definition):
                 with failing_on_bugs(indexer):
-                    indexer.extend(definition)
+                    self._extend(indexer, definition, may_skip_scan)
+
+    def _extend(self, indexer: Indexer, definition: Definition, may_skip_scan: bool) -> None:
+        if may_skip_scan and not indexer.is_building and definition.extends_without_scan(indexer.definition):
+            indexer.extend(definition)
+        elif libraries.are_loaded([definition]):  # else there is no graph to keep, and a thread imports usearch first
+            indexer.extend(definition)
+            self._releasing.append(indexer.scan_again())
 
     def reads_when_applying(self, entry: bytes) -> bool:
         """Whether applying an encoded entry may read more than its own records."""
@@ -250,8 +271,8 @@ class Indexes:
 
     @property
     def is_unready(self) -> bool:
-        """Whether queries would wait for long if this replica became the leader."""
-        return bool(self._unstarted) or any(each.is_unready for each in self._busy)
+        """Whether queries would fail or wait for long if this replica became the leader."""
+        return bool(self._unstarted or libraries.failure(self.indexers)) or any(each.is_unready for each in self._busy)
 
     @property
     def unindexed_keys(self) -> int:
@@ -293,7 +314,12 @@ class Indexes:
     def _work(self) -> None:
         """Gives the busy indexes one step each, until one takes long. Definitions may change while it is suspended."""
         while self._unstarted:  # all first, so that they share a listing
-            self.indexer_of(next(iter(self._unstarted)))
+            try:
+                self.indexer_of(next(iter(self._unstarted)))
+            except RespError:
+                if not libraries.failure():
+                    raise
+                self._unstarted, self._unscanned = {}, {}
             if self._unstarted:
                 self.suspender.check()
         until = self.suspender.now() + SLICE_S
@@ -337,7 +363,9 @@ class Indexes:
             if self._listing.has_begun:
                 self._listing = Listing(self._db.engine)
             written = self._unscanned.pop(definition, None)
-            indexer = new_indexer(definition, self._db, is_empty=written is not None, listing=self._listing)
+            indexer = new_indexer(
+                definition, self._db, is_empty=written is not None, listing=self._listing, compute=self._compute
+            )
             self.indexers[definition] = indexer
             del self._unstarted[definition]
             indexer.mark(written or ())

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from respkv.keyspace.system import SystemRecord
+from respkv.search.jobs import Compute, compute_inline
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks
 from respkv.shard.state.restriction import Restriction
 from respkv.shard.state.script_calls import NoServer, ScriptServer
@@ -30,6 +31,8 @@ class MachineSettings:
     """Called after a log entry has changed the slot epoch."""
     on_index_work: Callable[[], None]
     """Called when the search indexes may have background work."""
+    compute: Compute = compute_inline
+    """Runs the work on vector graphs in a thread."""
     announce_stall: Callable[[], None]
     """That of `ServerHooks`."""
     restriction: Callable[[], Restriction | None]
