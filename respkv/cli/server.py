@@ -53,7 +53,6 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
     from respkv.net import shared_port
     from respkv.node import engines, node
     from respkv.server import preflight
-    from respkv.server.session.session import use_machine_wide_ids
 
     gc.freeze()
     gc.enable()
@@ -71,7 +70,6 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
         log.get_logger().warning("reduced_durability", option="appendfsync", reason=reason)
     if loaded.shared_port:
         shared_port.check_supported(shared_port.OPTION)
-        use_machine_wide_ids()
     engines.check_startup(loaded)
     preflight.check(loaded)
     for option, reason in preflight.warnings(loaded).items():
