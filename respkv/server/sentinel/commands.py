@@ -30,6 +30,8 @@ _HELP: Final = (
     b"MASTERS, MASTER <master-name>: the state of that node",
     b"REPLICAS <master-name>, SLAVES <master-name>: the other nodes",
     b"SENTINELS <master-name>: the Sentinel ports of the other nodes",
+    b"CKQUORUM <master-name>: whether this node reaches enough nodes to name a master",
+    b"CONFIG GET <pattern> [<pattern> ...]: the announced address of this Sentinel port",
     b"MYID: the id of this node",
     b"Failover is automatic, so the subcommands that configure or force it are not supported.",
 )
@@ -176,7 +178,15 @@ def _info(client: SentinelClient, args: Args) -> Reply:
             f"respkv_version:{__version__}",
             f"run_id:{records.own_id}",
         ),
-        b"sentinel": ("# Sentinel", "sentinel_masters:1", "sentinel_tilt:0", f"master0:{summary}"),
+        b"sentinel": (
+            "# Sentinel",
+            "sentinel_masters:1",
+            "sentinel_tilt:0",
+            "sentinel_running_scripts:0",
+            "sentinel_scripts_queue_length:0",
+            "sentinel_simulate_failure_flags:0",
+            f"master0:{summary}",
+        ),
     }
     wanted = {name.lower() for name in args[1:]}
     if not wanted or wanted & {b"default", b"all", b"everything"}:
@@ -228,6 +238,21 @@ def _master(records: SentinelRecords, session: Session) -> Reply:
     return records.master_record(session)
 
 
+def _check_quorum(records: SentinelRecords, _session: Session) -> Reply:
+    """Succeeds while this node can name a master. That takes a majority of each shard, and no vote of Sentinels."""
+    usable = f"{records.usable_sentinels} usable Sentinels."
+    if records.master is None:
+        raise RespError(f"NOQUORUM {usable} This node is not ready and cannot name the master; run `respkv status`")
+    return Simple(f"OK {usable} Quorum and failover authorization can be reached".encode())
+
+
+def _config(client: SentinelClient, args: Args) -> Reply:
+    if args[2].upper() != b"GET":
+        raise errors.generic("only SENTINEL CONFIG GET is supported; change the options of the node instead")
+    settings = client.records.settings(client.session)
+    return {name: value for name, value in settings.items() if any(matches(each.lower(), name) for each in args[3:])}
+
+
 def _by_name(describe: Callable[[SentinelRecords, Session], Reply]) -> Callable[[SentinelClient, Args], Reply]:
     """Returns the handler of a subcommand that takes the master name and fails for any other name."""
 
@@ -268,6 +293,8 @@ _SUBCOMMANDS: Final = {
         "tracking": _Command(-3, _key_option),
     },
     "sentinel": {
+        "ckquorum": _Command(3, _by_name(_check_quorum)),
+        "config": _Command(-4, _config),
         "get-master-addr-by-name": _Command(3, _master_address),
         "help": _Command(2, lambda _client, _args: [Simple(line) for line in _HELP]),
         "master": _Command(3, _by_name(_master)),

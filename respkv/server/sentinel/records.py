@@ -42,6 +42,18 @@ class SentinelRecords:
         """This node's id in Redis's format of 40 hexadecimal digits."""
         return self._router.topology.redis_id(self._router.node)
 
+    @property
+    def usable_sentinels(self) -> int:
+        """The number of nodes with a Sentinel port that this node reaches, including itself."""
+        return 1 + sum(map(self._router.is_reachable, self._peers()))
+
+    def settings(self, client: Session) -> Record:
+        """Returns the parameters of SENTINEL CONFIG GET that are meaningful here: the address of this Sentinel port."""
+        return {
+            b"announce-ip": self._host(self._router.node, client).encode(),
+            b"announce-port": b"%d" % self._selection.status.sentinel_port,
+        }
+
     def update_down_times(self) -> None:
         """Updates `down_since_ms`. Call it after every update of `master` and of the selection."""
         selection, own, peers = self._selection, self._router.node, self._peers()

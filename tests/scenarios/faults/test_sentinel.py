@@ -75,3 +75,19 @@ def test_a_degraded_sentinel_master_is_replaced(sim):
     master = agreed_master(sim)
     assert sim.call(master, "CONFIG SET maxmemory 1") == b"OK"
     sim.run_until(lambda: agreed_master(sim) != master, "another node is the master")
+
+
+def test_the_quorum_check_succeeds_only_on_the_side_that_can_name_a_master(sim):
+    def check(name):
+        with sim.connect(name, sentinel=True) as wire:
+            reply = wire("SENTINEL CKQUORUM mymaster")
+        return f"+{reply.decode()}" if isinstance(reply, bytes) else f"-{reply}"
+
+    agreed_master(sim)
+    assert check("a") == "+OK 3 usable Sentinels. Quorum and failover authorization can be reached"
+    sim.isolate("a", notice=True)
+    agreed_master(sim, "bc")
+    assert check("a").startswith("-NOQUORUM 1 usable Sentinels.")
+    assert check("b").startswith("+OK 2 usable Sentinels.")
+    sim.heal()
+    sim.run_until(lambda: check("a").startswith("+OK 3"), "the quorum is back")

@@ -89,3 +89,9 @@ def test_the_announced_address_of_the_node_is_used(sim: Sim, wire: Wire) -> None
     with sim.client("a", password="data-secret") as client:
         client.config_set("cluster-announce-ip", "127.0.0.9")
         assert wire(MASTER) == [b"127.0.0.9", b"%d" % address_of("a").port]
+
+
+def test_the_settings_can_be_read_but_not_changed(wire: Wire) -> None:
+    assert wire("SENTINEL config get *") == [b"announce-ip", b"host-a", b"announce-port", b"26379"]
+    assert wire("SENTINEL CONFIG GET other *-PORT") == [b"announce-port", b"26379"]
+    assert "only SENTINEL CONFIG GET" in str(wire("SENTINEL CONFIG SET announce-port 1"))
