@@ -167,7 +167,8 @@ def test_a_failed_replica_is_reported_as_in_redis(cluster: TestCluster) -> None:
     gone.kill()
     try:
         with Wire(leader.cluster_port) as wire:
-            wait_until(lambda: len(first_row(wire)) == 4, "one replica is left")
+            wait_until(lambda: b"slave,fail " in wire.raw("CLUSTER NODES"), "the replica has failed")
+            assert len(first_row(wire)) == 4
             nodes = map(pairs, pairs(wire("CLUSTER SHARDS")[0])[b"nodes"])  # type: ignore[index]
             health = {node[b"port"]: node[b"health"] for node in nodes}
             assert health.pop(gone.cluster_port) == b"fail"

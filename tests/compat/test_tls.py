@@ -201,7 +201,7 @@ def test_peer_connections_use_tls(cluster: TestCluster, authority: Authority, ot
     node.options |= {"TLS_CERT_FILE": str(certificate), "TLS_KEY_FILE": str(key)}
     node.start()
     wait_until(lambda: others[0].call("SET", "without", "it") == b"OK", "two of three serve")
-    assert [line for line in others[0].call("CLUSTER", "NODES").splitlines() if b"fail?" in line]
+    assert [line for line in others[0].call("CLUSTER", "NODES").splitlines() if b",fail" in line]
     node.stop()
     node.options = good
     node.start()

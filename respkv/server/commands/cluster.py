@@ -1,6 +1,6 @@
 """CLUSTER: the topology as Redis Cluster clients expect it.
 
-The command works in both the standalone view and the cluster view.
+The command works in the cluster view and, unless `strict-standalone` is set, in the standalone view.
 
 A node is shown as the master of the slots of all shards that it currently leads, as far as this node knows. A node that
 leads none is shown as a replica of a node that leads one of its shards. No node is shown as both, because clients would
@@ -15,21 +15,21 @@ respkv assigns slots and nodes itself, so the subcommands that would change them
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from respkv import errors
 from respkv.cluster.topology import Node, Shard
 from respkv.commands.core.table import command
+from respkv.control.membership.changes import MembershipChanges
 from respkv.keyspace.hash_slot import SLOTS
 from respkv.peers.peers import Peers
 from respkv.reply import OK, Reply, Simple, Verbatim
+from respkv.server.commands.cluster_failures import failed_nodes
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
-
-ONLINE: Final = b"online"
 
 _cluster = partial(command, kind="server", flags="stale", group="cluster")
 _cluster_admin = partial(command, kind="server", flags="admin stale", group="cluster", tips="nondeterministic_output")
@@ -68,7 +68,7 @@ def cluster_slots(call: Call, router: SlotRouter, endpoints: Endpoints, view: Vi
     rows: list[list[Any]] = []
     for leader, shards in led.items():
         for shard in shards:
-            replicas = [name for name in shard.replicas if name not in led and _health(router, shard, name) == ONLINE]
+            replicas = [name for name in shard.replicas if name not in led and _is_online(router, shard, name)]
             nodes = [_slot_node(call, router, endpoints, name) for name in (leader, *replicas)]
             rows += [[first, last, *nodes] for first, last in router.topology.ranges(shard.id)]
     return sorted(rows, key=lambda row: row[0])
@@ -88,19 +88,24 @@ def _slot_node(call: Call, router: SlotRouter, endpoints: Endpoints, name: str) 
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter) -> Reply:
+def cluster_shards(
+    call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter, changes: MembershipChanges
+) -> Reply:
     """Returns one entry per shard that owns slots, in order. A node appears in the entry of each of its replicas."""
     view.map_sent(call.session)
+    failed = failed_nodes(router, changes.view())
     return [
         {
             b"slots": [slot for pair in router.topology.ranges(shard.id) for slot in pair],
-            b"nodes": [_shard_node(call, router, endpoints, shard, name) for name in router.nodes_of(shard)],
+            b"nodes": [_shard_node(call, router, endpoints, shard, name, failed) for name in router.nodes_of(shard)],
         }
         for shard in router.topology.owning_shards
     ]
 
 
-def _shard_node(call: Call, router: SlotRouter, endpoints: Endpoints, shard: Shard, name: str) -> Reply:
+def _shard_node(
+    call: Call, router: SlotRouter, endpoints: Endpoints, shard: Shard, name: str, failed: set[str]
+) -> Reply:
     endpoint = endpoints.of(name, call.session)
     fields: dict[bytes, Reply] = {
         b"id": router.topology.redis_id(name).encode(),
@@ -111,20 +116,17 @@ def _shard_node(call: Call, router: SlotRouter, endpoints: Endpoints, shard: Sha
         b"hostname": endpoint.hostname.encode() or None,
         b"role": b"master" if router.owner(shard) == name else b"replica",
         b"replication-offset": _offset(router, shard, name),
-        b"health": _health(router, shard, name),
+        b"health": b"fail" if name in failed else b"online" if _is_online(router, shard, name) else b"loading",
     }
     return {field: value for field, value in fields.items() if value is not None}
 
 
-def _health(router: SlotRouter, shard: Shard, name: str) -> bytes:
-    """Returns the `health` of node `name` in CLUSTER SHARDS.
+def _is_online(router: SlotRouter, shard: Shard, name: str) -> bool:
+    """Returns whether clients may read from the replica of `shard` on node `name`.
 
-    It is `fail` if the node is unreachable, `loading` if its replica of `shard` is missing or still copying data, and
-    otherwise `online`.
+    Unlike in Redis, they may not if the node is suspected: it has just died, or may be cut off from its leader.
     """
-    if not router.is_reachable(name):
-        return b"fail"
-    return b"loading" if router.is_loading(shard, name) else ONLINE
+    return router.is_reachable(name) and not router.is_loading(shard, name)
 
 
 def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
@@ -149,15 +151,18 @@ def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_nodes(call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter) -> Reply:
+def cluster_nodes(
+    call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter, changes: MembershipChanges
+) -> Reply:
     view.map_sent(call.session)
-    led = router.masters()
-    return Verbatim(
-        "".join(_node_line(call, router, endpoints, node, led) + "\n" for node in router.topology.nodes).encode()
-    )
+    led, failed = router.masters(), failed_nodes(router, changes.view())
+    lines = [_node_line(call, router, endpoints, node, led, failed) for node in router.topology.nodes]
+    return Verbatim("".join(f"{line}\n" for line in lines).encode())
 
 
-def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node, led: dict[str, list[Shard]]) -> str:
+def _node_line(
+    call: Call, router: SlotRouter, endpoints: Endpoints, node: Node, led: dict[str, list[Shard]], failed: set[str]
+) -> str:
     """Formats one line of CLUSTER NODES.
 
     `<id> <ip>:<port>@<peer port>[,<name>] <flags> <master> <ping sent> <pong received> <epoch> <link> <ranges>`
@@ -168,7 +173,7 @@ def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node,
     flags = ["myself"] if node.id == router.node else []
     flags.append("slave" if master else "master")
     if not reachable:
-        flags.append("fail?")
+        flags.append("fail" if node.id in failed else "fail?")
     fields = [
         topology.redis_id(node.id),
         f"{endpoint.ip}:{endpoint.port}@{node.peer_port}" + (f",{endpoint.hostname}" if endpoint.hostname else ""),
@@ -192,14 +197,14 @@ def _node_line(call: Call, router: SlotRouter, endpoints: Endpoints, node: Node,
     syntax="node-id",
     deprecated="5.0.0 `CLUSTER REPLICAS`",
 )
-def cluster_replicas(call: Call, router: SlotRouter, endpoints: Endpoints) -> Reply:
+def cluster_replicas(call: Call, router: SlotRouter, endpoints: Endpoints, changes: MembershipChanges) -> Reply:
     """Returns the CLUSTER NODES lines of the nodes that are shown as replicas of the given node."""
     name = _known_node(call, router)
-    led = router.masters()
+    led, failed = router.masters(), failed_nodes(router, changes.view())
     if name not in led:
         raise errors.generic("The specified node is not a master")
     others = map(router.topology.node, router.replicas_of(name))
-    return [_node_line(call, router, endpoints, node, led).encode() for node in others]
+    return [_node_line(call, router, endpoints, node, led, failed).encode() for node in others]
 
 
 def _known_node(call: Call, router: SlotRouter) -> str:
@@ -218,24 +223,20 @@ def _known_node(call: Call, router: SlotRouter) -> str:
     syntax="node-id",
 )
 def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
-    """Returns 1 if this node is not connected to the given node, else 0. Nodes do not exchange failure reports."""
     return int(not router.is_reachable(_known_node(call, router)))
 
 
 @_cluster(
     "CLUSTER|INFO", arity=2, since="3.0.0", summary="Summarize the state of the cluster", tips="nondeterministic_output"
 )
-def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
+def cluster_info(call: Call, router: SlotRouter, peers: Peers, changes: MembershipChanges) -> Reply:
     topology = router.topology
     led, counts = router.masters(), peers.counts
-    with_leader = [shard for shard in topology.owning_shards if router.reachable_leader(shard) is not None]
-    served = sum(last - first + 1 for first, last in _ranges(router, with_leader))
+    slots = _slots_by_state(router, failed_nodes(router, changes.view()))
     fields = {
-        "cluster_state": "ok" if served == SLOTS else "fail",
+        "cluster_state": "ok" if slots["ok"] == SLOTS else "fail",
         "cluster_slots_assigned": SLOTS,
-        "cluster_slots_ok": served,
-        "cluster_slots_pfail": 0,
-        "cluster_slots_fail": SLOTS - served,
+        **{f"cluster_slots_{state}": count for state, count in slots.items()},
         "cluster_known_nodes": len(topology.nodes),
         "cluster_size": len(led),
         "cluster_current_epoch": topology.epoch,
@@ -245,6 +246,16 @@ def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
         "total_cluster_links_buffer_limit_exceeded": 0,
     }
     return Verbatim("".join(f"{name}:{value}\r\n" for name, value in fields.items()).encode())
+
+
+def _slots_by_state(router: SlotRouter, failed: set[str]) -> dict[str, int]:
+    """Counts the slots with a reachable leader (`ok`), those that a suspected node may lead (`pfail`), and the rest."""
+    counts = {"ok": 0, "pfail": 0, "fail": 0}
+    for shard in router.topology.owning_shards:
+        has_suspect = any(not router.is_reachable(name) and name not in failed for name in shard.replicas)
+        state = "ok" if router.reachable_leader(shard) is not None else "pfail" if has_suspect else "fail"
+        counts[state] += sum(last - first + 1 for first, last in router.topology.ranges(shard.id))
+    return counts
 
 
 def _messages(which: str, count: int, pings: int) -> dict[str, int]:
