@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import socket
 import ssl
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Any, Final, Self
@@ -16,6 +17,7 @@ from urllib.parse import unquote, urlsplit
 import hiredis
 
 from respkv.address import HostPort, connect_host
+from respkv.admin.client_name import CLIENT_NAME
 from respkv.admin.tls import (
     NODE_OPTIONS,
     TlsOptionError,
@@ -43,6 +45,16 @@ class ClientError(Exception):
     def __init__(self, text: str, code: str = "") -> None:
         super().__init__(text)
         self.code = code
+
+
+@contextmanager
+def ignoring_refusal() -> Iterator[None]:
+    """Suppresses an error reply, but not a failure of the connection."""
+    try:
+        yield
+    except ClientError as error:
+        if not error.code:
+            raise
 
 
 def error_code(reply: object) -> str:
@@ -201,6 +213,11 @@ class Client:
         if isinstance(reply, hiredis.ReplyError):
             raise ClientError(str(reply), error_code(reply))
         return reply
+
+    def identify(self) -> None:
+        """Names the connection `CLIENT_NAME` if the server allows it. No ACL rule can deny HELLO, unlike CLIENT."""
+        with ignoring_refusal():
+            self.call("HELLO", "2", "SETNAME", CLIENT_NAME)
 
     def send(self, data: bytes) -> None:
         """Sends commands that are already encoded, without waiting."""

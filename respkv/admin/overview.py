@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Final
 
 from respkv.admin.addresses import standalone_addresses
-from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
+from respkv.admin.client import Address, Client, ClientError, ignoring_refusal, parse_info, parse_shards
 from respkv.admin.concurrency import QUERIES_IN_FLIGHT
 from respkv.admin.probe import readiness_problem
 from respkv.cluster.topology import redis_id
@@ -21,8 +20,6 @@ from respkv.control.status_info import from_info
 from respkv.printable import counted, printable
 
 _PROBE_TIMEOUT_S: Final = 2.0
-CLIENT_NAME: Final = "respkv-overview"
-"""The client name of this module's connections. `respkv top` and the dashboard hide their slow log entries."""
 
 
 @dataclass
@@ -53,6 +50,10 @@ class NodeStatus:
     @property
     def epoch(self) -> int:
         return 0 if self.membership is None else self.membership.epoch
+
+    @property
+    def is_strict(self) -> bool:
+        return self.info.get("strict_standalone") == "1"
 
     @property
     def reason(self) -> str:
@@ -118,15 +119,19 @@ def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
 def _query_members(first: Address, slow: int) -> list[NodeStatus]:
     """Queries the node at `first`, and then concurrently the nodes in its CLUSTER NODES."""
     seed = query_node(first, slow, lists_nodes=True)
+    own: list[Address] = []
     others: dict[str, list[Address]] = {}
     for line in seed.cluster_nodes:
         id_, _, flags = line.split(" ")[:3]
         if "myself" not in flags.split(","):
             others[id_] = _addresses_of(line, seed, first)
-        elif len(seed.cluster_nodes) > 1:  # show every node with the same kind of port
-            seed.address = str(_addresses_of(line, seed, first)[0])
+        else:
+            own = _addresses_of(line, seed, first)
     with ThreadPoolExecutor(QUERIES_IN_FLIGHT) as pool:
         found = dict(zip(others, pool.map(partial(_query_any, slow=slow), others.values()), strict=True))
+    if own and others:  # `first` may be a load balancer, so take the kind of port at which the others respond
+        choices = [others[id_].index(each.endpoint) for id_, each in found.items() if each.endpoint and not each.error]
+        seed.address = str(own[-1] if choices and all(choices) and own[0] != first else own[0])
     names = _names([seed, *found.values()])
     for id_, status in found.items():
         name = names.get(id_, status.node)
@@ -166,22 +171,29 @@ def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
 
 
 def _addresses_of(line: str, seed: NodeStatus, first: Address) -> list[Address]:
-    """Returns the addresses to try for the node in a line of CLUSTER NODES.
+    """Returns the addresses to try for the node in a line of CLUSTER NODES: the listed one and its standalone view.
 
-    Without `tls-cluster-port`, the line has a plain port even for a TLS client. The node's `tls-port` therefore comes
-    first, unless the line has a separate TLS port or an announced address.
+    Without TLS, the standalone view comes first with `strict-standalone`, whose users may have opened no other port.
+    With TLS, it does unless the line has a separate TLS port or an announced address, because without
+    `tls-cluster-port` the line has a plain port.
     """
-    listed, view = _address_in(line, first), seed.membership
-    if first.tls is None or view is None:
+    listed, view, cluster_id = _address_in(line, first), seed.membership, seed.info.get("cluster_id", "")
+    if view is None:
         return [listed]
-    own_host = next((node.host for node in view.nodes if node.id == view.node), "")
-    secure = standalone_addresses(view, first, own_host)
-    for node in view.nodes:
-        if node.id in secure and line.startswith(redis_id(seed.info.get("cluster_id", ""), node.id)):
-            is_default = (listed.host, listed.port) == (node.host, node.cluster_port)
-            found = [secure[node.id], listed] if is_default else [listed, secure[node.id]]
-            return found if node.is_alive else found[:1]
-    return [listed]
+    node = next((each for each in view.nodes if line.startswith(redis_id(cluster_id, each.id))), None)
+    if node is None:
+        return [listed]
+    if first.tls is None:  # an announced port implies a mapping of ports, in which the standalone one is unknown
+        standalone = replace(listed, port=node.port) if listed.port == node.cluster_port else None
+        prefers_standalone = seed.is_strict
+    else:
+        own_host = next((each.host for each in view.nodes if each.id == view.node), "")
+        standalone = standalone_addresses(view, first, own_host).get(node.id)
+        prefers_standalone = (listed.host, listed.port) == (node.host, node.cluster_port)
+    if standalone is None:
+        return [listed]
+    found = [standalone, listed] if prefers_standalone else [listed, standalone]
+    return found if node.is_alive else found[:1]
 
 
 def _query_any(addresses: list[Address], slow: int) -> NodeStatus:
@@ -199,16 +211,6 @@ def _address_in(line: str, first: Address) -> Address:
     return replace(first, host=host.strip("[]") or first.host, port=int(port))
 
 
-@contextmanager
-def _ignoring_refusal() -> Iterator[None]:
-    """Suppresses an error reply, but not a failure of the connection."""
-    try:
-        yield
-    except ClientError as error:
-        if not error.code:
-            raise
-
-
 def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
     """Queries one node. On failure, the result's `error` holds the reason. Only INFO has to be permitted.
 
@@ -216,24 +218,23 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
     """
     try:
         with Client(address) as client:
-            with _ignoring_refusal():
-                client.call("CLIENT", "SETNAME", CLIENT_NAME)
+            client.identify()
             info = parse_info(client.text("INFO", "everything"))
             name, shards = info.get("node", str(address)), parse_shards(info)
             status = NodeStatus(str(address), name, info=info, shards=shards, endpoint=address)
-            status.commands_sent = [*(["auth"] if address.password else []), "client setname", "info"]
+            status.commands_sent = [*(["auth"] if address.password else []), "hello", "info"]
             if lists_nodes:
                 status.commands_sent.append("cluster nodes")
-                with _ignoring_refusal():
+                with ignoring_refusal():
                     status.cluster_nodes = client.text("CLUSTER", "NODES").splitlines()
             if any(values.get("lost_keys", "0") != "0" for values in shards.values()):
                 status.commands_sent.append("cluster verify")
-                with _ignoring_refusal():
+                with ignoring_refusal():
                     verified = json.loads(client.text("CLUSTER", "VERIFY", "STATUS"))
                     status.lost_keys = {each["shard"]: each["lost_keys"] for each in verified}
             if slow:
                 status.commands_sent.append("slowlog get")
-                with _ignoring_refusal():
+                with ignoring_refusal():
                     entries = client.call("SLOWLOG", "GET", str(slow))
                     status.slow = entries if isinstance(entries, list) else []
     except ClientError as error:
@@ -301,7 +302,7 @@ def find_corrupt_replicas(nodes: Iterable[NodeStatus]) -> list[str]:
     ]
 
 
-def find_warnings(nodes: Iterable[NodeStatus], omit: Collection[str] = ()) -> list[str]:
+def find_warnings(nodes: Collection[NodeStatus], omit: Collection[str] = ()) -> list[str]:
     """Returns a warning for each unsafe cluster option that the INFO of any node shows, except those in `omit`."""
     found: dict[str, str] = {}
     overridden: dict[str, list[str]] = {}
@@ -311,4 +312,10 @@ def find_warnings(nodes: Iterable[NodeStatus], omit: Collection[str] = ()) -> li
         for option in filter(None, node.info.get("overridden_credentials", "").split("+")):
             overridden.setdefault(option, []).append(node.node)
     found |= {option: overridden_warning(option, names) for option, names in overridden.items()}
+    lenient = [node.node for node in nodes if not node.error and not node.is_strict]
+    if lenient and any(node.is_strict for node in nodes):
+        found["strict-standalone"] = (
+            f"strict-standalone is off only on {', '.join(lenient)}, so the mode that a client detects depends on its"
+            " node: use the same value on all nodes"
+        )
     return [warning for option, warning in found.items() if option not in omit]

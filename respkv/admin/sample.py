@@ -7,7 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
-from respkv.admin.overview import CLIENT_NAME, NodeStatus, Watcher
+from respkv.admin.client_name import CLIENT_NAME
+from respkv.admin.overview import NodeStatus, Watcher
 from respkv.admin.summary import NodeSummary, summarize
 from respkv.printable import printable
 

@@ -18,6 +18,7 @@ def run(key: str, url: str | None) -> int:
         print(f"slot {slot}")
         return 0
     with Client(address_of(url)) as client:
+        client.identify()
         shards = client.call("CLUSTER", "SHARDS")
         numbers = _shard_numbers(client, len(shards))
     for number, shard in zip(numbers, shards, strict=True):

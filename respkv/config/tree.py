@@ -176,6 +176,9 @@ class Config:
     unixsocketperm: str = option(
         "0", "unixsocketperm", permissions, "Permissions of the Unix socket, in octal; 0 uses the umask."
     )
+    strict_standalone: bool = option(
+        False, "strict-standalone", yes_no, "Refuse Redis Cluster's commands in the standalone view.", live=True
+    )
     databases: int = option(16, "databases", integer(1, 16), "Number of databases in the standalone view.")
     cluster_databases: int = option(1, "cluster-databases", integer(1, 16), "Number of databases in the cluster view.")
     maxclients: int = option(

@@ -71,7 +71,7 @@ def tutorial(directory: Path) -> None:
     site = start_tutorial_cluster(directory)
     assert site.follow("6. Write and read").split()[:3] == ["OK", "hello", "NOPERM"]
     check_tutorial_security(site["n1"])
-    for command in ("FLUSHALL", "CONFIG GET port", "EVAL 'return 1' 0"):
+    for command in ("FLUSHALL", "ACL LIST"):
         assert site.run("any", f"app -h 10.0.0.1 {command}").startswith("NOPERM")
     output = site.follow("7. Kill the leader")
     assert output.startswith("hello\n1\n")

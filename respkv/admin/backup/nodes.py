@@ -49,6 +49,7 @@ class Members:
         with Client(self._first, _TIMEOUT_S) as node:
             if "node" not in parse_info(node.text("INFO", "everything")):
                 raise ClientError(f"{self._first} is not a respkv node; check --url", "DENIED")
+            node.identify()
             node.call("CLUSTER", "NODES")
 
     def refresh(self, history: str) -> None:

@@ -15,6 +15,7 @@ class Routing:
     runs_while_subscribed: bool = False  # a RESP2 subscriber may send it
     waits_for_gate: bool = False  # a server command that uses shards from its first step on
     inspects_replicas: bool = False  # it reads local replicas without regard to cross-shard locks
+    manages_cluster: bool = False  # a CLUSTER subcommand that Redis lacks, and that runs despite `strict-standalone`
 
     # -- what it uses
     runs_transaction: bool = False  # it uses whatever the queued commands use

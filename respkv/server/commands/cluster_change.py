@@ -38,6 +38,7 @@ _WORD_BYTES_MAX = 255
     arity=-3,
     flags="admin noscript no_multi stale",
     group="cluster",
+    routing="manages_cluster",
     since="7.4.0",
     summary="Plan, begin or observe a membership change",
     tips="nondeterministic_output",

@@ -34,6 +34,7 @@ log = structlog.get_logger()
     arity=4,
     flags="noscript no_multi no_auth skip_monitor skip_slowlog",
     group="cluster",
+    routing="manages_cluster",
     since="7.4.0",
     summary="Add a node that knows the cluster secret; sent by respkv server --join",
     syntax="request signature",

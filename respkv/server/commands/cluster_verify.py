@@ -21,6 +21,7 @@ from respkv.server.dispatch.call import Call
     arity=3,
     flags="admin noscript no_multi stale",
     group="cluster",
+    routing="manages_cluster",
     since="7.4.0",
     summary="Start or observe a comparison of the replicas' checksums",
     tips="nondeterministic_output",

@@ -18,6 +18,7 @@ from respkv.reply import Reply, Verbatim
 from respkv.server.commands import modules
 from respkv.server.commands.role import role_fields
 from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.strict import is_strict
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.metrics import info as sections
 from respkv.server.metrics import info_respkv as sections_respkv
@@ -50,6 +51,7 @@ def _sections(*, cluster_view: bool) -> dict[str, Callable[[MetricSources], Fiel
 
 SECTIONS = tuple(_sections(cluster_view=False))
 _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
+_STRICT_VALUES = {"cluster_connections": 0, "mem_cluster_links": 0}
 
 
 @command(
@@ -68,12 +70,13 @@ _ONLY_WITH_ALL = frozenset(("commandstats", "latencystats"))
 )
 def info(call: Call, sources: MetricSources, endpoints: Endpoints, capabilities: Capabilities) -> Reply:
     requested = _requested_sections([arg.decode(errors="replace").lower() for arg in call.args[1:]])
+    overrides = _STRICT_VALUES if is_strict(sources.config.config, call.session) else {}
     parts = []
     for name, section in _sections(cluster_view=call.session.cluster_view).items():
         if name in requested:
             lines = ["# " + ("CPU" if name == "cpu" else name.capitalize())]
             role = role_fields(call.session, sources.router, endpoints) if name == "replication" else {}
-            lines += [f"{field}:{value}" for field, value in (role | section(sources)).items()]
+            lines += [f"{field}:{overrides.get(field, value)}" for field, value in (role | section(sources)).items()]
             lines += modules.info_lines(capabilities) if name == "modules" else []
             parts.append("\r\n".join(lines) + "\r\n")
     return Verbatim("\r\n".join(parts).encode(errors="surrogateescape"))

@@ -21,10 +21,13 @@ from inspect import isgeneratorfunction
 from typing import Any, get_type_hints
 
 from respkv.commands.core.table import Spec, all_specs
+from respkv.config.live import Live
+from respkv.errors import KnownError
 from respkv.reply import Reply
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.multi_step import MultiStepCall
+from respkv.server.dispatch.strict import is_strict, needs_cluster_support
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
 
@@ -46,6 +49,8 @@ class Handlers:
             for spec in (container, *container.subcommands.values()):
                 if spec.kind == "server" and spec.fn is not None:
                     self._bound[spec] = self._bind(spec.fn)
+                    if needs_cluster_support(spec):
+                        self._bound[spec] = _run_unless_strict, (self._components[Live], *self._bound[spec])
 
     def run(self, call: Call) -> Reply | Later:
         """Executes a server command. Raises RespError."""
@@ -67,6 +72,14 @@ class Handlers:
         except KeyError as missing:
             raise TypeError(f"{handler.__name__} needs {missing}; list it in ServerComponents") from None
         return handler, components
+
+
+def _run_unless_strict(
+    call: Call, live: Live, handler: Callable[..., Reply | Later], components: tuple[object, ...]
+) -> Reply | Later:
+    if is_strict(live.config, call.session):
+        raise KnownError.CLUSTER_DISABLED.error()
+    return handler(call, *components)
 
 
 def _start_steps(call: Call, router: SlotRouter, gate: Gate, handler: Handler, components: tuple[object, ...]) -> Later:

@@ -106,6 +106,7 @@ def respkv(sources: MetricSources) -> Fields:
         "engine": config.engine,
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,
+        "strict_standalone": int(config.strict_standalone),
         "journal_bytes": sources.journal.file_bytes,
         "journal_sequence": sources.journal.sequence,
         "journal_synced": sources.journal.synced,

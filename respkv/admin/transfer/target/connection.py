@@ -93,9 +93,9 @@ def nodes_of(address: Address) -> list[Address]:
     found = [address]
     for node in gather(address)[1:]:
         with suppress(ClientError):
-            with Pipeline(cluster_view := own_address(node, address)) as other:
+            with Pipeline(reached := own_address(node, address)) as other:
                 _, port = other.call("CONFIG", "GET", "tls-port" if address.tls else "port")
-            found.append(replace(cluster_view, port=int(port)))
+            found.append(replace(reached, port=int(port)))
     return found
 
 
