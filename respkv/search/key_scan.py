@@ -66,16 +66,12 @@ class Listing:
 
     def __init__(self, engine: Reader) -> None:
         self.scans: dict[KeyScan, tuple[bytes, ...]] = {}
-        self.is_done = self._sets_aside = False
+        self.has_begun = self.is_done = self._sets_aside = False
         self._listed = 0
         self._engine = engine
         self._table: PrefixTable[KeyScan] | None = None
         self._parts: Iterator[tuple[int, Collection[bytes]]] | None = None
         self._last: bytes | None = None  # a key of the last part
-
-    @property
-    def has_begun(self) -> bool:
-        return self.is_done or self._parts is not None or self._last is not None
 
     @property
     def keys_left(self) -> int:
@@ -90,6 +86,7 @@ class Listing:
     def advance(self, count: int) -> None:
         """Lists about `count` keys."""
         engine, key, until = self._engine, self._last, self._listed + count
+        self.has_begun = True
         table = self._table = self._table or PrefixTable(self.scans)
         self._sets_aside |= not engine.reads_when_writing and engine.fetcher.is_cold
         parts, self._parts = self._parts or self._rest(), None

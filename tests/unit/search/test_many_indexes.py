@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from itertools import combinations, product
+from unittest.mock import patch
 
+import pytest
+
+from respkv.search.key_scan import Listing
 from respkv.search.prefixes import PrefixTable
 from tests.support.one_shard import OneShard
 
@@ -26,3 +30,13 @@ def test_an_index_that_waits_for_its_file_gets_the_keys_behind_a_shared_listing(
     shard("HSET b1 color red")
     shard("FT.SEARCH b *")
     assert len(loading.index) == 1
+
+
+def test_a_later_index_does_not_join_a_listing_whose_first_step_has_failed(shard: OneShard) -> None:
+    shard("HSET key color red")
+    shard("FT.CREATE a SCHEMA color TAG")
+    with patch.object(Listing, "_rest", side_effect=OSError("no read")), pytest.raises(OSError, match="no read"):
+        shard.indexes.advance()
+    shard("FT.CREATE b SCHEMA color TAG")
+    shard.indexes.advance()
+    assert [len(indexer.index) for indexer in shard.indexes.started] == [1, 1]
