@@ -12,6 +12,7 @@ import pexpect
 import pytest
 import redis
 
+from tests.compat.import_sources import ROOT
 from tests.compat.programs import run
 from tests.support.cluster import START_S, TestCluster
 
@@ -192,3 +193,14 @@ def test_redis_benchmark_runs_without_errors(cluster: TestCluster, name: str, pi
     with cluster.nodes[1].client() as client:
         total = sum(int(value or 0) for value in client.mget(client.keys("counter:*")))
         assert total == requests
+
+
+def test_a_default_run_of_valkey_benchmark_succeeds(cluster: TestCluster) -> None:
+    program = ROOT / ".valkey/bin/valkey-benchmark"
+    if not program.exists():
+        pytest.skip("Valkey is not installed; run .ci/redis")
+    node = cluster.nodes[1]
+    try:
+        assert "FCALL: " in run(str(program), "-p", str(node.port), "-q", "-n", "100")
+    finally:
+        node.call("FUNCTION", "FLUSH")

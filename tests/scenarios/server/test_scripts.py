@@ -143,6 +143,17 @@ def test_scripts_see_the_same_redis_version_as_info(client: redis.Redis) -> None
     assert reply == [version.encode(), major * 65536 + minor * 256 + patch]
 
 
+def test_scripts_and_libraries_can_use_valkeys_names(client: redis.Redis) -> None:
+    names = "{server.SERVER_NAME, server.VALKEY_VERSION, server.VALKEY_VERSION_NUM}"
+    expected = client.eval("return {'respkv', redis.REDIS_VERSION, redis.REDIS_VERSION_NUM}", 0)
+    assert client.eval(f"return server == redis and __server__err__handler and {names}", 0) == expected
+    function = "function() return {names, server.call('PING')} end"
+    client.function_load(f"#!lua name=valkey\nlocal names = {names} server.register_function('f', {function})")
+    assert client.fcall("f", 0) == [expected, b"PONG"]
+    with pytest.raises(redis.ResponseError, match="readonly table"):
+        client.eval("server.call = nil", 0)
+
+
 def test_scripts_can_inspect_subscribers_and_the_cluster(sim: Sim) -> None:
     with sim.connect("a") as subscriber, sim.connect("a") as wire:
 
