@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.args import double, pop_count
 from respkv.commands.core.table import resolve, spec_keys
+from respkv.commands.streams.stream_groups import find_group
 from respkv.commands.streams.stream_ids import after, format_id, parse_id
 from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace.collections.lists import ListValue
@@ -196,10 +197,16 @@ def with_streams(args: Sequence[bytes], streams: Sequence[tuple[bytes, bytes]]) 
     return [*options, *(key for key, _ in streams), *(entry_id for _, entry_id in streams)]
 
 
-def would_return(db: Db, args: Sequence[bytes]) -> bool:
-    """Whether a blocking command would return data or an error instead of waiting. Changes nothing."""
+def has_effect(db: Db, args: Sequence[bytes]) -> bool:
+    """Whether a blocking command would return data or an error, or create a consumer. Changes nothing."""
     wait = wait_of(args)
-    return wait is None or any(each.holds(db, key) for key, each in conditions_of(args, wait).items())
+    if wait is None or any(each.holds(db, key) for key, each in conditions_of(args, wait).items()):
+        return True
+    if not wait.needs_group:
+        return False
+    reading = reading_of(args)
+    groups = (find_group(db, key, reading.group or b"") for key in wait.keys)
+    return any(stream.consumer(group, reading.consumer) is None for stream, group in groups)
 
 
 def noack_ids(args: Sequence[bytes], reply: object) -> list[tuple[bytes, list[bytes]]]:

@@ -266,6 +266,17 @@ def _compares_equal_ttls(args: Command, earlier: list[Command]) -> bool:
     return is_conditional and any(args[2] in each for each in earlier)
 
 
+def with_consumers(commands: list[Command]) -> list[Command]:
+    """Creates the consumer before each XREADGROUP, which Redis 7.0 does only if it returns entries."""
+    result: list[Command] = []
+    for args in commands:
+        if args[0].upper() == b"XREADGROUP" and b"STREAMS" in args:
+            streams = args[args.index(b"STREAMS") + 1 :]
+            result += [[b"XGROUP", b"CREATECONSUMER", key, *args[2:4]] for key in streams[: len(streams) // 2]]
+        result.append(args)
+    return result
+
+
 def assert_same(redis: Target, ours: Target, commands: list[Command]) -> None:
     commands = [args for at, args in enumerate(commands) if not _compares_equal_ttls(args, commands[:at])]
     # Redis counts an expired key until it is accessed; respkv does not. SCAN accesses all of them.

@@ -13,7 +13,7 @@ import pytest
 import respkv.server.commands  # noqa: F401  (fills the table)
 from respkv.commands.core.table import COMMANDS
 from tests.compat.histories import LAST, TYPES, History
-from tests.compat.targets import Command, SocketTarget, comparable, encode, parse_reply
+from tests.compat.targets import Command, SocketTarget, comparable, encode, parse_reply, with_consumers
 from tests.support.cluster import NodeProcess, TestCluster
 from tests.support.running import stable_cluster
 
@@ -133,7 +133,7 @@ def together(target: SocketTarget, commands: list[Command]) -> list[Any]:
 def compare(redis: SocketTarget, ours: SocketTarget, client: Pipelines, pipelines: int) -> None:
     """Sends the pipelines that `client` generates to both servers, then compares all data."""
     queued: list[Command] = []
-    sent = [client.pipeline() for _ in range(pipelines)]
+    sent = [with_consumers(client.pipeline()) for _ in range(pipelines)]
     sent.append([[b"RESET"]])
     ends = [f"{kind}{number}".encode() for kind in TYPES for number in range(client.keys)]
     for database in (b"0", b"1", b"9"):

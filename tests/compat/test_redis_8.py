@@ -112,7 +112,7 @@ lag_changes = st.one_of(
 @settings(suppress_health_check=list(HealthCheck))
 @given(changes=st.lists(lag_changes, max_size=20))
 def test_consumer_group_lag_matches_redis(redis: Target, ours: Target, changes: list[Command]) -> None:
-    script = [b"XGROUP CREATE s g 0 MKSTREAM".split(), b"XGROUP CREATECONSUMER s g c".split()]
+    script = [b"XGROUP CREATE s g 0 MKSTREAM".split()]
     for change in changes:
         script += [change, b"XINFO GROUPS s".split()]
     redis.reset()

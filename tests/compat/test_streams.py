@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from tests.compat.strategies import call, odd_numbers, spliced, words
-from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same
+from tests.compat.targets import LIST_KEY, Command, StringsTarget, Target, assert_same, with_consumers
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not in PATH")
 
@@ -105,10 +105,10 @@ READ = [b"XREADGROUP", b"GROUP", b"g", b"a", b"COUNT", b"3", b"STREAMS", b"s", b
 @example(script=[[b"XADD", b"s", b"+5-+1", b"f", b"v"], [b"XRANGE", b"s", b"+5", b"+"]])
 @example(script=[*ADDED, GROUP, [*CLAIM, b"JUSTID"], [b"XPENDING", b"s", b"g", b"-", b"+", b"9"]])
 def test_replies_match_redis(redis: Target, ours: Target, script: list[Command]) -> None:
-    assert_same(redis, ours, script)
+    assert_same(redis, ours, with_consumers(script))
 
 
 @settings(max_examples=40, suppress_health_check=list(HealthCheck))
 @given(script=st.lists(commands.filter(lambda args: LIST_KEY not in args), max_size=40))
 def test_node_replies_match_redis_in_both_protocols(both: list[StringsTarget], script: list[Command]) -> None:
-    assert_same(*both, script)
+    assert_same(*both, with_consumers(script))

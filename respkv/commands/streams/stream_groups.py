@@ -147,6 +147,7 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
         entries = [] if first is None else stream.entries(first)
         delivered = list(metered(islice(entries, limit and limit - len(claimed)), meter))
         if not claimed and not delivered:
+            touch_consumer(db, stream, group, reading.consumer, key, refresh=False)  # polling must write nothing
             continue
         touch_consumer(db, stream, group, reading.consumer, key, active=True)
         replies: list[Reply] = [_claim(db, stream, group, reading.consumer, *each) for each in claimed]

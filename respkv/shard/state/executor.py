@@ -15,7 +15,7 @@ from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.commands.keys.keys import evict_keys, expire_keys
-from respkv.commands.waiting import would_return
+from respkv.commands.waiting import has_effect
 from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.orphans import remove_orphans
 from respkv.keyspace.db import Db
@@ -171,7 +171,7 @@ class Executor:
             WATCH_OP: lambda args, _: shared.watches.issue(db, args[1:]),
             BLOCK_OP: lambda args, _: wait_queues.block(args, db, self.run_bounded, settings.script_server.has),
             WITHDRAW_OP: lambda args, _: wait_queues.withdraw(args, db),
-            PEEK_OP: lambda args, selected: 1 if would_return(selected, args[1:]) else None,
+            PEEK_OP: lambda args, selected: 1 if has_effect(selected, args[1:]) else None,
             CROSS_OP: self._run_cross_shard,
             STEP_OP: lambda args, selected: self._cross_shard.run_step(self._local, args, selected),
             PARTICIPATE_OP: lambda _args, _: self._cross_shard.participate(self._local),

@@ -173,6 +173,9 @@ def test_a_new_leader_wakes_one_worker_for_the_job_of_a_lost_one():
 def test_idle_workers_write_nothing(shards):
     with Sim(shards=shards) as sim:
         create_groups(sim.connect("a"))
+        for command, _ in CONSUMERS:  # the first XREADGROUP creates its consumer
+            sim.call("a", command % 1)
+        sim.run(0.1)
         sim.wait_caught_up()
         logs = [sim.replica("a", shard).group.log for shard in range(shards)]
         before = [log.last_index for log in logs]

@@ -89,7 +89,7 @@ class CrossShardWait:
             self._attempt()
 
     def _can_start_with_peeks(self) -> bool:
-        """Whether this is a move or XREADGROUP that has neither a reply nor an effect unless a peek finds data."""
+        """Whether this is a move or XREADGROUP that has neither a reply nor an effect unless a peek reports one."""
         spec = self._call.spec
         if spec.routing.moves_element:
             return all(side.upper() in (b"LEFT", b"RIGHT") for side in self.args[3:-1])
