@@ -53,8 +53,14 @@ def client_tracking(call: Call, clients: ClientRegistry, feed: Feed, tracking: T
         tracking.invalidate_client(call.connection)
     if ready:
         return OK
-    answer = call.later()
-    feed.when_ready(lambda: answer(OK))
+    tracker.is_starting = tracker.bcast and current is None and not call.in_transaction
+    answer = call.later_exclusive() if tracker.is_starting else call.later()
+
+    def confirm() -> None:
+        tracker.is_starting = False
+        answer(OK)
+
+    feed.when_ready(confirm)
     return LATER
 
 

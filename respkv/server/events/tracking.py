@@ -41,6 +41,7 @@ class Tracker(TrackingState):
     Attributes:
         holds: the shards from which the client may have cached keys, in the default mode.
         fresh: whether the client may have cached anything since its whole cache was last invalidated.
+        is_starting: the client's commands wait for the reply to CLIENT TRACKING ON, so it has cached nothing.
     """
 
     def __init__(self, connection: Connection, mark: bytes) -> None:
@@ -48,6 +49,7 @@ class Tracker(TrackingState):
         self.connection = connection
         self.holds: set[int] = set()
         self.fresh = True
+        self.is_starting = False
 
 
 class Tracking:
@@ -251,7 +253,7 @@ class Tracking:
         table.clear()
         self._keys_of[shard].clear()
         for client, tracker in list(self.trackers.items()):
-            if not (tracker.bcast or shard in tracker.holds or (everybody and tracker.fresh)):
+            if tracker.is_starting or not (tracker.bcast or shard in tracker.holds or (everybody and tracker.fresh)):
                 continue
             if client not in self._fully_invalidated:
                 self._fully_invalidated.add(client)
