@@ -297,7 +297,7 @@ class ServerComponents:
     def _build_events(self) -> None:
         clients, handles = self.clients, self.handles
         self.peer_messages = messages = PeerMessages(self.messenger, self.clock, self._tunables)
-        self.messaging = Messaging(self.channels, messages)
+        self.messaging = Messaging(self.channels, messages, self._before_copying_counts)
         run_id = self.process.run_id
         self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
         self.feed = Feed(
@@ -438,6 +438,10 @@ class ServerComponents:
     def _sentinel_master(self, client: Session) -> HostPort | None:
         return self.sentinel.replica_of(client)
 
+    def _before_copying_counts(self, count: int) -> None:
+        if count >= self._tunables.slow_arguments:
+            self.stalls.renew()
+
     def _update_subscription(self) -> None:
         self.notifier.update_subscription()
 
@@ -455,6 +459,7 @@ class ServerComponents:
         if session.subscriptions is not None:
             self.stalls.before_unsubscribing(session.subscriptions)
             self.channels.leave(connection)
+            self.messaging.send_changes()
         if session.tracker is not None:
             self.tracking.turn_off(connection)
         if session.monitors:

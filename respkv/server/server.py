@@ -15,6 +15,7 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.server.auth import users
 from respkv.server.clients import slow_path
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.ids import ClientIds
 from respkv.server.components import NodeParts, ServerComponents
 from respkv.server.dispatch.blocking import route_restore
 from respkv.server.dispatch.scripts import ScriptBridge
@@ -33,6 +34,7 @@ class Server(ServerComponents):
         super().__init__(config, node)
         self._opened_replicas = node.replicas
         self._known_shards = len(self.handles)
+        self._client_ids = ClientIds(self.node, (node.incarnation, self.process.started_at))
         config.watch(self._configure)
 
     def start(self) -> None:
@@ -80,6 +82,7 @@ class Server(ServerComponents):
             self.handles[shard.id].route(shard.slot_epoch)
             self.handles[shard.id].leadership.is_shard_removed = shard.is_removed
         router.follow(topology)
+        self._client_ids.follow(cluster_map.node_ids)
         self.tracking.follow(router.shard_of_slot, len(self.handles))
         self.readiness.follow(cluster_map)
         added, self._known_shards = self.handles[self._known_shards :], len(self.handles)
@@ -99,6 +102,7 @@ class Server(ServerComponents):
 
         self.gate.reroute_blocked(slots)  # in case this node has missed the gate
         self.channels.drop_shard_channels(has_left)
+        self.messaging.send_changes()
 
     # -- called by the shards and their owner
 
@@ -179,6 +183,7 @@ class Server(ServerComponents):
             access=self.access,
             limits=self.limits,
             cluster_view=cluster_view,
+            client_id=self._client_ids.allocate(),
             on_incomplete=self.stalls.on_incomplete,
             announce_stall=self.stalls.announce,
         )

@@ -10,6 +10,8 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
+
 from respkv.acl.user import User
 from respkv.cluster.topology import Node, Topology
 from respkv.fileio.checksum import crc32
@@ -36,7 +38,7 @@ from respkv.server.events import peer_messages
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.notify import Notifier
-from respkv.server.events.pubsub import Messaging
+from respkv.server.events.pubsub import UPDATE, Messaging
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from respkv.server.host.endpoints import ANNOUNCE, Endpoints
@@ -421,6 +423,7 @@ def event_message(rng: Random) -> list[Any]:
         (
             [peer_messages.PUBLISH, 0, 1, bool(rng.randrange(2)), b"c", some_bytes(rng)],
             [peer_messages.PUBSUB_QUERY, 0, 1, rng.randrange(10), rng.choice(([], [b"c"], [b"*", b"c"]))],
+            [peer_messages.PUBSUB_QUERY, 0, 1, UPDATE, [msgspec.msgpack.encode([{key: rng.randrange(2)}] * 3)]],
             [peer_messages.RESPONSE, 0, rng.randrange(3), [1, 2], [b"c"]],
             [peer_messages.EVENT_SUBSCRIPTION, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
             [peer_messages.EVENTS, 0, [[1 << rng.randrange(16), b"set", key]]],

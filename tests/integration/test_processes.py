@@ -78,9 +78,7 @@ def test_two_processes_serve_one_port_and_survive_kills(tmp_path: Path, start_su
         assert other.call("DBSIZE") == len(keys)
         assert other.call("CONFIG", "GET", "maxmemory") == [b"maxmemory", b"%d" % (512 << 20)]
         ids = [str(client.call("CLIENT", "ID")) for client in (one, other)]
-        assert [int(each) % (1 << 22) for each in ids] == [
-            int(parse_info(client.text("INFO", "server"))["process_id"]) for client in (one, other)
-        ]
+        assert {int(each) % 2 for each in ids} == {0, 1}
         assert other.call("CLIENT", "KILL", "ID", ids[0], "SKIPME", "no") == 0
         with pytest.raises(ClientError, match="does not exist"):
             other.call("CLIENT", "TRACKING", "ON", "REDIRECT", ids[0])

@@ -130,6 +130,7 @@ class Connection(asyncio.Protocol):
         access: Authenticator,
         limits: Limits,
         cluster_view: bool,
+        client_id: int | None = None,
         on_incomplete: Callable[[Connection], bool] = lambda _: False,
         announce_stall: Callable[[], None] = lambda: None,
     ) -> None:
@@ -139,7 +140,9 @@ class Connection(asyncio.Protocol):
         self.writer = writer
         self._registry = registry
         self._access = access
-        self.session = Session(cluster_view=cluster_view, user=access.initial_user(), authenticated=access.open)
+        self.session = Session(
+            cluster_view=cluster_view, user=access.initial_user(), authenticated=access.open, client_id=client_id
+        )
         self._limits = limits
         self.parser = Parser(limits, authenticated=self.session.authenticated)
         self.reply_queue = ReplyQueue()

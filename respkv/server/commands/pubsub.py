@@ -16,7 +16,7 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import at_most, container, declare_help
-from respkv.server.dispatch.call import LATER, Call, Later
+from respkv.server.dispatch.call import LATER, Call, Later, ScriptCall
 from respkv.server.events.channels import Channels
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.pubsub import Messaging
@@ -43,12 +43,21 @@ def _confirmation(call: Call, kind: int, verb: bytes, name: bytes | None) -> byt
     return encode(Push([_PREFIX[kind] + verb, name, subscriptions.count(kind)]), call.session.protocol)
 
 
-def _reply_with_confirmations(call: Call, outbox: Outbox, confirmations: list[bytes]) -> Reply | Later:
-    """Replies with (un)subscribe confirmations, after any pending messages. With CLIENT REPLY OFF, pushes them."""
+def _reply_with_confirmations(
+    call: Call, messaging: Messaging, outbox: Outbox, confirmations: list[bytes]
+) -> Reply | Later:
+    """Replies with (un)subscribe confirmations, after any pending messages. With CLIENT REPLY OFF, pushes them.
+
+    The reply waits until the peers have the new subscriber counts, so that a later script on any node uses them.
+    """
     call.connection.update_slow_path()
     encoded = b"".join(confirmations)
     if not call.in_transaction:
         encoded = outbox.take(call.connection) + encoded
+    if not (call.is_muted or messaging.has_no_peers):
+        messaging.send_changes(partial(call.later(), Encoded(encoded)))
+        return LATER
+    messaging.send_changes()
     if not call.is_muted:
         return Encoded(encoded)
     if call.in_transaction:
@@ -84,7 +93,9 @@ def _reply_with_confirmations(call: Call, outbox: Outbox, confirmations: list[by
     complexity="O(N) for N shard channels",
     syntax="shardchannel...",
 )
-def subscribe(call: Call, router: SlotRouter, channels: Channels, outbox: Outbox) -> Reply | Later:
+def subscribe(
+    call: Call, router: SlotRouter, channels: Channels, messaging: Messaging, outbox: Outbox
+) -> Reply | Later:
     kind = _KINDS[call.spec.name]
     if kind == SHARD_CHANNEL:
         _check_slot(call, router, call.args[1:])
@@ -92,7 +103,7 @@ def subscribe(call: Call, router: SlotRouter, channels: Channels, outbox: Outbox
     for name in call.args[1:]:
         channels.subscribe(call.connection, kind, name)
         confirmations.append(_confirmation(call, kind, b"subscribe", name))
-    return _reply_with_confirmations(call, outbox, confirmations)
+    return _reply_with_confirmations(call, messaging, outbox, confirmations)
 
 
 @_subscription(
@@ -121,7 +132,7 @@ def subscribe(call: Call, router: SlotRouter, channels: Channels, outbox: Outbox
     complexity="O(N) for N subscribers",
     syntax="[shardchannel...]",
 )
-def unsubscribe(call: Call, channels: Channels, outbox: Outbox, stalls: Stalls) -> Reply | Later:
+def unsubscribe(call: Call, channels: Channels, messaging: Messaging, outbox: Outbox, stalls: Stalls) -> Reply | Later:
     kind, subscriptions = _KINDS[call.spec.name], call.session.subscriptions
     names: Iterable[bytes | None] = call.args[1:]
     if len(call.args) == 1:
@@ -132,7 +143,7 @@ def unsubscribe(call: Call, channels: Channels, outbox: Outbox, stalls: Stalls) 
         if name is not None:
             channels.unsubscribe(call.connection, kind, name)
         confirmations.append(_confirmation(call, kind, b"unsubscribe", name))
-    return _reply_with_confirmations(call, outbox, confirmations)
+    return _reply_with_confirmations(call, messaging, outbox, confirmations)
 
 
 def _check_slot(call: Call, router: SlotRouter, names: Sequence[bytes]) -> None:
@@ -217,6 +228,8 @@ def _names(
     local = set(channels.active(kind, pattern))
     if messaging.has_no_peers or call.session.cluster_view:
         return reply(local)
+    if isinstance(call, ScriptCall):
+        return reply(local | messaging.peer_subscribers.active(kind, pattern))
     answer = call.later()
     messaging.remote_names(kind, pattern, lambda names: answer(reply(local | names)))
     return LATER
@@ -268,15 +281,17 @@ def pubsub_numsub(call: Call, messaging: Messaging) -> Reply | Later:
     local = messaging.counts(kind, names)
     if messaging.has_no_peers or call.session.cluster_view:
         return _pairs(names, local)
+    if isinstance(call, ScriptCall):
+        return _pairs(names, local, [messaging.peer_subscribers.listeners(kind, name) for name in names])
     answer = call.later()
-    messaging.remote_counts(
-        kind, names, lambda counts: answer(_pairs(names, map(sum, zip(local, counts, strict=True))))
-    )
+    messaging.remote_counts(kind, names, lambda counts: answer(_pairs(names, local, counts)))
     return LATER
 
 
-def _pairs(names: Sequence[bytes], counts: Iterable[int]) -> Reply:
-    return [each for pair in zip(names, counts, strict=True) for each in pair]
+def _pairs(names: Sequence[bytes], *counts: list[int]) -> Reply:
+    """Returns each name, followed by the sum of its `counts`."""
+    totals = map(sum, zip(*counts, strict=True))
+    return [each for pair in zip(names, totals, strict=True) for each in pair]
 
 
 declare_help(

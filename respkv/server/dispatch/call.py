@@ -74,6 +74,10 @@ class Call(Request, eq=False):
         return release_and_answer
 
 
+class ScriptCall(Call, eq=False):
+    """A script's call of a server command. Its handler must return the reply, and cannot defer it."""
+
+
 def internal_error(connection: Connection, args: Sequence[bytes], fault: Exception) -> RespError:
     """Logs an unexpected exception and returns the error reply, so that a bug fails only one command."""
     log.error("command_failed", command=command_name(args), client=connection.session.id, exc_info=fault)

@@ -14,7 +14,7 @@ from respkv.keyspace.db import Db
 from respkv.reply import Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.auth.renaming import RenamedCommands
-from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.call import ScriptCall
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.scope import sort_pattern_error
@@ -110,16 +110,15 @@ class ScriptBridge:
         if spec.name in ("publish", "spublish"):
             sharded = spec.name == "spublish"
             db.when_applied(partial(self._publish, args[1], args[2], sharded=sharded))
-            return self._channels.audience(args[1], sharded=sharded)
+            remote = self._messaging.peer_subscribers.audience(args[1], db.suspender.check, sharded=sharded)
+            return remote + self._channels.audience(args[1], sharded=sharded)
         if spec.name not in _INFORMATIONAL and not spec.name.endswith("|help") and not self.permits(spec, args):
             raise errors.generic("This Redis command is not allowed from script")
-        # A script cannot wait for peers, and in the cluster view PUBSUB covers only this node.
-        cluster_view = clustered or spec.group == "pubsub"
-        session = Session(cluster_view=cluster_view, user=self._access.initial_user(), authenticated=True)
+        session = Session(cluster_view=clustered, user=self._access.initial_user(), authenticated=True)
         session.database = db.number
         session.is_unix = True  # it has no local address, so CLUSTER reports the configured ones
         connection = cast("Any", SimpleNamespace(session=session, is_local=False))  # all that these handlers use
-        return cast("Reply", self._handlers.run(Call(spec, args, connection, Caller(), 0, in_transaction=True)))
+        return cast("Reply", self._handlers.run(ScriptCall(spec, args, connection, Caller(), 0, in_transaction=True)))
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
         self._timekeeper.called(spec, args, seconds)

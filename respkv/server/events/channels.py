@@ -12,6 +12,7 @@ from respkv.commands.core.glob import Matcher, matcher
 from respkv.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
+from respkv.server.events.peer_subscribers import Counts
 from respkv.server.session.subscriptions import CHANNEL, KINDS, PATTERN, SHARD_CHANNEL, Subscriptions
 
 _Subscribers = dict[Connection, None]  # in subscription order
@@ -28,6 +29,7 @@ class Channels:
         self._push = push
         self._subscribers: tuple[dict[bytes, _Subscribers], ...] = ({}, {}, {})
         self._matchers: dict[bytes, Matcher] = {}
+        self._changes: Counts = ({}, {}, {})
 
     # -- subscriptions
 
@@ -36,7 +38,9 @@ class Channels:
         if session.subscriptions is None:
             session.subscriptions = Subscriptions()
         session.subscriptions.names[kind][name] = None
-        self._subscribers[kind].setdefault(name, {})[connection] = None
+        listeners = self._subscribers[kind].setdefault(name, {})
+        listeners[connection] = None
+        self._changes[kind][name] = len(listeners)
         if kind == PATTERN and name not in self._matchers:
             self._matchers[name] = matcher(name)
 
@@ -47,6 +51,7 @@ class Channels:
         del subscriptions.names[kind][name]
         listeners = self._subscribers[kind][name]
         del listeners[connection]
+        self._changes[kind][name] = len(listeners)
         if not listeners:
             del self._subscribers[kind][name]
             if kind == PATTERN:
@@ -79,7 +84,15 @@ class Channels:
                 for name in subscriptions.names[kind]:
                     yield name, kind == PATTERN
 
+    def take_changes(self) -> Counts:
+        """Returns the subscriber counts that have changed since the last call, including those that are now 0."""
+        changes, self._changes = self._changes, ({}, {}, {})
+        return changes
+
     # -- queries
+
+    def all_counts(self) -> Counts:
+        return tuple(dict(zip(names, map(len, names.values()), strict=True)) for names in self._subscribers)
 
     def active(self, kind: int, pattern: bytes | None = None) -> list[bytes]:
         """Returns the subscribed channels, patterns or shard channels (`kind`), filtered by `pattern` if given."""

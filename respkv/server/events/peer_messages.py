@@ -1,7 +1,9 @@
 """Peer messages for pub/sub, keyspace events, cache invalidation and CLIENT PAUSE.
 
 Delivery is at most once, and in order per sender. A message is lost if the link is down, and is dropped if more than
-`PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these; the announced `EventSubscription` is exempt).
+`PEER_BYTES_MAX` are already queued for the peer (`dropped` counts these; `EventSubscription` and `update_all` are
+exempt).
+
 A `Request` goes to all connected peers. It completes when each has sent a `Response` or lost its link, or after a
 timeout, by default `Tunables.peer_response_timeout_s`.
 """
@@ -69,6 +71,9 @@ class PubsubQuery(Request, tag=PUBSUB_QUERY):
     If `query` is a subscription kind (channel, pattern or shard channel), the response has the subscribed names that
     match the optional pattern in `names`. If it is a kind plus the constant offset `COUNTS` (of
     `respkv.server.events.pubsub`), the response has the subscriber count of each of `names`.
+
+    If it is `UPDATE`, `names` has one item: the sender's own changed subscriber counts, in MessagePack. Release 0.4.0
+    would close the link on a new kind of message, but gives an empty response to an unknown query.
     """
 
     query: Count
@@ -135,6 +140,7 @@ class PeerMessages(Service):
         self._timeout_s = tunables.peer_response_timeout_s
         self._request_ids = itertools.count(1)
         self._pending: dict[int, _PendingRequest] = {}
+        self._unresponsive: set[str] = set()  # the peers that have sent no response since a request timed out
         self._logged_at = float("-inf")
 
     @property
@@ -164,14 +170,27 @@ class PeerMessages(Service):
         """
         message = build(next(self._request_ids))
         waiting = {peer for peer in self.peers if self.send(peer, message)}
-        if waiting:
-            self._pending[message.request] = _PendingRequest(
-                waiting, self._now() + (timeout_s or self._timeout_s), done
-            )
+        self._wait(message.request, waiting, timeout_s or self._timeout_s, done)
+
+    def update_all(self, build: Callable[[int], Request], done: Callable[[], None] | None) -> None:
+        """Works like `request_all`, for state that the peers keep: the message is never dropped from an open link.
+
+        It does not wait for a peer that is already known to be unresponsive.
+        """
+        message = build(next(self._request_ids))
+        waiting = {peer for peer in self.peers if self._messenger.send(peer, message)} - self._unresponsive
+        if done is not None:
+            self._wait(message.request, waiting, self._timeout_s, lambda _: done())
+
+    def _wait(self, request: int, peers: set[str], timeout_s: float, done: Callable[[list[Response]], None]) -> None:
+        if peers:
+            self._pending[request] = _PendingRequest(peers, self._now() + timeout_s, done)
         else:
             asyncio.get_running_loop().call_soon(done, [])
 
     def receive(self, peer: str, response: Response) -> None:
+        if self._unresponsive:
+            self._unresponsive.discard(peer)
         pending = self._pending.get(response.request)
         if pending is not None and peer in pending.waiting:
             pending.responses.append(response)
@@ -188,6 +207,7 @@ class PeerMessages(Service):
 
     def link_down(self, peer: str) -> None:
         """Stops waiting for responses from `peer`, whose link has closed."""
+        self._unresponsive.discard(peer)
         for request, pending in list(self._pending.items()):
             if peer in pending.waiting:
                 self._stop_waiting_for(request, pending, peer)
@@ -196,4 +216,5 @@ class PeerMessages(Service):
         """Completes the requests that have timed out."""
         now = self._now()
         for request in [request for request, pending in self._pending.items() if pending.deadline <= now]:
+            self._unresponsive |= self._pending[request].waiting
             self._complete(request)

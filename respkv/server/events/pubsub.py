@@ -4,6 +4,10 @@ Delivery is at most once, as in Redis. Messages that one publisher sends through
 SUBSCRIBE is acknowledged, messages published on any node arrive as long as the nodes stay connected. The replies to
 PUBLISH and PUBSUB count the subscribers of all nodes; a node that does not respond in time counts as having none.
 
+A script cannot wait for peers without delaying its shard, so it counts their subscribers in a local copy. Each node
+sends all its counts on a new link, and then every change. SUBSCRIBE and UNSUBSCRIBE are confirmed when the peers have
+the change. Commands outside scripts still ask the peers, which also covers nodes of release 0.4.0.
+
 On `cluster-port`, the Redis Cluster listener, PUBSUB queries cover only the local node, so that clients can sum them
 over all nodes.
 """
@@ -11,23 +15,41 @@ over all nodes.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
+import msgspec
+
+from respkv.net.schema import Count, decode_field
 from respkv.peers.service import Service
 from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import PeerMessages, Publish, PubsubQuery, Response
+from respkv.server.events.peer_subscribers import Counts, PeerSubscribers
 from respkv.server.session.subscriptions import CHANNEL, KINDS, SHARD_CHANNEL
 
 COUNTS: Final = 4  # added to a subscription kind in a `PubsubQuery` to request the subscriber count of each name
 _COUNTED: Final = {COUNTS + kind: kind for kind in (CHANNEL, SHARD_CHANNEL)}
+UPDATE: Final = 8
+_UpdatePayload = tuple[dict[bytes, Count], dict[bytes, Count], dict[bytes, Count]]
+
+
+def _update_message(counts: Counts, request: int) -> PubsubQuery:
+    return PubsubQuery(0, request, UPDATE, [msgspec.msgpack.encode(counts)])
 
 
 class Messaging(Service):
-    """Forwards published messages and PUBSUB queries to peers, and serves those that peers send."""
+    """Forwards published messages and PUBSUB queries to peers, and serves those that peers send.
+
+    `before_copying` is called with the number of subscriber counts that are about to be copied in one step.
+    """
 
     messages = (Publish, PubsubQuery)
 
-    def __init__(self, channels: Channels, peer_messages: PeerMessages) -> None:
+    def __init__(
+        self, channels: Channels, peer_messages: PeerMessages, before_copying: Callable[[int], None] = lambda _: None
+    ) -> None:
+        self.peer_subscribers = PeerSubscribers()
+        self._before_copying = before_copying
         self._channels = channels
         self._peer_messages = peer_messages
 
@@ -63,18 +85,34 @@ class Messaging(Service):
 
         self._peer_messages.request_all(lambda request: PubsubQuery(0, request, COUNTS + kind, list(names)), add_up)
 
+    def send_changes(self, done: Callable[[], None] | None = None) -> None:
+        """Sends the peers this node's changed subscriber counts, and calls `done` when they have them."""
+        self._peer_messages.update_all(partial(_update_message, self._channels.take_changes()), done)
+
+    def link_up(self, peer: str) -> None:
+        if count := sum(map(self._channels.active_count, KINDS)):
+            self._before_copying(count)
+            self._peer_messages.send(peer, _update_message(self._channels.all_counts(), 0))
+
+    def link_down(self, peer: str) -> None:
+        self.peer_subscribers.forget(peer)
+
     def receive(self, peer: str, message: Publish | PubsubQuery) -> None:
-        response = self._on_publish(message) if isinstance(message, Publish) else self._on_query(message)
+        response = self._on_publish(message) if isinstance(message, Publish) else self._on_query(peer, message)
         self._peer_messages.send(peer, response)
 
     def _on_publish(self, message: Publish) -> Response:
         deliveries = self._channels.deliver(message.channel, message.payload, sharded=message.sharded)
         return message.response(numbers=[deliveries])
 
-    def _on_query(self, message: PubsubQuery) -> Response:
+    def _on_query(self, peer: str, message: PubsubQuery) -> Response:
         query, names = message.query, message.names
         if query in _COUNTED:
             return message.response(numbers=self.counts(_COUNTED[query], names))
         if query in KINDS:
             return message.response(names=self._channels.active(query, names[0] if names else None))
+        if query == UPDATE:
+            changes = decode_field(b"".join(names), _UpdatePayload)
+            self._before_copying(sum(map(len, changes)))
+            self.peer_subscribers.update(peer, changes)
         return message.response()

@@ -36,10 +36,13 @@ def use_machine_wide_ids() -> None:
 
 
 class Session:
-    """The state of one client. `cluster_view` is true if it connected to the Redis Cluster listener."""
+    """The state of one client. `cluster_view` is true if it connected to the Redis Cluster listener.
 
-    def __init__(self, *, cluster_view: bool, user: User, authenticated: bool) -> None:
-        self.id = next(_ids)
+    Without `client_id`, as on the Sentinel port, its ID is unique only in this process.
+    """
+
+    def __init__(self, *, cluster_view: bool, user: User, authenticated: bool, client_id: int | None = None) -> None:
+        self.id = client_id or next(_ids)
         self.cluster_view = cluster_view
         self.address = ""
         self.local_address = ""
