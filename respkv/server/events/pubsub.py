@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -30,7 +30,7 @@ from respkv.server.session.subscriptions import CHANNEL, KINDS, SHARD_CHANNEL
 COUNTS: Final = 4  # added to a subscription kind in a `PubsubQuery` to request the subscriber count of each name
 _COUNTED: Final = {COUNTS + kind: kind for kind in (CHANNEL, SHARD_CHANNEL)}
 UPDATE: Final = 8
-_UpdatePayload = tuple[dict[bytes, Count], dict[bytes, Count], dict[bytes, Count]]
+_UPDATE_TYPE: Any = tuple[dict[bytes, Count], dict[bytes, Count], dict[bytes, Count]]
 
 
 def _update_message(counts: Counts, request: int) -> PubsubQuery:
@@ -112,7 +112,7 @@ class Messaging(Service):
         if query in KINDS:
             return message.response(names=self._channels.active(query, names[0] if names else None))
         if query == UPDATE:
-            changes = decode_field(b"".join(names), _UpdatePayload)
+            changes: Counts = decode_field(b"".join(names), _UPDATE_TYPE)
             self._before_copying(sum(map(len, changes)))
             self.peer_subscribers.update(peer, changes)
         return message.response()
