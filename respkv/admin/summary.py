@@ -194,7 +194,8 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     outages = _refounding_warnings(nodes) + _majority_warnings(shards, down_since) + _prepared_warnings(shards)
     shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
     backup = _backup(nodes)
-    warnings = wrong_data + outages + shortages + links + _backup_warnings(backup) + settings + idle + zones
+    warnings = wrong_data + outages + shortages + _search_warnings(nodes) + links
+    warnings += _backup_warnings(backup) + settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
         healthy=serves and not wrong_data and not isolated,
@@ -394,6 +395,11 @@ def _rejection_warnings(nodes: Sequence[NodeStatus], leaders: dict[int, str | No
         if leaders.get(shard) == node.node and values.get("rejects")
     ]
     return [f"writes to {_shards(sorted(rejecting))} are rejected, because of degraded nodes"] if rejecting else []
+
+
+def _search_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
+    failures = ((node.node, node.info.get("search_library_failure")) for node in nodes)
+    return [f"search is impaired on {name}, because {printable(failure)}" for name, failure in failures if failure]
 
 
 def _degraded_warning(node: NodeStatus) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from respkv.cluster.comparison import ComparisonReport
 from respkv.histogram import Histogram
+from respkv.search import libraries
 from respkv.server.metrics.backup import BACKUP_GAUGES
 from respkv.server.metrics.cold_reads import register_cold_read_metrics
 from respkv.server.metrics.counters import CROSS_SHARD_COUNTERS, MIGRATION_COUNTERS
@@ -125,6 +126,11 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         "search_is_building",
         "1 if this replica is building a search index, whose queries have to wait.",
         lambda replica: int(replica.machine.indexes.is_building),
+    ),
+    (
+        "search_library_failed",
+        "1 if a library that this replica's search indexes need cannot be loaded.",
+        lambda replica: int(bool(libraries.failure(replica.machine.indexes.indexers))),
     ),
     (
         "search_has_upkeep",

@@ -17,6 +17,7 @@ from functools import cache
 from typing import Any, Final
 
 from respkv.keyspace.system import DATABASES_MAX
+from respkv.search import libraries
 from respkv.server.host.memory import process_memory, usable_bytes
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
@@ -363,6 +364,7 @@ def search(sources: MetricSources) -> Fields:
         "search_pending_keys": sum(len(indexer.pending) for indexer in indexers),
         "search_save_pending": int(any(replica.index_files.is_save_pending for replica in sources.replicas)),
         "search_upkeep_pending": int(any(indexer.index.has_upkeep for indexer in indexers)),
+        "search_library_failure": libraries.failure(each for indexes in replicas for each in indexes.indexers),
     }
 
 
