@@ -19,7 +19,7 @@ def test_reads_see_back_to_back_writes_from_the_first_on(sim):
     writer, reader, stale = sim.connect("a", cluster_view=True), reader_on(sim, "b"), []
     for number in range(40):
         assert writer("SET other 1") == writer(f"SET k {number}") == b"OK"
-        sim.run(2 * sim.world.network.latency_s)  # simulated clients are closer to all nodes than those to each other
+        sim.run(max(sim.world.network.latency_s))  # simulated clients have almost no latency
         stale.append(reader("GET k") != b"%d" % number)
         sim.run(0.03)
     assert not any(stale)
