@@ -133,6 +133,13 @@ def test_writes_queries_and_saves_are_correct_during_a_build(worker: Worker) -> 
     list(vectors.release())
 
 
+def test_a_shutdown_skips_the_queued_jobs(worker: Worker) -> None:
+    worker.compute("graph-build", lambda: worker.sleep(600))
+    worker.compute("graph-build", queued := Mock())
+    worker.stop()
+    assert not queued.called
+
+
 def test_an_export_without_usearch_is_not_taken_for_an_empty_index() -> None:
     vectors = filled(0)
     parts = list(Vectors(vectors.field).export(no_check))
