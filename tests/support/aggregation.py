@@ -84,4 +84,4 @@ class HybridShards(Shards):
         try:
             return super()._answer(args)
         except hybrid.Undecided as undecided:
-            return super()._answer(args, undecided.statistics)
+            return super()._answer(args, undecided.passes[0])

@@ -24,7 +24,7 @@ class Shards(aggregation.Shards):
             return super()._answer(args, None, self.tunables)
         except searching.Undecided as undecided:
             self.passes = 2
-            return super()._answer(args, undecided.statistics, self.tunables)
+            return super()._answer(args, undecided.passes[0], self.tunables)
 
 
 def vector(*components: float) -> bytes:

@@ -11,7 +11,8 @@ from respkv import errors
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import EVERYWHERE, FanOut, Part, SlotOf
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import IndexHeader, IndexRead, check_version, definition_to_read, final_reply
+from respkv.commands.search.headers import Pass
+from respkv.commands.search.reads import IndexRead, check_version, definition_to_read, final_reply
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import OrderedSet, Reply, Simple
@@ -39,12 +40,10 @@ class _Listing(FanOut):
 class _Info(IndexRead):
     """FT.INFO."""
 
-    def read(
-        self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
-    ) -> Reply:
+    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Pass | None) -> Reply:
         return describing.describe(definition, catalog.aliases_of(db, definition), ctx.indexes.status(db, definition))
 
-    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader, check: Check) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: Pass, check: Check) -> Reply:
         return describing.merged(results)
 
 
@@ -53,16 +52,14 @@ class _TagValues(IndexRead):
 
     is_query = True
 
-    def read(
-        self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
-    ) -> Reply:
+    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Pass | None) -> Reply:
         with ctx.indexes.open(db, definition) as view:
             check_version(view, header)
             tags = list(islice(view.index.tag_values(args[2], view.visible, view.check), TAG_VALUES_MAX + 1))
             _check_tag_count(len(tags))
             return final_reply(OrderedSet(tags), header, ctx, view.check)
 
-    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader, check: Check) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: Pass, check: Check) -> Reply:
         tags: set[bytes] = set()
         for result in results:
             tags.update(result.items)

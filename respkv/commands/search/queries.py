@@ -13,10 +13,12 @@ import msgspec
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import NextPass, Part, SlotOf
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import IndexHeader, IndexRead, check_version, final_reply
+from respkv.commands.search.headers import Page, Pass, Rescore, with_header
+from respkv.commands.search.reads import IndexRead, check_version, final_reply, protocol_of
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
+from respkv.search.excerpt import Excerpt
 from respkv.search.libraries import IMPORT_LOCK
 from respkv.search.schema import Definition
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
@@ -35,19 +37,17 @@ class _QueryCommand(IndexRead):
         with IMPORT_LOCK:
             return import_module(self._name)
 
-    def _parse(self, args: list[bytes], header: IndexHeader | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
+    def _parse(self, args: list[bytes], header: Pass | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
         return self._module.parse(args)
 
     def _decode(self, result: bytes, check: Check) -> Any:
         check()
         return msgspec.msgpack.decode(result, type=self._module.ShardResult)
 
-    def read(
-        self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: IndexHeader | None
-    ) -> Reply:
+    def read(self, db: Db, definition: Definition, args: list[bytes], ctx: Context, header: Pass | None) -> Reply:
         module = self._module
         request = self._parse(args, header, db.tunables)
-        is_only_shard = header is None or header.protocol is not None
+        is_only_shard = header is None or protocol_of(header) is not None
         with ctx.indexes.open(db, definition, request.timeout_ms) as view:
             check_version(view, header)
             result = module.run(request, replace(view, is_only_shard=is_only_shard))
@@ -55,7 +55,7 @@ class _QueryCommand(IndexRead):
                 return msgspec.msgpack.encode(result)
             return final_reply(module.reply(request, [result], view.check), header, ctx, view.check)
 
-    def combine(self, args: list[bytes], results: list[Any], header: IndexHeader, check: Check) -> Reply:
+    def combine(self, args: list[bytes], results: list[Any], header: Pass, check: Check) -> Reply:
         reply: Reply = self._module.reply(
             self._parse(args, header), [self._decode(result, check) for result in results], check
         )
@@ -65,8 +65,10 @@ class _QueryCommand(IndexRead):
 class _SearchCommand(_QueryCommand):
     """FT.SEARCH or FT.HYBRID, which may take a second pass (`respkv.search.searching`)."""
 
-    def _parse(self, args: list[bytes], header: IndexHeader | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
-        return self._module.parse(args, None if header is None else header.statistics, tunables)
+    def _parse(self, args: list[bytes], header: Pass | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
+        if isinstance(header, Page):
+            return self._module.parse(args, header.excerpt, tunables)
+        return self._module.parse(args, header.statistics if isinstance(header, Rescore) else None, tunables)
 
     def merge_pass(
         self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf, check: Check
@@ -74,8 +76,11 @@ class _SearchCommand(_QueryCommand):
         try:
             return super().merge_pass(args, parts, replies, slot_of, check)
         except self._module.Undecided as undecided:
-            headers = [IndexHeader(args[1], each, checksum=replies[0][0]) for each in undecided.passes]
-            return NextPass([(shard, header.command(args)) for (shard, _), header in zip(parts, headers, strict=True)])
+            index, checksum, next_parts = args[1], replies[0][0], []
+            for (shard, _), each in zip(parts, undecided.passes, strict=True):
+                header = Page(index, each, checksum) if isinstance(each, Excerpt) else Rescore(index, each, checksum)
+                next_parts.append((shard, with_header(args, header)))
+            return NextPass(next_parts)
 
 
 _SEARCH: Final = _SearchCommand("respkv.search.searching")

@@ -12,6 +12,8 @@ from respkv.search import searching
 from respkv.search.aggregate.limits import ARGUMENTS_MAX, exceeded
 from respkv.search.aggregate.request import StepParser, resolve
 from respkv.search.aggregate.steps import KEY, SCORE, Arrange, GroupBy, Load, LoadAll, Source, Step
+from respkv.search.excerpt import Excerpt
+from respkv.search.index.scoring import Statistics
 from respkv.search.query import tree
 from respkv.search.query.parser import parse_query, read_params
 from respkv.search.words import Words, unsupported
@@ -78,8 +80,10 @@ class _Options:
         return value
 
 
-def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> Request:
-    """Parses the whole command except the index's name, and the statistics of a second pass. Raises RespError."""
+def parse(
+    args: list[bytes], this_pass: Statistics | Excerpt | None = None, tunables: Tunables = DEFAULT_TUNABLES
+) -> Request:
+    """Parses the whole command except the index's name. The client's node adds `this_pass`. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer steps or parameters")
     words, pairs = Words(args, 2), list[bytes]()
@@ -97,7 +101,7 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
     tail = _Tail(words)
     window = fusion.count("WINDOW", b"20", WINDOW_MAX)
     scored = [b"SCORER", options.get(b"SCORER", b"BM25STD"), b"WITHSCORES", b"NOCONTENT"]
-    search = searching.parse([*args[:2], b"*", *scored], statistics or None, tunables)
+    search = searching.parse([*args[:2], b"*", *scored], this_pass, tunables)
     search = replace(search, query=_subquery(text, tail.params, "SEARCH"), count=window)
     query = similarity.query(tail.params, window)
     vector = searching.Request(query, sort_by=_DISTANCE, count=window, with_content=False, tunables=tunables)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from heapq import nlargest
 from operator import attrgetter
-
-import msgspec
 
 from respkv import errors
 from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import ByProtocol, Reply, Simple
+from respkv.search.excerpt import Excerpt
 from respkv.search.index import scoring
 from respkv.search.query.tree import Nearest
 from respkv.search.searching import limits
@@ -21,16 +20,10 @@ _ID, _SCORE, _SORT_KEY, _FIELDS, _VALUES = map(Simple, b"id score sortkey extra_
 
 
 class Undecided(Exception):
-    """The shards' results do not decide the page.
+    """The shards' results do not decide the page. `passes` has what each shard gets in the next pass."""
 
-    Attributes:
-        statistics: those for the second pass, encoded.
-        passes: what each shard gets in the next pass.
-    """
-
-    def __init__(self, results: list[ShardResult], passes: list[bytes] | None = None) -> None:
-        self.statistics = msgspec.msgpack.encode(scoring.combined([result.statistics for result in results]))
-        self.passes = passes or [self.statistics] * len(results)
+    def __init__(self, passes: Sequence[scoring.Statistics | Excerpt]) -> None:
+        self.passes = passes
 
 
 def reply(request: Request, results: list[ShardResult], check: Check = lambda: None) -> Reply:
@@ -39,7 +32,7 @@ def reply(request: Request, results: list[ShardResult], check: Check = lambda: N
     statistics = request.statistics or scoring.combined([result.statistics for result in results])
     hits = [hit for result in results for hit in result.hits]
     if _may_lack_hits(request, results, statistics, (_score(request, statistics, check, hit) for hit in hits)):
-        raise Undecided(results)
+        raise Undecided([statistics] * len(results))
     if isinstance(request.query, Nearest):
         total = min(total, request.query.count)
     limits.check_position(min(total, request.end), request.tunables)

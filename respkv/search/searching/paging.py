@@ -19,9 +19,10 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.keyspace.suspension import Check, in_chunks
 from respkv.reply import Reply
+from respkv.search.excerpt import Excerpt
 from respkv.search.index import scoring
 from respkv.search.searching import limits, merge
-from respkv.search.searching.request import Excerpt, Request
+from respkv.search.searching.request import Request
 from respkv.search.searching.shard import Hit, ShardResult
 
 _MARGINS: Final = (4, 64, 512, 4096)  # in positions, by the number of misses
@@ -74,7 +75,7 @@ def _page(
             again = [Excerpt(misses=excerpt.misses + 1, statistics=statistics)] * len(results)
         else:
             raise errors.try_again("writes kept moving the page of the search")
-    raise merge.Undecided(results, [each.encoded() for each in again])
+    raise merge.Undecided(again)
 
 
 def _cuts(hits: list[Hit], results: list[ShardResult], offset: int, end: int, check: Check) -> tuple[_Cut, _Cut]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Final
-
-import msgspec
+from typing import Final
 
 from respkv import errors
 from respkv.search.declaring import read_language
+from respkv.search.excerpt import Excerpt
 from respkv.search.index.scoring import DEFAULT_SCORER, Statistics, uses_terms
 from respkv.search.query.parser import parse_number, parse_query, read_dialect, read_geo_filter, read_params
 from respkv.search.query.tree import Circle, Everything, Query, Range
@@ -27,27 +26,6 @@ _FLAGS: Final = {
     b"WITHSCORES": ("with_scores", True),
     b"WITHSORTKEYS": ("with_sort_keys", True),
 }
-_EXCERPT_MARK: Final = b"w"  # which no encoded statistics begin with
-
-_Count = Annotated[int, msgspec.Meta(ge=0)]
-
-
-class Excerpt(msgspec.Struct, frozen=True, array_like=True):
-    """What a shard returns in one pass for a deep page (`paging`).
-
-    Attributes:
-        positions: the first position and the one after the last, in the shard's order. None asks for a sample.
-        with_content: whether the hits have their fields.
-        misses: how often writes have moved the page out of the excerpts.
-    """
-
-    positions: tuple[_Count, _Count] | None = None
-    with_content: bool = False
-    misses: _Count = 0
-    statistics: Statistics | None = None
-
-    def encoded(self) -> bytes:
-        return _EXCERPT_MARK + msgspec.msgpack.encode(self)
 
 
 @dataclass(slots=True)
@@ -91,17 +69,18 @@ class Request:
         return self.offset + self.count if self.count else 0
 
 
-def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables = DEFAULT_TUNABLES) -> Request:
-    """Parses the whole command except the index's name, and what the client's node adds for this pass.
-
-    `statistics` are encoded `Statistics` or an encoded `Excerpt`, or empty for the first excerpt. Raises RespError.
-    """
+def parse(
+    args: list[bytes], this_pass: Statistics | Excerpt | None = None, tunables: Tunables = DEFAULT_TUNABLES
+) -> Request:
+    """Parses the whole command except the index's name. The client's node adds `this_pass`. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer keys or parameters")
     words = Words(args, 2)
     request = Request(tunables=tunables)
-    if statistics is not None:
-        request.statistics, request.excerpt = _decoded(statistics)
+    if isinstance(this_pass, Excerpt):
+        request.statistics, request.excerpt = this_pass.statistics, this_pass
+    else:
+        request.statistics = this_pass
     text = words.take("the query")
     params: dict[bytes, bytes] = {}
     fields: tuple[bytes, ...] = ()
@@ -128,16 +107,6 @@ def parse(args: list[bytes], statistics: bytes | None = None, tunables: Tunables
         raise exceeded(f"{FILTERS_MAX} FILTER options", "put the ranges in the query")
     request.query = parse_query(text, params, request.dialect, fields, slop=slop, in_order=in_order)
     return request
-
-
-def _decoded(statistics: bytes) -> tuple[Statistics | None, Excerpt | None]:
-    try:
-        if statistics and not statistics.startswith(_EXCERPT_MARK):
-            return msgspec.msgpack.decode(statistics, type=Statistics), None
-        excerpt = msgspec.msgpack.decode(statistics[1:], type=Excerpt) if statistics else Excerpt()
-        return excerpt.statistics, excerpt
-    except msgspec.DecodeError:
-        raise errors.syntax() from None
 
 
 def _read_option(request: Request, words: Words) -> None:

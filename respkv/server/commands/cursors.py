@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.table import command
-from respkv.commands.search.reads import IndexHeader
+from respkv.commands.search.headers import CheckAccess, with_header
 from respkv.reply import OK, Reply, RespError
 from respkv.server.clients.cursors import Cursor, Cursors
 from respkv.server.dispatch.cursor_query import next_page
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
-
-_NO_CHECKSUM: Final = -1  # no definition has it
 
 
 @command(
@@ -68,14 +64,14 @@ def _read(call: MultiStepCall, cursors: Cursors, cursor_id: int, cursor: Cursor,
     """A read that fails consumes no rows."""
     pages = cursor.pages
     cursors.touch(cursor_id)
-    # A shard checks that the index exists and that the user may query it, and then refuses the checksum.
-    probe = IndexHeader(cursor.index, checksum=_NO_CHECKSUM).command([b"FT.AGGREGATE", cursor.index, b"*"])
-    [refusal] = yield from call.ask([(call.router.ownership.owning[0], probe)])
-    if cursor.is_dropped() or errors.KnownError.of(refusal) is errors.KnownError.NO_SUCH_INDEX:
+    request = CheckAccess(cursor.index)
+    probe = with_header([b"FT.AGGREGATE", cursor.index, b"*"], request)
+    [reply] = yield from call.ask([(call.router.ownership.owning[0], probe)])
+    if cursor.is_dropped() or errors.KnownError.of(reply) is errors.KnownError.NO_SUCH_INDEX:
         cursors.remove(cursor_id)
         raise errors.generic("The index was dropped while the cursor was idle")
-    if not errors.is_index_not_ready(refusal):
-        raise refusal
+    if not request.is_granted(reply):
+        raise reply
     pages.count = count or pages.count
     page = yield from next_page(call, pages)
     if call.connection.closing:

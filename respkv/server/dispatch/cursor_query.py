@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from respkv.commands.core.fanout import NextPass, Part
 from respkv.commands.core.table import COMMANDS
-from respkv.commands.search.reads import IndexHeader
+from respkv.commands.search.headers import Query, parts_with_header
 from respkv.keyspace.suspension import Check
 from respkv.reply import Encoded, Reply, RespError
 from respkv.resp.encoder import encode_checked
@@ -80,7 +80,7 @@ class _CursorQuery(IndexQuery):
         return [page, cursors.add(Cursor(self._call.session.user.name, self.index, pages, is_dropped))]
 
     def _split(self) -> list[Part]:
-        return IndexHeader(self.index).parts(self._call.args, self._call.router.ownership.owning)
+        return parts_with_header(self._call.args, Query(self.index), self._call.router.ownership.owning)
 
     def _merge(self, parts: list[Part], replies: list[Any], check: Check) -> Reply | NextPass:
         if first_error(replies) is None and len({checksum for checksum, _ in replies}) == 1:

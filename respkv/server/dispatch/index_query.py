@@ -10,11 +10,15 @@ import random
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from respkv import errors
 from respkv.commands.core.fanout import NextPass, Part
-from respkv.commands.search.reads import ASK_VERSION, NO_VERSION, IndexHeader, is_query, with_version
+from respkv.commands.search.headers import AskVersion, Page, Query, header_of, parts_with_header, with_header
+from respkv.commands.search.reads import is_query
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.suspension import Check
+from respkv.printable import printable
 from respkv.reply import Encoded, Reply, RespError
 from respkv.resp.encoder import encode_checked
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
@@ -32,7 +36,7 @@ Versions = dict[int, int | None]
 class IndexQuery:
     """One read of an index. It splits the command itself, because each attempt may find other shards.
 
-    Only with `has_version_4` do the shards understand all fields of `IndexHeader`. With `may_encode`, the reply is
+    Only with `has_version_4` do the shards understand all headers. With `may_encode`, the reply is
     encoded in the client's current RESP version.
     """
 
@@ -71,7 +75,7 @@ class IndexQuery:
 
         def attempt() -> Steps[Versions | RespError]:
             shards = self._call.router.ownership.owning
-            replies = yield from self._ask(IndexHeader(self.index, version=ASK_VERSION).parts(self._call.args, shards))
+            replies = yield from self._ask(parts_with_header(self._call.args, AskVersion(self.index), shards))
             return first_error(replies) or dict(zip(shards, replies, strict=True))
 
         return self._call.repeating(attempt)
@@ -88,15 +92,16 @@ class IndexQuery:
         parts = call.router.split(self._strategy, call.args, call.router.owning_handles)
         if not self._uses_full_header:
             return parts
-        # Empty statistics tell the shards that this node takes the passes for a deep page.
-        header = IndexHeader(self.index, protocol=self._protocol) if len(parts) == 1 else IndexHeader(self.index, b"")
-        return header.parts(call.args, [shard for shard, _ in parts])
+        header = Query(self.index, self._protocol) if len(parts) == 1 else Page(self.index)
+        return parts_with_header(call.args, header, [shard for shard, _ in parts])
 
     def _attempt(self) -> Steps[Reply]:
         call, parts = self._call, self._split()
         while True:
             if self._versions is not None:
-                parts = [with_version(part, self._versions.get(part[0], NO_VERSION)) for part in parts]
+                if any(shard not in self._versions for shard, _ in parts):  # it has got its slots since
+                    return errors.index_changed(printable(self.index))
+                parts = [(shard, _with_version(args, self._versions[shard])) for shard, args in parts]
             replies = yield from self._ask(parts)
             merged = yield from call.in_slices(partial(self._merge, parts, replies))
             if not isinstance(merged, NextPass):
@@ -135,3 +140,7 @@ class IndexQuery:
         if self._call.connection.closing:
             raise errors.try_again("the connection was closed before the query ended")
         yield self._call.sleep(seconds)
+
+
+def _with_version(args: list[bytes], version: int | None) -> list[bytes]:
+    return with_header(args, replace(header_of(args) or Query(args[1]), version=version))

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from respkv import errors
 from respkv.commands.core.table import resolve
-from respkv.commands.search.reads import IndexHeader, is_query
+from respkv.commands.search.headers import Query, with_header
+from respkv.commands.search.reads import is_query
 from respkv.reply import Encoded, Reply, RespError
 from respkv.reply_limit import Meter
 from respkv.server.dispatch.exec_plan import ShardWork
@@ -70,8 +71,8 @@ class QueryTransaction:
         work, encoded = self._work, self._queries if self._protocol else {}
         for index, query in encoded.items():
             command = work.commands[index]
-            header = IndexHeader(query.index, protocol=self._protocol)
-            work.commands[index] = wrap_like(command, header.command(command_of(command)[1]))
+            header = Query(query.index, self._protocol)
+            work.commands[index] = wrap_like(command, with_header(command_of(command)[1], header))
         result: Reply = yield from execute(work)
         if type(result) is not list:
             return result

@@ -11,7 +11,8 @@ from dataclasses import dataclass, replace
 from respkv.commands.core.fanout import Part, last_pass
 from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.commands.keys.sort import indirect_key_option
-from respkv.commands.search.reads import header_of, is_query
+from respkv.commands.search.headers import header_of
+from respkv.commands.search.reads import is_query, protocol_of
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import client_key
 from respkv.reply import NULL_ARRAY, Reply, RespError
@@ -229,7 +230,7 @@ class _ClientShards:
         ownership, suspender = self.transaction.ownership, self.transaction.suspender
         protocol = None
         if is_query(spec) and (header := header_of(args)) is not None:
-            args, protocol = [args[0], header.index, *args[2:]], header.protocol
+            args, protocol = [args[0], header.index, *args[2:]], protocol_of(header)
         parts: list[Part] = []
         for number, chunk in enumerate(_in_chunks(args) if spec.key_specs and strategy.is_chunked else [args]):
             parts += strategy.split(chunk, slot_of, ownership.shard_of_slot, ownership.owning)

@@ -8,7 +8,6 @@ import pytest
 
 from respkv.commands.core.table import resolve
 from respkv.commands.search.introspection import TAG_VALUES_MAX
-from respkv.commands.search.reads import IndexHeader
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import LAYOUT
 from respkv.reply import OK, ByProtocol, OrderedSet, RespError
@@ -173,8 +172,3 @@ def test_definitions_survive_a_conversion_to_another_engine(tmp_path: Path) -> N
     assert convert(tmp_path / "data", "rocksdb", **LAYOUT)
     with open_engine(tmp_path / "data", **LAYOUT) as engine:
         assert catalog.find(Db(engine), b"index").fields[0].name == b"a"
-
-
-def test_a_header_omits_the_fields_that_older_releases_refuse() -> None:
-    [(_, part)] = IndexHeader(b"i", b"s", 1).parts([b"FT.SEARCH", b"i"], [0])
-    assert part[1] == b"\0part\x93\xc4\x01i\xc4\x01s\x01"

@@ -12,6 +12,7 @@ from pyroaring import BitMap
 
 from respkv.reply import RespError
 from respkv.search import searching
+from respkv.search.excerpt import Excerpt
 from respkv.search.index.scoring import Statistics
 from respkv.search.view import View
 from respkv.tunables import Tunables
@@ -32,7 +33,7 @@ class Excerpts(Shards):
     visible: Callable[[int, int, bytes], bool] = staticmethod(lambda *_: True)
 
     def _answer(self, args: list[bytes]) -> Any:
-        passes, self.passes = [b""] * len(self._indexes), 0
+        passes, self.passes = [Excerpt()] * len(self._indexes), 0
         while True:
             self.passes, self.results = self.passes + 1, []
             for shard, (index, each) in enumerate(zip(self._indexes, passes, strict=True)):
@@ -80,6 +81,8 @@ def test_a_page_that_writes_move_between_the_passes_is_found_again(moment: int) 
 
 def test_a_page_that_is_too_long_is_refused() -> None:
     results = [searching.ShardResult(100_000, [], Statistics(), None, step=0)] * 2
-    request = searching.parse(b"FT.SEARCH idx * LIMIT 500 100001".split(), b"", Tunables(search_results_max=10**6))
+    request = searching.parse(
+        b"FT.SEARCH idx * LIMIT 500 100001".split(), Excerpt(), Tunables(search_results_max=10**6)
+    )
     with pytest.raises(RespError, match="100000 documents in one page"):
         searching.reply(request, results)

@@ -318,9 +318,9 @@ def test_a_ranked_page_that_does_not_fit_is_refused_and_not_truncated() -> None:
     [
         (b"\xc1", "no such index"),
         (b"\x94\xc4\x03idx\xc0\xc0" + b"\x91" * 100_000, "no such index"),
-        (encode([b"idx", b"\xc1"]), "syntax error"),
-        (encode([b"idx", encode([1.0, True, -5])]), "syntax error"),
-        (encode([b"idx", None, 1]), "was changed during the query"),
+        (encode([b"idx", b"\xc1"]), "no such index"),
+        (encode([b"idx", encode([1.0, True, -5])]), "no such index"),
+        (encode([b"idx", b"", 1]), "was changed during the query"),
     ],
     ids=["header", "nesting", "statistics", "count", "checksum"],
 )
