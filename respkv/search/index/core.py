@@ -250,8 +250,8 @@ class Index:
         """The documents of `among`, a subset of `numbers`, that match. Raises RespError if the query does not fit.
 
         `verbatim` turns stemming off, and `language` selects another stemmer for the query's terms. Without a `scorer`,
-        all documents have the same score. Unless `shows_scores` is set, the default scorer ignores the tags of a filter
-        or a KNN query, which would only put short texts first, and cost a second pass.
+        all documents have the same score. Unless `shows_scores` is set, the default scorer ignores tags that cannot
+        decide the order: those of a KNN query, and weighted ones that all matches have.
         """
         _post_waiting(self._unposted, check)
         name = (scorer or "DOCSCORE").upper()
@@ -272,9 +272,11 @@ class Index:
         clauses = root.clauses if is_scored else []
         terms = QueryTerms(clauses, evaluation.tags, self._fields.values(), self._keys.end, check)
         scores = self.document_scores if scorer and self.definition.score_field else None
+        # As in Redis, the other scorers give 0 without terms. A filter by tags must keep the documents' own scores.
+        needs_terms = name == scoring.DEFAULT_SCORER or evaluation.has_filter_tags
         statistics = scoring.Statistics(
             1.0 if scores or name == "DISMAX" else self.definition.score,
-            bool(clauses) if name == scoring.DEFAULT_SCORER else is_scored and name != "DISMAX",
+            is_scored and name != "DISMAX" and (bool(clauses) or not needs_terms),
             len(self),
             tuple((index.field.weight, index.length) for index in self._texts),
             terms.frequencies(check),

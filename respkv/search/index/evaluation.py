@@ -89,8 +89,12 @@ def ranks(query: tree.Query) -> bool:
 class QueryEvaluation:
     """The evaluation of one query. Only if there is a `scorer`, anything but words has clauses.
 
+    A tag has one only in an optional or weighted subquery. Any other tag just filters: its share would order the
+    matches by the length of their texts, which the query may not even name.
+
     Attributes:
         tags: by name, all documents of the tags in the clauses.
+        has_filter_tags: whether the query has tags that only filter.
     """
 
     def __init__(
@@ -106,6 +110,8 @@ class QueryEvaluation:
     ) -> None:
         self.distances: dict[bytes, dict[int, float]] = {}
         self.tags: dict[bytes, BitMap] = {}
+        self.has_filter_tags = False
+        self._ranks_tags = False
         self._fields = fields
         self._texts = [index for index in fields.values() if isinstance(index, TextIndex)]
         self._keys = keys
@@ -177,7 +183,9 @@ class QueryEvaluation:
         return whole if parts else None
 
     def _modified(self, query: tree.Not | tree.Optional | tree.Weighted, among: BitMap) -> Operand | None:
+        outer, self._ranks_tags = self._ranks_tags, self._scorer is not None and not isinstance(query, tree.Not)
         child = self.evaluate(query.child, among)
+        self._ranks_tags = outer
         if child is None:
             return None
         if isinstance(query, tree.Not):
@@ -195,7 +203,8 @@ class QueryEvaluation:
             raise _empty_not_indexed()
         if tags is None or tags.field.no_index:
             return Operand(BitMap(), [])
-        if self._scorer is None or (self._scorer == DEFAULT_SCORER and len(query.values) > SCORED_TAGS_MAX):
+        if not self._ranks_tags or (self._scorer == DEFAULT_SCORER and len(query.values) > SCORED_TAGS_MAX):
+            self.has_filter_tags = True
             return Operand(tags.matching(query.values, self._check) & among, [])
         names, at = {}, list(self._fields).index(query.field)
         for value in query.values:  # a pattern counts as one tag

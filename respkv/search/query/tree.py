@@ -161,3 +161,12 @@ class Nearest(Query, frozen=True):
 
 
 NOTHING: Final = Not(Everything())
+
+
+def has_words(query: Query) -> bool:
+    """Whether a query searches for text, other than to exclude it."""
+    if isinstance(query, And | Or):
+        return any(map(has_words, query.children))
+    if isinstance(query, Optional | Weighted | Proximity):
+        return has_words(query.child)
+    return isinstance(query, Term | Phrase | Affix)

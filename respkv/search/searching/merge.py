@@ -11,7 +11,7 @@ from respkv.keyspace.suspension import Check, sorted_in_chunks
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.excerpt import Excerpt
 from respkv.search.index import scoring
-from respkv.search.query.tree import Nearest
+from respkv.search.query.tree import Nearest, has_words
 from respkv.search.searching import limits
 from respkv.search.searching.request import Request
 from respkv.search.searching.shard import Hit, ShardResult, SortValue
@@ -44,7 +44,7 @@ def reply(request: Request, results: list[ShardResult], check: Check = lambda: N
 
 
 def ordered(request: Request, hits: list[Hit], statistics: scoring.Statistics, check: Check) -> list[Hit]:
-    """The hits in the order of the reply. Of a KNN query, only the nearest are kept."""
+    """The hits in the order of the reply. Of a KNN query, only the nearest are kept, and only words reorder them."""
     hits = sorted_in_chunks(hits, check, attrgetter("key"))
     if isinstance(request.query, Nearest):
         hits = sorted_in_chunks(hits, check, attrgetter("distance"))[: request.query.count]
@@ -52,9 +52,11 @@ def ordered(request: Request, hits: list[Hit], statistics: scoring.Statistics, c
         present = [hit for hit in hits if hit.sort_value is not None]
         present = sorted_in_chunks(present, check, attrgetter("sort_value"), descends=request.descending)
         return present + [hit for hit in hits if hit.sort_value is None]
-    if statistics.has_terms or (
-        not isinstance(request.query, Nearest) and any(hit.evidence.factor != 1 for hit in hits)
-    ):
+    if isinstance(request.query, Nearest):
+        is_by_score = statistics.has_terms and has_words(request.query.filter)
+    else:
+        is_by_score = statistics.has_terms or any(hit.evidence.factor != 1 for hit in hits)
+    if is_by_score:
         scores = {hit.key: _score(request, statistics, check, hit) for hit in hits}
         return sorted_in_chunks(hits, check, lambda hit: scores[hit.key], descends=True)
     return hits

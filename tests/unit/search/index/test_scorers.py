@@ -12,7 +12,7 @@ from respkv.search.index import positions
 from respkv.search.index.postings import no_check
 from respkv.tunables import Tunables
 from tests.support.indexes import found, new_index, scores_of, select
-from tests.support.searching import Shards, keys_of
+from tests.support.searching import Shards, keys_of, vector
 
 SCORERS = ["BM25STD", "BM25", "TFIDF", "TFIDF.DOCNORM", "DISMAX", "DOCSCORE"]
 SCHEMA = "SCORE_FIELD rank SCHEMA title TEXT WEIGHT 2 body TEXT kind TAG n NUMERIC"
@@ -36,7 +36,11 @@ def tag_share(having: int, length: int) -> float:
         ("TFIDF", "red tea", {"a": 5 / 3, "b": 0.5 * 3 / 4 / 5}),
         ("TFIDF", "red | tea | stone", {"c": 2, "a": 5 / 3, "b": 0.5 * 3 / 4 / 5}),
         ("TFIDF", "red ~stone tea", {"a": 5 / 3, "b": 0.5 * 3 / 4 / 5}),
-        ("TFIDF", "stone @kind:{new} @n:[0 5]", {"c": (2 + 2 + 1) / 2}),
+        ("TFIDF", "stone @kind:{new} @n:[0 5]", {"c": (2 + 1) / 2}),
+        ("TFIDF", "stone ~@kind:{new} @n:[0 5]", {"c": (2 + 2 + 1) / 2}),
+        ("TFIDF", "@kind:{hot | cold}", {"a": 1, "c": 1, "b": 0.5}),
+        ("BM25STD", "@kind:{hot} | (@kind:{new})=>{$weight: 2}", {"c": 2 * tag_share(1, 1), "a": 0}),
+        ("BM25STD", "~@kind:{new} @kind:{hot}", {"c": tag_share(1, 1), "a": 0}),
         ("TFIDF", "%stome% | w'r?d'", {"c": 2, "a": 2 / 3, "b": 0.5 * 2 / 4}),
         ("TFIDF", "-red", {"c": 0}),
         ("tfidf.docnorm", "@title:tea", {"a": 3 / 5}),
@@ -62,11 +66,38 @@ def test_a_word_is_counted_in_all_fields_of_the_documents_that_have_it_in_the_na
     assert named == {"a": anywhere["a"], "b": 0, "c": 0}
 
 
-def test_a_filter_is_not_ranked_unless_its_scores_are_returned() -> None:
-    search = Shards("t TEXT kind TAG", {b"%d" % at: {b"t": b"x " * (9 - at), b"kind": b"a"} for at in range(9)}, 3)
+@pytest.fixture(params=[1, 3], scope="module")
+def shrinking(request: pytest.FixtureRequest) -> Shards:
+    """With ascending keys, the texts get shorter, the tags rarer, and the vectors farther from 0."""
+    hashes = {
+        b"%d" % at: {b"t": b"x " * (9 - at), b"kind": b"a" if at < 7 else b"b", b"v": vector(at)} for at in range(9)
+    }
+    search = Shards("t TEXT kind TAG v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2", hashes, request.param)
     search.may_repeat = True
-    assert (keys_of(search("@kind:{a} LIMIT 0 2")), search.passes) == ("0 1", 1)
-    assert keys_of(search("@kind:{a} WITHSCORES LIMIT 0 2")) == "8 7"
+    return search
+
+
+@pytest.mark.parametrize("query", ["@kind:{a}", "@kind:{a|b}", "@kind:{a} | @kind:{b}", "@kind:{a*|b*} -y"])
+def test_tags_that_only_filter_do_not_rank(shrinking: Shards, query: str) -> None:
+    for scorer, option in product(SCORERS, ("", "WITHSCORES")):
+        reply = shrinking(f"'{query}' {option} SCORER {scorer} DIALECT 2 LIMIT 0 2")
+        assert (keys_of(reply), shrinking.passes) == ("0 1", 1)
+
+
+def test_a_filter_by_tags_leaves_the_scores_of_words_unchanged(shrinking: Shards) -> None:
+    assert shrinking("'x @kind:{a|b}' WITHSCORES").resp2 == shrinking("x WITHSCORES").resp2
+
+
+@pytest.mark.parametrize("query", ["~@kind:{b}", "@kind:{a} | (@kind:{b})=>{$weight: 2}"])
+def test_optional_and_weighted_tags_rank(shrinking: Shards, query: str) -> None:
+    assert keys_of(shrinking(f"'{query}' DIALECT 2 LIMIT 0 3")) == "8 7 0"
+
+
+@pytest.mark.parametrize("query", ["*", "@kind:{a}", "@kind:{a|b} -y", "~@kind:{a}"])
+def test_knn_without_words_is_nearest_first(shrinking: Shards, query: str) -> None:
+    for scorer in SCORERS:
+        line = f"'({query})=>[KNN 5 @v $v]' WITHSCORES SCORER {scorer} PARAMS 2 v \0\0\0\0 DIALECT 2 LIMIT 1 3"
+        assert keys_of(shrinking(line)) == "1 2 3"
 
 
 @pytest.mark.slow
@@ -81,7 +112,7 @@ def test_no_scorer_depends_on_the_number_of_shards(scorer: str) -> None:
     one, several = (
         Shards("title TEXT WEIGHT 2 body TEXT kind TAG", hashes, count, "SCORE_FIELD rank") for count in (1, 4)
     )
-    for query, count in product(("*", "red", "red tea", "@title:tea | stone | @kind:{red}"), (1, 7, 50)):
+    for query, count in product(("*", "red", "red tea", "@title:tea | stone | ~@kind:{red}"), (1, 7, 50)):
         line = f"'{query}' WITHSCORES NOCONTENT SCORER {scorer} DIALECT 2 LIMIT 0"
         expected = one(f"{line} 90").resp2[: 1 + 2 * count]
         assert one(f"{line} {count}").resp2 == expected
