@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple, TypeVar
 
 from respkv.documents.codec import ONE_STEP_BYTES_MAX
 from respkv.documents.lazy_free import hold
 from respkv.keyspace.collections.applied import Applied
-from respkv.keyspace.collections.document_pages import Loan
+from respkv.keyspace.collections.document_pages import Document, Loan
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.pages import earliest, plain_hash
@@ -18,7 +18,7 @@ from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.suspension import Check
-from respkv.keyspace.values import TREE_FLAG, ColdRead
+from respkv.keyspace.values import JSON, TREE_FLAG, ColdRead
 from respkv.search.cold_documents import ColdDocuments, Wait
 from respkv.search.parsed import LARGE_BYTES
 from respkv.search.schema import Definition
@@ -87,9 +87,12 @@ class Contents:
         self.cold = ColdDocuments(engine, wait)
         self.before_parsing = before_parsing
         self._engine = engine
-        self._applied = Applied(engine, before_parsing)
         self._db = db
         self._loan: Loan | None = None  # of the JSON document that was loaded last
+
+    @cached_property
+    def _applied(self) -> Applied:
+        return Applied(self._engine, self.before_parsing)
 
     @property
     def now_ms(self) -> int:
@@ -166,9 +169,17 @@ class Contents:
         """
         if self._db is not None and (cached := self._db.writer_pages.parsed_document(key)) is not None:
             return partial(self._borrow, cached.value, cached.size_bytes, cached.lend())
+        if not self._is_changed(key):  # most documents are one small page, for which a page cache is only overhead
+            records = self._engine.versions(key, self._engine.bucket_of(key))
+            if (fields := plain_hash(key, records)) is not None:
+                return lambda: fields
+            if records[0].type == JSON:
+                page = Document.load(JSON, key, records)
+                page.version = self._engine.record_version(key) or 0
+                return partial(self._parse, page, check is not None)
         value, _ = self._find(key)
         if isinstance(value, DocumentValue):
-            return partial(self._parse, value, check is not None)
+            return lambda: self._borrow(value.content(), value.size_bytes, None)
         assert isinstance(value, HashValue)
         if check is not None and value.root.type & TREE_FLAG:
             return partial(LargeHash, value, self.now_ms, partial(self._read_pages, key, check, require_unchanged))
@@ -183,12 +194,10 @@ class Contents:
         check()
         return self.read(key, attempt)
 
-    def _parse(self, document: DocumentValue, shares: bool) -> Any:
-        page = document.root
-        if not shares or page.size_bytes < LARGE_BYTES or self._db is None or self._is_changed(page.key):
-            return self._borrow(document.content(), page.size_bytes, None)
-        self._applied.pages.drop(page.key)
+    def _parse(self, page: Document, shares: bool) -> Any:
         page.parse(self.before_parsing)
+        if not shares or page.size_bytes < LARGE_BYTES or self._db is None:
+            return self._borrow(page.value, page.size_bytes, None)
         with suppress(ColdRead):
             without_waiting(self._engine.fetcher, partial(self._db.writer_pages.offer, page))
         return self._borrow(page.value, page.size_bytes, page.lend())

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 if TYPE_CHECKING:
     from pyroaring import BitMap
 
@@ -13,8 +15,7 @@ if TYPE_CHECKING:
     from respkv.search.index import Index
 
 
-@dataclass(frozen=True, slots=True)
-class View:
+class View(msgspec.Struct, frozen=True):
     """An index that holds every write before the command, and does not change until the command ends.
 
     Attributes:

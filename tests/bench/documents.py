@@ -45,6 +45,7 @@ VOCABULARY = [f"word{rank}" for rank in range(20_000)]
 ZIPF_WEIGHTS = list(accumulate(1 / rank for rank in range(1, len(VOCABULARY) + 1)))
 TEXT_WORDS = 20
 FIELDS = {"owner": "TAG", "state": "TAG", "created": "NUMERIC", "body": "TEXT"}
+TITLE_WORDS = 3
 
 Document = dict[str, Any]
 
@@ -64,14 +65,18 @@ def _json_set(key: str, document: Document) -> Command:
 
 
 def _create_index(node: Target, prefix: str, fields: Iterable[str], on: str = "HASH") -> None:
-    """Creates an index, named as its prefix, of some of `FIELDS`."""
-    schema = " ".join(f"{'$.' if on == 'JSON' else ''}{name} AS {name} {FIELDS[name]}" for name in fields)
+    """Creates an index, named as its prefix, of some of `FIELDS`. Any other field is TEXT."""
+    schema = " ".join(f"{'$.' if on == 'JSON' else ''}{name} AS {name} {FIELDS.get(name, 'TEXT')}" for name in fields)
     ask(node.port, *f"FT.CREATE {prefix} ON {on} PREFIX 1 {prefix}: SCHEMA {schema}".split())
 
 
-def _record(number: int, rng: random.Random, words: int = TEXT_WORDS) -> Document:
+def _text(rng: random.Random, words: int) -> str:
+    return " ".join(rng.choices(VOCABULARY, cum_weights=ZIPF_WEIGHTS, k=words))
+
+
+def _record(number: int, rng: random.Random) -> Document:
     """A document with all of `FIELDS`. Each owner has `MATCHES` consecutive numbers."""
-    body = " ".join(rng.choices(VOCABULARY, cum_weights=ZIPF_WEIGHTS, k=words))
+    body = _text(rng, TEXT_WORDS)
     return _tags(number) | {"created": rng.randrange(1 << 40), "body": body}
 
 
@@ -180,6 +185,8 @@ QUERY_CASES = {
     "a prefix of 111 terms": ["FT.SEARCH", "word20*"],
     "a prefix of 1,111 terms": ["FT.SEARCH", "word10*"],
     "two words": ["FT.SEARCH", "word3 word20"],
+    "a common word and a tag": ["FT.SEARCH", "word0 @owner:{user7}"],
+    "a list of two tags": ["FT.SEARCH", "@owner:{user7|user8}"],
     "a rare word": ["FT.SEARCH", "word15000"],
     "a phrase of common words": ["FT.SEARCH", '"word0 word1"'],
     "* sorted by a TEXT field": ["FT.SEARCH", "*", "SORTBY", "body"],
@@ -189,7 +196,7 @@ QUERY_CASES = {
 
 
 def measure_queries(directory: Path, scale: float) -> Iterator[str]:
-    """Measures `QUERY_CASES` on a node with one shard, and on one with three."""
+    """Measures `QUERY_CASES` on a node with one shard, and on one with three. The hashes have two TEXT fields."""
     count = _scaled(DOCUMENTS, scale)
     with ExitStack() as running:
         nodes = []
@@ -197,9 +204,12 @@ def measure_queries(directory: Path, scale: float) -> Iterator[str]:
             (directory / str(shards)).mkdir()
             nodes.append(node := running.enter_context(_start(directory / str(shards), shards)))
             rng = random.Random(1)
-            records = (_record(number, rng, 23) | {"owner": f"user{rng.randrange(50)}"} for number in range(count))
+            records = (
+                _record(number, rng) | {"owner": f"user{rng.randrange(50)}", "title": _text(rng, TITLE_WORDS)}
+                for number in range(count)
+            )
             pipeline(node.port, (_hset(f"doc:{number}", record) for number, record in enumerate(records)))
-            _create_index(node, "doc", ["owner", "created", "body"])
+            _create_index(node, "doc", ["owner", "created", "title", "body"])
             _wait_until_indexed(node)
         for name, (verb, *words) in QUERY_CASES.items():
             commands: list[Command] = [[verb, "doc", *words, "TIMEOUT", "0"]] * _scaled(REPETITIONS, scale, 2)

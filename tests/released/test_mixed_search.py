@@ -27,7 +27,7 @@ QUERIES = [
     "FT.TAGVALS docs kind",
 ]
 RESCORED = ["@title:red", "red|~@kind:{tea}", "@kind:{tea|red}", "red|tea SCORER BM25"]
-"""0.3.0 scores these differently, so their order is exact only once all nodes are upgraded."""
+"""A release scores these differently, so their order is exact only once all nodes are upgraded."""
 NEW_COMMANDS = [
     "FT.DROP docs",
     "FT.EXPLAIN docs red",

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import cached_property, partial
 from importlib import import_module
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import NextPass, Part, SlotOf
@@ -18,8 +18,8 @@ from respkv.commands.search.reads import IndexRead, check_version, final_reply, 
 from respkv.keyspace.db import Db
 from respkv.keyspace.suspension import Check
 from respkv.reply import Reply
+from respkv.search import libraries
 from respkv.search.excerpt import Excerpt
-from respkv.search.libraries import IMPORT_LOCK
 from respkv.search.schema import Definition
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -34,8 +34,8 @@ class _QueryCommand(IndexRead):
 
     @cached_property
     def _module(self) -> Any:
-        with IMPORT_LOCK:
-            return import_module(self._name)
+        libraries.require()
+        return import_module(self._name)
 
     def _parse(self, args: list[bytes], header: Pass | None, tunables: Tunables = DEFAULT_TUNABLES) -> Any:
         return self._module.parse(args)

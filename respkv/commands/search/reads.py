@@ -1,6 +1,6 @@
 """The fan-out strategy of the commands that read the contents of a search index.
 
-With several shards, the client's node sends each one the command with a header (`headers`) in place of the index's name.
+With several shards, the client's node sends each one the command with a header in place of the index's name.
 The shard then replies with a checksum of the index definition and its shard result, and not with the final reply. The
 checksums keep the node from merging results from before and after a change such as FT.ALIASUPDATE.
 """

@@ -14,6 +14,7 @@ from respkv.search.arrays import Array, chunks, np
 
 _STRINGS_PER_CHECK: Final = 8192
 _ROWS_TOGETHER: Final = 1000
+_HASHED_ROWS_MIN: Final = 500
 _SLOT_BITS: Final = 14
 _GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15  # in 64-bit fixed point, for Fibonacci hashing
 
@@ -120,6 +121,9 @@ def _by_value(values: Array, check: Check) -> Grouping:
     Comparing values is slow, so most rows just take the label of a row with the same bits, which a hash table finds.
     The bits of a string are its address, and an index shares one object among equal tags.
     """
+    if len(values) < _HASHED_ROWS_MIN:
+        labels = _labels(values, check)
+        return Grouping(labels, int(labels.max()) + 1)
     bits = np.frombuffer(values.tobytes(), f"u{values.itemsize}")
     slots = (bits * np.uint64(_GOLDEN_RATIO) >> 64 - _SLOT_BITS).view(np.int64)
     table = np.zeros(1 << _SLOT_BITS, np.intp)
@@ -127,14 +131,17 @@ def _by_value(values: Array, check: Check) -> Grouping:
     is_compared = bits[table][slots] != bits
     is_compared[table] = True
     compared = is_compared.nonzero()[0]
-    if values.dtype == object:
-        seen: dict[bytes | None, int] = defaultdict(count().__next__)
-        parts = chunks(values[compared], check, _STRINGS_PER_CHECK)
-        found = np.concatenate([np.fromiter(map(seen.__getitem__, part), np.intp, len(part)) for part in parts])
-    else:
-        found = np.unique(values[compared], return_inverse=True)[1]
+    found = _labels(values[compared], check)
     labels = np.empty(len(values), np.intp)
     labels[compared] = found
     labels = labels[table][slots]
     labels[compared] = found
     return Grouping(labels, int(found.max()) + 1)
+
+
+def _labels(values: Array, check: Check) -> Array:
+    if values.dtype != object:
+        return np.unique(values, return_inverse=True)[1]
+    seen: dict[bytes | None, int] = defaultdict(count().__next__)
+    parts = chunks(values, check, _STRINGS_PER_CHECK)
+    return np.concatenate([np.fromiter(map(seen.__getitem__, part), np.intp, len(part)) for part in parts])

@@ -87,6 +87,8 @@ class _Aggregation:
             verbatim=request.verbatim,
             scorer=request.scorer,
             dialect=request.dialect,
+            visible=view.visible,
+            before_slow_work=view.before_slow_work,
         )
         self._read = {name for step in request.steps for name in step.reads}
         read = {name for step in request.steps[: request.merge_point + 1] for name in step.reads}

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check, sorted_in_chunks

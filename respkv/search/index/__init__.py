@@ -6,11 +6,12 @@
 - A *field column* is an array with what each document has in one field, by document number. It lets an index remove a
   document whose content is gone, and serves ranges, sorting, grouping, phrases and scores.
 - An *index entry* is a document's content, analyzed and ready to be added.
+- A *lookup* finds the index records of some terms in one field.
 - A *selection* is the result of a query on one index.
 
 `Index` (`core`) has one field index per field (`fields`, `numeric`, `text`, `vectors`). `evaluation` finds the
-documents of a query as bitmaps, and `selection` and `ordering` score and order them as arrays. `positions` has
-what both need of the order of terms.
+documents of a query as bitmaps, and `selection` and `ordering` score and order them as arrays. `terms` and
+`positions` have what both need of a query's index records and of the order of terms.
 """
 
 from __future__ import annotations

@@ -26,7 +26,8 @@ from respkv.search.index.locator import Locator
 from respkv.search.index.numeric import NumericIndex, ScoreIndex
 from respkv.search.index.ordering import Order
 from respkv.search.index.positions import Operand
-from respkv.search.index.selection import QueryTerms, Selection
+from respkv.search.index.selection import Selection
+from respkv.search.index.terms import QueryTerms
 from respkv.search.index.text import TextIndex
 from respkv.search.jobs import Compute, compute_inline
 from respkv.search.query.tree import Query
@@ -246,12 +247,15 @@ class Index:
         scorer: str | None = None,
         shows_scores: bool = True,
         dialect: int = 2,
+        visible: BitMap | None = None,
+        before_slow_work: Check = lambda: None,
     ) -> Selection:
         """The documents of `among`, a subset of `numbers`, that match. Raises RespError if the query does not fit.
 
         `verbatim` turns stemming off, and `language` selects another stemmer for the query's terms. Without a `scorer`,
         all documents have the same score. Unless `shows_scores` is set, the default scorer ignores tags that cannot
-        decide the order: those of a KNN query, and weighted ones that all matches have.
+        decide the order: those of a KNN query, and weighted ones that all matches have. The statistics count the
+        `visible` documents, or by default all.
         """
         _post_waiting(self._unposted, check)
         name = (scorer or "DOCSCORE").upper()
@@ -267,19 +271,21 @@ class Index:
             verbatim=verbatim,
             scorer=name if scores_tags else None,
             dialect=dialect,
+            before_slow_work=before_slow_work,
         )
         root = evaluation.evaluate(query, among) or Operand(BitMap(), [])
         clauses = root.clauses if is_scored else []
-        terms = QueryTerms(clauses, evaluation.tags, self._fields.values(), self._keys.end, check)
+        terms = QueryTerms(clauses, evaluation.lookups, evaluation.tags, self._fields.values(), self._keys.end, check)
         scores = self.document_scores if scorer and self.definition.score_field else None
         # As in Redis, the other scorers give 0 without terms. A filter by tags must keep the documents' own scores.
         needs_terms = name == scoring.DEFAULT_SCORER or evaluation.has_filter_tags
+        hidden = self.numbers - visible if clauses and visible is not None and len(visible) < len(self) else None
         statistics = scoring.Statistics(
             1.0 if scores or name == "DISMAX" else self.definition.score,
             is_scored and name != "DISMAX" and (bool(clauses) or not needs_terms),
-            len(self),
-            tuple((index.field.weight, index.length) for index in self._texts),
-            terms.frequencies(check),
+            len(self if visible is None else visible),
+            tuple((index.field.weight, index.length_without(hidden)) for index in self._texts),
+            terms.frequencies(hidden, check),
         )
         numbers = BitMap(root.matches, optimize=False)
         return Selection(numbers, evaluation.distances, statistics, name, terms, root, scores)

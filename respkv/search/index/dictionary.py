@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import itemgetter
 from typing import Final
 
 from pyroaring import BitMap
@@ -78,9 +79,11 @@ class Dictionary:
 
     def expand(self, text: bytes, kind: str, check: Check, distance: int) -> Iterator[bytes]:
         """The strings that an `Affix` with these attributes matches, in no particular order."""
-        if kind != "fuzzy":
-            yield from (string for string, _ in self.postings.expand(text, kind, check))
-            return
+        if kind == "fuzzy":
+            return self._similar(text, distance, check)
+        return map(itemgetter(0), self.postings.expand(text, kind, check))
+
+    def _similar(self, text: bytes, distance: int, check: Check) -> Iterator[bytes]:
         strings, signatures = self.strings.items, self._signatures.reserve(self.end)
         for numbers in chunks(to_array(self.numbers - self._signed), check, _COMPARED_TOGETHER):
             signatures[numbers] = signatures_of(strings[numbers].tolist())

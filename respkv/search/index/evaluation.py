@@ -27,12 +27,13 @@ from respkv.search.index.numeric import NumericIndex
 from respkv.search.index.positions import Clause, Operand, near
 from respkv.search.index.postings import unite
 from respkv.search.index.scoring import CONSTANT, DEFAULT_SCORER
-from respkv.search.index.selection import SCOPED, STEM
+from respkv.search.index.terms import SCOPED, STEM, Lookups
 from respkv.search.index.text import EMPTY, TextIndex
 from respkv.search.query import tree
 
 EXPANSIONS_MAX: Final = 10_000
 """The most terms that the prefixes, wildcards and fuzzy words of a query may match in the TEXT fields of one shard."""
+_BRIEF_EXPANSIONS_MAX: Final = 800  # scoring more terms would outlast a brief attempt, whose work is then lost
 SCORED_TAGS_MAX: Final = 64
 """A longer list only filters in the default scorer. It usually holds IDs, whose tied scores need a second pass."""
 
@@ -107,9 +108,11 @@ class QueryEvaluation:
         verbatim: bool,
         scorer: str | None,
         dialect: int,
+        before_slow_work: Check,
     ) -> None:
         self.distances: dict[bytes, dict[int, float]] = {}
         self.tags: dict[bytes, BitMap] = {}
+        self.lookups = Lookups()
         self.has_filter_tags = False
         self._ranks_tags = False
         self._fields = fields
@@ -120,6 +123,7 @@ class QueryEvaluation:
         self._verbatim = verbatim
         self._scorer = scorer
         self._dialect = dialect
+        self._before_slow_work = before_slow_work
         self._expansions = 0
 
     def evaluate(self, query: tree.Query, among: BitMap) -> Operand | None:
@@ -262,32 +266,33 @@ class QueryEvaluation:
 
     def _word(self, fields: list[TextIndex], term: bytes, among: BitMap) -> Operand:
         """As in Redis, the term, its stem and the stem's inflections each add to the score."""
-        found = self._any(fields, {term: b"=" + term}, among)
+        forms = [self._any(fields, {term: b"=" + term}, among)]
         if stemmed := [index for index in fields if not index.field.no_stem]:
             stem = self._language.stem(term)
-            names = {each: STEM + stem for index in self._texts for each in index.inflections(stem, self._check)}
+            if inflections := [each for index in self._texts for each in index.inflections(stem, self._check)]:
+                forms.append(self._any(stemmed, dict.fromkeys(sorted(inflections), STEM + stem), among))
             if stem != term:
-                names[stem] = b"=" + stem
-            inflected = self._any(stemmed, names, among)
-            found = Operand(found.matches | inflected.matches, found.clauses + inflected.clauses)
-        return found
+                forms.append(self._any(stemmed, {stem: b"=" + stem}, among))
+        return Operand(_union([form.matches for form in forms]), [form.clauses[0] for form in forms])
 
     def _affix(self, fields: list[TextIndex], text: bytes, affix: tree.Affix, among: BitMap) -> Operand:
-        names: dict[bytes, bytes] = {}
+        terms: set[bytes] = set()
         # A shard that has a term only in other fields does not find it, so no shard may count it there.
         mark = SCOPED if len(fields) < len(self._texts) else b"="
         for index in fields:
-            for term in islice(index.expand(text, affix.kind, self._check, affix.distance), EXPANSIONS_MAX + 1):
-                names[term] = mark + term
-            if self._expansions + len(names) > EXPANSIONS_MAX:
+            terms.update(islice(index.expand(text, affix.kind, self._check, affix.distance), EXPANSIONS_MAX + 1))
+            if self._expansions + len(terms) > EXPANSIONS_MAX:
                 raise errors.generic(
                     f"the prefixes, wildcards and fuzzy words match more than {EXPANSIONS_MAX} terms; use longer ones"
                 )
-        self._expansions += len(names)
-        return self._any(fields, names, among)
+            if self._scorer is not None and self._expansions + len(terms) > _BRIEF_EXPANSIONS_MAX:
+                self._before_slow_work()
+        self._expansions += len(terms)
+        return self._any(fields, {term: mark + term for term in sorted(terms)}, among)
 
     def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> Operand:
-        found = _union(index.with_any(names, among, self._check) for index in fields)
+        lookups = (self.lookups.of(index, names) for index in fields)
+        found = _union(lookup.matching(among, self._check) for lookup in lookups if lookup)
         return Operand(found, [Clause(fields, names if fields else {}, None)])
 
     def _phrase(self, fields: list[TextIndex], terms: list[bytes], among: BitMap) -> Operand:

@@ -3,12 +3,18 @@
 A document's *sequence* is the codes of its terms in order. A *layer* is a sorted array with the index records of some
 sequences, and never changes. Each batch of new sequences becomes a layer, and small layers are merged. When a document
 changes, its records stay in their layer, but are *outdated*.
+
+The documents of the common terms that queries have used last are also cached as bitmaps. A narrow query with such a
+term then reads none of its records.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from functools import reduce
 from itertools import pairwise
+from operator import or_
 from typing import Final, NamedTuple
 
 from pyroaring import BitMap
@@ -23,6 +29,13 @@ LAYER_RECORDS_MAX: Final = 1 << 19
 
 NUMBER_BITS: Final = 32
 NUMBER_MASK: Final = (1 << NUMBER_BITS) - 1
+RECORDS_TOGETHER: Final = 200_000
+"""About the most records that a query handles in one step."""
+_COMMON_RECORDS_MIN: Final = 256
+_BITMAP_TERMS_MAX: Final = 8  # enough for the inflections of a word; a pattern would flush the cache
+_BITMAPS_MAX: Final = 128
+_BITMAP_RECORD_BYTES: Final = 2  # at most
+_RECORDS_PER_LAYER: Final = 20_000  # reading this many records costs as much as making a small layer
 _FEW_DOCUMENTS: Final = 2000
 _RECORDS_PER_TERM: Final = 4  # reading this many records costs as much as sorting one term of a sequence
 READ_TERMS_MAX: Final = 1 << 18
@@ -35,6 +48,16 @@ class Occurrences(NamedTuple):
     terms: Array
     numbers: Array
     frequencies: Array
+
+    @classmethod
+    def joined(cls, parts: list[Occurrences]) -> Occurrences:
+        return parts[0] if len(parts) == 1 else cls(*map(np.concatenate, zip(*parts, strict=True)))
+
+    def where(self, is_kept: Array) -> Occurrences:
+        if np.count_nonzero(is_kept) == len(is_kept):
+            return self
+        at = is_kept.nonzero()[0]
+        return Occurrences(self.terms[at], self.numbers[at], self.frequencies[at])
 
 
 class _Layer(NamedTuple):
@@ -51,11 +74,14 @@ class Layers:
     Attributes:
         having: by code, the number of documents that have the term.
         records: the number of index records that are not outdated.
+        bitmap_bytes: the memory of the cached bitmaps.
     """
 
     def __init__(self) -> None:
         self.having = Column(np.int32, 0)
         self.records = 0
+        self.bitmap_bytes = 0
+        self._bitmaps: dict[int, tuple[BitMap, int]] = {}  # by code, with their version; least recently used first
         self._sequences = Column(object, b"")  # by document number, like the next two
         self._sizes = Column(np.uint32, 0)  # of the sequence, in codes
         self._versions = Column(np.uint32, 0)  # of the layer with the current records
@@ -86,6 +112,8 @@ class Layers:
         if sum([len(each.records) for each in self._layers]) > self.records * 3 // 2 + _OUTDATED_RECORDS_MIN:
             oldest, *self._layers = self._layers
             self._push(self._merged([oldest]))
+        while self.bitmap_bytes > _BITMAP_RECORD_BYTES * self.records:  # they still hold removed documents
+            self._drop_bitmap(next(iter(self._bitmaps)))
         return list(set(removed[having[removed] == 0].tolist()))
 
     def _layer_of(self, numbers: Array) -> _Layer:
@@ -128,33 +156,55 @@ class Layers:
         """The sequences of `numbers` in one array, and their sizes."""
         return np.frombuffer(b"".join(self._sequences.items[numbers].tolist()), CODE), self.sizes(numbers)
 
-    def find(self, codes: Array, terms: Array, among: Array, check: Check) -> Iterator[Occurrences]:
-        """Yields the records with `codes` of the ascending documents `among`. `terms` has an id for each code.
+    def find(self, codes: Array, records: int, low: int, high: int, check: Check) -> Iterator[Occurrences]:
+        """Yields those of the `records` with `codes` that are in documents from `low` to `high`."""
+        has_outdated = sum([len(layer.records) for layer in self._layers]) > self.records
+        is_one_step = records + _RECORDS_PER_TERM * len(codes) * len(self._layers) <= RECORDS_TOGETHER
+        for layers in [self._layers] if is_one_step else [[layer] for layer in self._layers]:
+            found, sizes = _search(layers, codes, low, high)
+            if has_outdated:
+                versions = np.array([layer.version for layer in layers], np.uint32).repeat(sizes)
+                found = found.where(self._versions.items[found.numbers] <= versions)
+            yield found
+            check()
 
-        All records of one document are yielded together, in the order of `codes`.
-        """
-        is_wanted = mask(among, among[-1] + 1)
-        for layer, counts, at in _search(self._layers_for(codes, among), codes, among[0], among[-1], check):
-            found = Occurrences(terms.repeat(counts), layer.records[at] & NUMBER_MASK, layer.frequencies[at])
-            is_kept = is_wanted.take(found.numbers) & self._is_current(found.numbers, layer)
-            yield (
-                found
-                if np.count_nonzero(is_kept) == len(is_kept)
-                else Occurrences(*[each.compress(is_kept) for each in found])
-            )
+    def find_in_sequences(self, codes: Array, records: int, among: Array) -> Occurrences | None:
+        """The records with `codes` of a few documents, or None if it is faster to read all `records` with them."""
+        terms_max = records if len(codes) == 1 else (records - _RECORDS_PER_LAYER) // _RECORDS_PER_TERM
+        if len(among) > min(_FEW_DOCUMENTS, terms_max // _RECORDS_PER_TERM):
+            return None
+        if sum(self._sizes.items[among].tolist()) > min(READ_TERMS_MAX, terms_max):
+            return None
+        if len(codes) > 1:
+            return _search([self._layer_of(among)], codes, 0, NUMBER_MASK)[0]
+        code = codes.item()
+        counts = np.array([array("I", each).count(code) for each in self._sequences.items[among].tolist()])
+        return Occurrences(np.zeros(len(among), np.intp), among, counts).where(counts)
 
-    def with_any(self, codes: Array, among: BitMap, check: Check) -> BitMap:
-        found = BitMap()
-        if among:
-            layers = self._layers_for(codes, to_array(among) if len(among) <= _FEW_DOCUMENTS else None)
-            for layer, _, at in _search(layers, codes, among.min(), among.max(), check):
-                numbers = layer.records[at] & NUMBER_MASK
+    def bitmap_of(self, code: int, check: Check) -> BitMap:
+        """The documents with a common term. Do not modify them. After a write, only the newer layers are read."""
+        found, version = self._bitmaps.get(code, (BitMap(), 0))
+        if version < self._version:
+            found = found - to_bitmap((self._versions.items > version).nonzero()[0]) if found else BitMap()
+            for layer in [layer for layer in self._layers if layer.version > version]:
+                start, end = layer.records.searchsorted([code << NUMBER_BITS, code + 1 << NUMBER_BITS])
+                numbers = layer.records[start:end] & NUMBER_MASK
                 found |= to_bitmap(numbers[self._is_current(numbers, layer)])
-        return found & among
+                check()
+        self._drop_bitmap(code)
+        if len(self._bitmaps) == _BITMAPS_MAX:
+            self._drop_bitmap(next(iter(self._bitmaps)))
+        self._bitmaps[code] = found, self._version
+        self.bitmap_bytes += _BITMAP_RECORD_BYTES * len(found)
+        return found
+
+    def _drop_bitmap(self, code: int) -> None:
+        if code in self._bitmaps:
+            self.bitmap_bytes -= _BITMAP_RECORD_BYTES * len(self._bitmaps.pop(code)[0])
 
     def with_phrase(self, codes: Array, among: BitMap, check: Check) -> BitMap:
         for code in sorted(set(codes.tolist()), key=self.having.items.item):
-            among = self.with_any(np.array([code]), among, check)
+            among = among and among & Lookup(self, [code]).documents(check)
         if len(codes) == 1:
             return among
         found, rest = BitMap(), to_array(among)
@@ -173,29 +223,89 @@ class Layers:
             found |= to_bitmap(numbers[owners[starts + len(codes) <= ends[owners]]])
         return found
 
-    def _layers_for(self, codes: Array, among: Array | None) -> list[_Layer]:
-        """The layers to search. For a few documents and common terms, it is faster to make a layer of just those."""
-        if among is not None and len(among) <= _FEW_DOCUMENTS:
-            terms_max = min(READ_TERMS_MAX, self.having.items[codes].sum() // _RECORDS_PER_TERM)
-            if self._sizes.items[among].sum() < terms_max:
-                return [self._layer_of(among)]
-        return self._layers
-
     def _is_current(self, numbers: Array, layer: _Layer) -> Array:
         is_current: Array = self._versions.items.take(numbers) <= layer.version
         return is_current
 
 
-def _search(
-    layers: list[_Layer], codes: Array, low: int, high: int, check: Check
-) -> Iterator[tuple[_Layer, Array, Array | slice]]:
-    """Yields each layer with `codes` in documents from `low` to `high`, with a count per code and the positions."""
-    order = codes.argsort()  # searching in order is several times faster
-    bounds = (codes[order, None].astype(np.int64) << NUMBER_BITS) + [low, high + 1]
-    edges = np.empty_like(bounds)
-    for layer in layers:
-        edges[order] = layer.records.searchsorted(bounds)
-        starts, ends = edges[:, 0], edges[:, 1]
-        if np.count_nonzero(counts := ends - starts):
-            yield layer, counts, spans(starts, ends)
-        check()
+class Lookup:
+    """Finds the records of some terms in one field, which must have one of them. The others have the code None.
+
+    Attributes:
+        present: the positions of the terms that the field has. A term's id in `Occurrences` is an index into this.
+        having: for each of these, the number of documents with it. `records` is their sum.
+        keeps_records: whether all records are read at once, and kept for later calls.
+    """
+
+    def __init__(self, layers: Layers, codes: Sequence[int | None]) -> None:
+        self.present = [at for at, code in enumerate(codes) if code is not None]
+        self._layers = layers
+        self._codes = np.array([codes[at] for at in self.present], np.int64)
+        self.having = layers.having.items[self._codes]
+        self.records: int = sum(self.having.tolist())
+        self.keeps_records = False
+        self._documents: BitMap | None = None
+        self._kept: list[Occurrences] = []
+
+    def matching(self, among: BitMap, check: Check) -> BitMap:
+        """The documents of `among` that have any of the terms."""
+        if len(self._codes) > _BITMAP_TERMS_MAX and 0 < len(among) * _RECORDS_PER_TERM < self.records:
+            return BitMap().union(*[to_bitmap(each.numbers) for each in self.find(to_array(among), check)])
+        return among and among & self.documents(check)
+
+    def documents(self, check: Check) -> BitMap:
+        """All documents that have any of the terms. Do not modify them."""
+        if self._documents is None:
+            if self.records >= _COMMON_RECORDS_MIN and len(self._codes) <= _BITMAP_TERMS_MAX:
+                parts = (self._layers.bitmap_of(code, check) for code in self._codes.tolist())
+            else:
+                parts = (to_bitmap(each.numbers) for each in self.find(None, check))
+            self._documents = reduce(or_, parts)
+        return self._documents
+
+    def find(self, among: Array | None, check: Check) -> Iterator[Occurrences]:
+        """Yields the records of the ascending documents `among`, or of all, in parts that are not empty.
+
+        All records of one document are in one part, in the order of the terms.
+        """
+        if among is not None and (few := self._layers.find_in_sequences(self._codes, self.records, among)):
+            yield from [few] if len(few.numbers) else []
+            return
+        is_wanted = None if among is None else mask(among, among.item(-1) + 2)  # the last stands for all higher ones
+        for part in self._kept or self._read(among, check):
+            found = part if is_wanted is None else part.where(is_wanted.take(part.numbers, mode="clip"))
+            if len(found.numbers):
+                yield found
+            check()
+
+    def _read(self, among: Array | None, check: Check) -> Iterable[Occurrences]:
+        """At least the records of `among`."""
+        layers, codes = self._layers, self._codes
+        if self.keeps_records:
+            self._kept = list(layers.find(codes, self.records, 0, NUMBER_MASK, check))
+            return self._kept
+        low, high = (0, NUMBER_MASK) if among is None else (among.item(0), among.item(-1))
+        return layers.find(codes, self.records, low, high, check)
+
+
+def _search(layers: list[_Layer], codes: Array, low: int, high: int) -> tuple[Occurrences, list[int]]:
+    """The records with `codes` in documents from `low` to `high`, and how many of them each layer has."""
+    positions: list[Array | slice]
+    if len(codes) == 1:
+        start = codes.item() << NUMBER_BITS
+        bounds = np.array([start + low, start + high + 1])
+        edges = [layer.records.searchsorted(bounds).tolist() for layer in layers]
+        positions, terms = [slice(*each) for each in edges], np.zeros(sum([end - at for at, end in edges]), np.uint8)
+    else:
+        order = codes.argsort()  # searching in order is several times faster
+        bounds = (codes[order, None] << NUMBER_BITS) + [low, high + 1]
+        table = np.array([layer.records.searchsorted(bounds) for layer in layers]).take(order.argsort(), axis=1)
+        starts, ends = table[..., 0], table[..., 1]
+        counts, joined = ends - starts, np.asarray(spans(starts.ravel(), ends.ravel()))
+        positions = [joined[at:end] for at, end in pairwise([0, *counts.sum(axis=1).cumsum().tolist()])]
+        terms = np.tile(np.arange(len(codes)), len(layers)).repeat(counts.ravel())
+    records = [layer.records[at] for layer, at in zip(layers, positions, strict=True)]
+    frequencies = [layer.frequencies[at] for layer, at in zip(layers, positions, strict=True)]
+    numbers = np.concatenate(records)
+    numbers &= NUMBER_MASK
+    return Occurrences(terms, numbers, np.concatenate(frequencies)), list(map(len, records))

@@ -30,6 +30,7 @@ class Clause:
     """A part of a query that adds to the score with `weight`. If `numbers` is set, it counts only for those documents.
 
     `names` has the name in the statistics of each term that is searched in `fields`, or without fields of each tag.
+    Either all terms have one name, or each has its own. They are sorted, so that sums are the same on every node.
     """
 
     fields: list[TextIndex]

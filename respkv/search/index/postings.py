@@ -48,13 +48,15 @@ def as_bitmap(posting: Posting) -> BitMap:
     """The numbers of a posting. Do not modify them."""
     if isinstance(posting, BitMap):
         return posting
-    return BitMap((posting,) if isinstance(posting, int) else array("I", posting))
+    return BitMap((posting,) if isinstance(posting, int) else array("I", posting), optimize=False)
 
 
 def unite(postings: Iterable[Posting], check: Check) -> BitMap:
     found = BitMap()
     rest = iter(postings)
     while chunk := list(islice(rest, _UNITED_TOGETHER)):
+        if len(chunk) == 1:
+            return found | as_bitmap(chunk[0])
         few = array("I", [posting for posting in chunk if type(posting) is int])
         few.frombytes(b"".join([posting for posting in chunk if type(posting) is bytes]))
         found |= BitMap.union(BitMap(few), *[posting for posting in chunk if type(posting) is BitMap])
@@ -196,7 +198,7 @@ class Postings:
 
     def _matches_in(self, at: int, text: bytes, kind: str) -> list[tuple[bytes, Posting]]:
         leaf = self._leaves[at]
-        return [(value, leaf[value]) for value in compress(leaf, map(_MATCHES[kind], leaf, repeat(text)))]
+        return list(compress(leaf.items(), map(_MATCHES[kind], leaf, repeat(text))))
 
     def values_of(self, among: BitMap, check: Check) -> Iterator[bytes]:
         """Each value that a document of `among` has, in order. Requires summaries."""

@@ -19,14 +19,14 @@ from pyroaring import BitMap
 
 from respkv.documents.codec import serialize
 from respkv.keyspace.suspension import Check, in_chunks
-from respkv.search.arrays import Array, np
+from respkv.search.arrays import Array, np, to_array
 from respkv.search.index import extraction
 from respkv.search.index.column import Column
 from respkv.search.index.dictionary import Dictionary
 from respkv.search.index.extraction import encode, fold
 from respkv.search.index.fields import NOTHING, Analyzed, FieldIndex
 from respkv.search.index.language import Language
-from respkv.search.index.layers import CODE, Layers
+from respkv.search.index.layers import CODE, Layers, Lookup
 from respkv.search.index.postings import Postings, size_of
 from respkv.search.schema import TextField
 
@@ -81,7 +81,7 @@ class TextIndex(FieldIndex):
 
     @property
     def memory_bytes(self) -> int:
-        return self._object_bytes + self._terms.memory_bytes + self._inflections.memory_bytes
+        return self._object_bytes + self.layers.bitmap_bytes + self._terms.memory_bytes + self._inflections.memory_bytes
 
     @property
     def terms(self) -> int:
@@ -210,16 +210,17 @@ class TextIndex(FieldIndex):
 
     # --- queries
 
-    def code_of_each(self, terms: Iterable[bytes]) -> list[int | None]:
-        return self._terms.postings.get_each(terms)
+    def length_without(self, hidden: BitMap | None) -> int:
+        return self.length - (int(self.lengths.items[to_array(hidden)].sum()) if hidden and self.length else 0)
+
+    def look_up(self, terms: Iterable[bytes]) -> Lookup | None:
+        """Returns None if no document has any of `terms`."""
+        codes = self._terms.postings.get_each(terms) if self.layers.records else []
+        return Lookup(self.layers, codes) if codes.count(None) < len(codes) else None
 
     def codes_of(self, terms: Iterable[bytes]) -> list[int]:
         """The codes of those of `terms` that a document has."""
         return [code for code in self._terms.postings.get_each(terms) if code is not None]
-
-    def with_any(self, terms: Iterable[bytes], among: BitMap, check: Check) -> BitMap:
-        codes = self.codes_of(terms)
-        return self.layers.with_any(np.array(codes), among, check) if codes else BitMap()
 
     def with_phrase(self, terms: list[bytes], among: BitMap, check: Check) -> BitMap:
         codes = self.codes_of(terms)
@@ -227,9 +228,9 @@ class TextIndex(FieldIndex):
 
     def expand(self, text: bytes, kind: str, check: Check, distance: int) -> Iterator[bytes]:
         """The terms that an `Affix` matches."""
-        if not text.strip(b"*") if kind == "wildcard" else kind == "fuzzy" and len(text) <= distance:
-            yield EMPTY
-        yield from filterfalse({EMPTY, _BETWEEN_STRINGS}.__contains__, self._terms.expand(text, kind, check, distance))
+        matches_empty = not text.strip(b"*") if kind == "wildcard" else kind == "fuzzy" and len(text) <= distance
+        terms = filterfalse({EMPTY, _BETWEEN_STRINGS}.__contains__, self._terms.expand(text, kind, check, distance))
+        return chain([EMPTY], terms) if matches_empty else terms
 
     def terms_of(self, number: int) -> set[bytes]:
         return set(self._terms.strings.items[self.layers.concatenated(np.array([number]))[0]].tolist())

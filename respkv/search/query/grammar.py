@@ -1,16 +1,28 @@
-"""The grammar of queries.
+"""The grammar of queries, and its parser.
+
+    query       [expression] [nearest]
+    expression  clause ([OR] clause)*
+    clause      (NOT | OPTIONAL | SCOPE)* operand attributes*
+    operand     WORD | STAR | WILDCARD | fuzzy | tags | brackets | comparison | missing | "(" expression ")"
+    fuzzy       "%" (WORD | fuzzy) "%"
+    tags        SCOPE TAGS
+    brackets    SCOPE "[" ARGUMENT+ "]"
+    comparison  COMPARED ARGUMENT
+    missing     "ismissing(" ARGUMENT ")"
+    nearest     "=>[" ARGUMENT+ "]" [attributes]
+    attributes  "=>{" [attribute (";" [attribute])*] "}"
+    attribute   ATTRIBUTE ":" ARGUMENT
 
 An `expression` of the parse tree is a flat list of operands and operators, because precedence depends on the dialect.
-A tag list is a single token, which `TAG_PARTS` splits: the LALR parser would take ten times as long for each value.
+A tag list is a single token, which `TAG_PARTS` splits. Applications put IDs into their queries, so few parse trees are
+reused, and a generated parser would take a sixth of the time of a small query.
 """
 
 from __future__ import annotations
 
 import re
 from functools import cache, lru_cache
-from typing import Any, Final
-
-from lark import Lark, Token, Tree, UnexpectedInput
+from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.printable import printable
@@ -31,38 +43,30 @@ _WILDCARD: Final = f"w(?!''){_SINGLE_QUOTED}"
 # As in Redis, punctuation without a meaning separates words like white space.
 _SEPARATOR: Final = rf"(?:[\x00- !#&+,\/<>?^`\x7f]|=(?!>)|\.(?![0-9])|[$@](?!{_LETTER})|\\(?!{_ESCAPABLE}))+|[.']"
 
-_GRAMMAR: Final = r"""
-start: [expression] [nearest]
-expression: _clause (OR? _clause)*
-_clause: (NOT | OPTIONAL | SCOPE)* _operand attributes*
-_operand: WORD | STAR | WILDCARD | fuzzy | tags | brackets | comparison | missing | "(" expression ")"
-
-fuzzy: "%" (WORD | fuzzy) "%"
-tags: SCOPE TAGS
-brackets: SCOPE "[" ARGUMENT+ "]"
-comparison: COMPARED ARGUMENT
-missing: _ISMISSING ARGUMENT ")"
-nearest: _OPEN_NEAREST ARGUMENT+ "]" [attributes]
-attributes: _OPEN_ATTRIBUTES (_attribute (";" _attribute?)*)? "}"
-_attribute: ATTRIBUTE ":" ARGUMENT
-
-OR: "|"
-NOT: "-"
-OPTIONAL: "~"
-STAR: "*"
-WILDCARD.3: /<wildcard>/
-WORD.2: /\*?(?:<number>(?!<letter>)|\$?<name>|<quoted>)\*?/
-SCOPE: /@<name>(?:\s*+\|\s*+<name>)*\s*+:/
-COMPARED: /@<name>\s*+(?:[<>]=|[<>](?!\s*+=)|[=!]=)/
-TAGS: /\{(?>(?:[^"'\\}]++|\\[\s\S]|<quoted>|')*)\}<more_braces>/
-ARGUMENT: /(?:\(\s*+)?(?:-\s++)?(?:<quoted>|(?:<letter>|[$@+-]|(?<!\.)\.(?!\.))+)/
-ATTRIBUTE: /\$<name>/
-_ISMISSING.3: /ismissing\s*+\((?=\s*+@)/i
-_OPEN_NEAREST: /=>\s*+\[/
-_OPEN_ATTRIBUTES: /=>\s*+\{/
-SEPARATOR.-1: /<separator>/
-%ignore SEPARATOR
-"""
+# If several of the expected terminals match, the first one here is taken.
+_TERMINALS: Final = {
+    "WILDCARD": _WILDCARD,
+    "ismissing(": r"(?i:ismissing)\s*+\((?=\s*+@)",
+    "WORD": rf"\*?(?:{_NUMBER}(?!{_LETTER})|\$?{_NAME}|<quoted>)\*?",
+    "SCOPE": rf"@{_NAME}(?:\s*+\|\s*+{_NAME})*\s*+:",
+    "COMPARED": rf"@{_NAME}\s*+(?:[<>]=|[<>](?!\s*+=)|[=!]=)",
+    "TAGS": r"""\{(?>(?:[^"'\\}]++|\\[\s\S]|<quoted>|')*)\}<more_braces>""",
+    "ARGUMENT": rf"(?:\(\s*+)?(?:-\s++)?(?:<quoted>|(?:{_LETTER}|[$@+-]|(?<!\.)\.(?!\.))+)",
+    "ATTRIBUTE": rf"\${_NAME}",
+    "=>[": r"=>\s*+\[",
+    "=>{": r"=>\s*+\{",
+    "OR": r"\|",
+    "NOT": "-",
+    "OPTIONAL": "~",
+    "STAR": r"\*",
+    **{symbol: re.escape(symbol) for symbol in "()[]}%:;"},
+    "END": r"\Z",
+    "SEPARATOR": _SEPARATOR,
+}
+_CLAUSE_START: Final = "NOT OPTIONAL SCOPE WORD STAR WILDCARD % COMPARED ismissing( ("
+_QUERY_START: Final = _CLAUSE_START + " =>[ END"
+_AFTER_OPERAND: Final = _QUERY_START + " OR =>{ )"
+_AFTER: Final = dict.fromkeys(("(", "OR", "NOT", "OPTIONAL"), _CLAUSE_START) | {"SCOPE": _CLAUSE_START + " TAGS ["}
 
 TAG_PARTS: Final = re.compile(
     rf"({_WILDCARD})|(\*?(?:{_NUMBER}(?!{_LETTER})|\$?{_NAME}|{_QUOTED})\*?)|{_SEPARATOR}|([\s\S])"
@@ -73,7 +77,22 @@ _VALUE: Final = re.compile(r"[+-]?(?:(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:e[+-]?[0-
 _ESCAPE: Final = re.compile(rf"\\({_ESCAPABLE})")
 
 
-def parse_tree(text: str, dialect: int) -> Tree[Token]:
+class Token(str):
+    """A part of a query's text, with the name of its terminal."""
+
+    __slots__ = ("kind", "offset")
+    kind: str
+    offset: int
+
+
+class Tree(NamedTuple):
+    """A node of a parse tree, with the name of its rule. Its children are tokens and trees, without punctuation."""
+
+    kind: str
+    children: list[Any]
+
+
+def parse_tree(text: str, dialect: int) -> Tree:
     """Parses a query. Raises RespError. The result may be shared, so do not modify it."""
     return (_parse_cached if len(text) <= _CACHED_CHARACTERS_MAX else _parse)(text, dialect == 1)
 
@@ -87,35 +106,123 @@ def unescape(text: str) -> str:
     return "".join(_ESCAPE.split(text)) if "\\" in text else text
 
 
-def syntax_error(offset: int | None, near: str, reason: str = "") -> RespError:
+def syntax_error(offset: int, near: str, reason: str = "") -> RespError:
     return errors.generic(f"Syntax error at offset {offset} near {printable(near[:40])}{reason and ': '}{reason}")
 
 
 @cache
-def _parser(is_dialect_1: bool) -> Lark:
-    grammar = _GRAMMAR
-    quoted = _DOUBLE_QUOTED if is_dialect_1 else _QUOTED
-    parts = {"letter": _LETTER, "name": _NAME, "number": _NUMBER, "quoted": quoted, "separator": _SEPARATOR}
-    parts |= {"wildcard": _WILDCARD, "more_braces": r"[\s}]*+" if is_dialect_1 else ""}
-    for name, pattern in parts.items():
-        grammar = grammar.replace(f"<{name}>", pattern)
-    # lark would replace a hexadecimal escape with its character before it compiles the pattern.
-    return Lark(re.sub(r"\\x(..)", lambda match: f"\\{int(match[1], 16):03o}", grammar), parser="lalr")
+def _lexer(expected: str, is_dialect_1: bool) -> tuple[re.Pattern[str], list[str]]:
+    """A pattern with a group for each of the `expected` terminals and for a separator, and the names of these."""
+    kinds = [kind for kind in _TERMINALS if kind in expected.split() or kind == "SEPARATOR"]
+    pattern = "|".join(f"({_TERMINALS[kind]})" for kind in kinds)
+    pattern = pattern.replace("<quoted>", _DOUBLE_QUOTED if is_dialect_1 else _QUOTED)
+    return re.compile(pattern.replace("<more_braces>", r"[\s}]*+" if is_dialect_1 else "")), kinds
 
 
-def _parse(text: str, is_dialect_1: bool) -> Tree[Token]:
-    parser: Any = _parser(is_dialect_1).parse_interactive(text)
-    try:
-        last = None
-        for count, token in enumerate(parser.iter_parse()):
-            if count == TOKENS_MAX:
+class _Parser:
+    """Parses one query. It does not recurse, because only the number of tokens bounds the depth here."""
+
+    def __init__(self, text: str, is_dialect_1: bool) -> None:
+        self._text = text
+        self._is_dialect_1 = is_dialect_1
+        self._start = self._end = 0  # of the last token
+        self._tokens = 0
+
+    def query(self) -> Tree:
+        """Its children are the expression and the KNN clause, either of which may be None."""
+        groups: list[list[Any]] = [[]]  # the items of each open expression
+        token = self._take(_QUERY_START)
+        while token.kind not in ("=>[", "END"):
+            if token.kind == "(":
+                groups.append([])
+            elif token.kind != ")":
+                groups[-1].append(self._item(token, groups[-1]))
+            elif len(groups) > 1:
+                groups[-2].append(Tree("expression", groups[-1]))
+                groups.pop()
+            else:
+                raise self._error(token.offset)
+            token = self._take(_AFTER.get(token.kind, _AFTER_OPERAND))
+        if len(groups) > 1:
+            raise self._error(token.offset)
+        expression = Tree("expression", groups[0]) if groups[0] else None
+        return Tree("query", [expression, self._nearest() if token.kind == "=>[" else None])
+
+    def _item(self, token: Token, earlier: list[Any]) -> Token | Tree:
+        """Consumes the rest of the item that `token` begins. Tags and brackets take their scope from `earlier`."""
+        match token.kind:
+            case "TAGS":
+                return Tree("tags", [earlier.pop(), token])
+            case "[":
+                return Tree("brackets", [earlier.pop(), *self._arguments()])
+            case "COMPARED":
+                return Tree("comparison", [token, self._take("ARGUMENT")])
+            case "ismissing(":
+                field = self._take("ARGUMENT")
+                self._take(")")
+                return Tree("missing", [field])
+            case "%":
+                return self._fuzzy()
+            case "=>{":
+                return self._attributes()
+        return token
+
+    def _fuzzy(self) -> Token | Tree:
+        item: Token | Tree
+        depth = 1
+        while (item := self._take("WORD %")).kind == "%":
+            depth += 1
+        for _ in range(depth):
+            self._take("%")
+            item = Tree("fuzzy", [item])
+        return item
+
+    def _nearest(self) -> Tree:
+        arguments = self._arguments()
+        attributes = self._attributes() if self._take("=>{ END").kind != "END" else None
+        self._take("END")
+        return Tree("nearest", [*arguments, attributes])
+
+    def _arguments(self) -> list[Token]:
+        arguments = [self._take("ARGUMENT")]
+        while (token := self._take("ARGUMENT ]")).kind != "]":
+            arguments.append(token)
+        return arguments
+
+    def _attributes(self) -> Tree:
+        children, expected = [], "ATTRIBUTE }"
+        while (token := self._take(expected)).kind != "}":
+            if token.kind == "ATTRIBUTE":
+                self._take(":")
+                children += [token, self._take("ARGUMENT")]
+            expected = "ATTRIBUTE ; }" if token.kind == ";" else "; }"
+        return Tree("attributes", children)
+
+    def _take(self, expected: str) -> Token:
+        """Consumes the next token, which must be one of the terminals in the space-separated `expected`."""
+        pattern, kinds = _lexer(expected, self._is_dialect_1)
+        kind = "SEPARATOR"
+        while kind == "SEPARATOR":
+            match: Any = pattern.match(self._text, self._end)
+            if match is None:
+                raise self._error(self._end)
+            kind, self._end = kinds[match.lastindex - 1], match.end()
+        token = Token(match[0])
+        token.kind, token.offset = kind, match.start()
+        if kind != "END":
+            self._start, self._tokens = token.offset, self._tokens + 1
+            if self._tokens > TOKENS_MAX:
                 raise errors.generic(f"query exceeds the maximum of {TOKENS_MAX} words and operators")
-            last = token
-        tree: Tree[Token] = parser.feed_eof(last)
-    except UnexpectedInput as error:
-        offset: int | None = error.pos_in_stream
-        raise syntax_error(offset, text[offset:]) from None
-    return tree
+        return token
+
+    def _error(self, offset: int) -> RespError:
+        """A query that ends too early has its error at the last token."""
+        offset = offset if offset < len(self._text) else self._start
+        return syntax_error(offset, self._text[offset:])
+
+
+def _parse(text: str, is_dialect_1: bool) -> Tree:
+    return _Parser(text, is_dialect_1).query()
 
 
 _parse_cached: Final = lru_cache(256)(_parse)

@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from lark import Token, Tree
 from msgspec.structs import replace
 
 from respkv import errors
@@ -15,7 +14,7 @@ from respkv.printable import printable
 from respkv.reply import RespError
 from respkv.search.query import tree
 from respkv.search.query.attributes import Attribute, with_attributes
-from respkv.search.query.grammar import NAMES, TAG_PARTS, parse_number, parse_tree, syntax_error, unescape
+from respkv.search.query.grammar import NAMES, TAG_PARTS, Token, Tree, parse_number, parse_tree, syntax_error, unescape
 from respkv.search.query.tree import Query
 from respkv.search.words import Words, unsupported
 
@@ -376,12 +375,10 @@ class _Builder:
             raise _error(token, f"{feature} requires DIALECT 2")
 
 
-def _kind(item: Token | Tree[Token]) -> str:
+def _kind(item: Token | Tree) -> str:
     """The name of an item's rule or terminal. A word is an AFFIX, a PHRASE, a VALUE (number or parameter) or a TERM."""
-    if isinstance(item, Tree):
-        return str(item.data)
-    if item.type != "WORD":
-        return item.type
+    if isinstance(item, Tree) or item.kind != "WORD":
+        return item.kind
     if item[0] == "*" or (item[-1] == "*" and item[-2] != "\\"):
         return "AFFIX"
     if item[0] in "\"'":
@@ -439,7 +436,7 @@ def _decode(text: bytes) -> str:
 
 
 def _error(token: Token, reason: str) -> RespError:
-    return syntax_error(token.start_pos, token, reason)
+    return syntax_error(token.offset, token, reason)
 
 
 def _too_long() -> RespError:

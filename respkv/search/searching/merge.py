@@ -7,7 +7,7 @@ from heapq import nlargest
 from operator import attrgetter
 
 from respkv import errors
-from respkv.keyspace.suspension import Check, sorted_in_chunks
+from respkv.keyspace.suspension import Check, checked, sorted_in_chunks
 from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.excerpt import Excerpt
 from respkv.search.index import scoring
@@ -70,8 +70,7 @@ def _score(request: Request, statistics: scoring.Statistics, check: Check, hit: 
 def _page_reply(request: Request, total: int, page: list[Hit], statistics: scoring.Statistics, check: Check) -> Reply:
     resp2: list[Reply] = [total]
     resp3: list[Reply] = []
-    for hit in page:
-        check()
+    for hit in checked(page, check):
         parts: dict[Reply, Reply] = {_ID: hit.key}
         if request.with_scores:
             parts[_SCORE] = _score(request, statistics, check, hit)
@@ -79,6 +78,7 @@ def _page_reply(request: Request, total: int, page: list[Hit], statistics: scori
             parts[_SORT_KEY] = _sort_key(hit.sort_value)
         resp2 += parts.values()
         if request.with_content:
+            check()
             parts[_FIELDS] = fields = hit.content()
             resp2.append(fields)  # RESP2 flattens a map
         resp3.append({**parts, _VALUES: []})

@@ -10,7 +10,7 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
+from respkv.keyspace.suspension import checked, in_chunks, sorted_in_chunks
 from respkv.search.aggregate.steps import KEY
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order
@@ -137,16 +137,19 @@ class _Search:
             scorer=request.scorer if needs_scores else None,
             shows_scores=request.with_scores,
             dialect=request.dialect,
+            visible=view.visible,
+            before_slow_work=view.before_slow_work,
         )
         self._distances = self._selection.distances
         self._nearest = self._distances[request.query.alias] if isinstance(request.query, Nearest) else None
         self._sort_field = self._find_sort_field()
         self._sources = self._find_sources()
+        self._needs_content = not request.returned or not self._distances.keys() >= set(self._sources.values())
         self._format = expanded_number if request.expands else to_text
         self._with_content = request.with_content
         self._hit_bytes = 0
-        self._highlighter = request.markup and Highlighter(
-            request.markup, view.index.language, request.tunables, view.check
+        self._highlighter = (
+            Highlighter(request.markup, view.index.language, request.tunables, view.check) if request.markup else None
         )
 
     def _find_sort_field(self) -> AnyField | None:
@@ -237,6 +240,8 @@ class _Search:
     def _candidates(self, count: int) -> list[int]:
         """The documents that may be among the first `count` of all shards."""
         request, selection, view = self._request, self._selection, self._view
+        if count == len(selection.numbers):
+            return list(selection.numbers)
         if isinstance(request.query, Nearest):
             by_distance = request.sort_by == request.query.alias and not request.descending
             if not (by_distance or (request.sort_by is None and not self._depends_on_terms)):
@@ -281,7 +286,7 @@ class _Search:
         """Loads as many of `numbers` as fit into the limit on the size of a result."""
         hits: list[Hit] = []
         size_bytes = 0
-        for hit in map(self._hit, self._view.in_windows(numbers), evidence):
+        for hit in map(self._hit, self._view.in_windows(numbers), checked(evidence, self._view.check)):
             size_bytes += hit.size_bytes
             if size_bytes > self._tunables.search_result_bytes_max:
                 break
@@ -289,50 +294,60 @@ class _Search:
         return hits
 
     def _hit(self, number: int, evidence: Evidence) -> Hit:
-        self._view.check()
         key, sort_value = self._view.index.key_of(number), self._sort_value(number)
-        fields: dict[bytes, Any] = {}
-        nulls: list[tuple[int, bytes]] = []
-        hidden = self._definition.score_field  # as in Redis
         self._hit_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
         self._hit_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
-        for name, value in self._marked(number, self._fields(number, key)) if self._with_content else ():
-            if name == hidden:
-                continue
-            if value is None:
-                nulls.append((len(fields) + len(nulls), name))
-                self._charge(len(name))
-            elif value is not Absent.VALUE and name not in fields:
-                fields[name] = value = self._format(value) if type(value) is float else value
-                self._charge(len(name) + (len(value) if type(value) is bytes else 0))
+        fields = self._fields(number, key) if self._with_content else {}
+        nulls: tuple[tuple[int, bytes], ...] = ()
+        if None in fields.values():
+            nulls = tuple((at, name) for at, name in enumerate(fields) if fields[name] is None)
+            fields = {name: value for name, value in fields.items() if value is not None}
         distance = 0.0 if self._nearest is None else self._nearest[number]
-        return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), self._hit_bytes, tuple(nulls))
+        return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), self._hit_bytes, nulls)
 
-    def _charge(self, size_bytes: int) -> None:
-        """Adds a field to the size of the hit that is being loaded."""
-        self._hit_bytes += size_bytes + limits.FIELD_OVERHEAD_BYTES
+    def _charge(self, size_bytes: int, fields: int = 1) -> None:
+        """Adds fields to the size of the hit that is being loaded."""
+        self._hit_bytes += size_bytes + fields * limits.FIELD_OVERHEAD_BYTES
         if self._hit_bytes > self._tunables.search_result_bytes_max:
             raise limits.too_large(self._tunables)
 
-    def _marked(self, number: int, fields: Iterator[tuple[bytes, Any]]) -> Iterator[tuple[bytes, Any]]:
-        """Applies HIGHLIGHT and SUMMARIZE. As in Redis, a summary also shortens the strings that are not TEXT."""
-        if not self._highlighter:
-            yield from fields
-            return
-        request, terms = self._request, self._selection.matched_terms(number, self._view.check)
-        for name, value in fields:
-            if type(value) is bytes and (request.returned or not request.markup.named or name in request.markup.named):
-                field = _field_returned_as(name, request, self._definition)
-                is_text = isinstance(field, TextField) and not field.no_index
-                yield name, self._highlighter.apply(name, value, terms if is_text else set())
-            else:
-                yield name, value
+    def _fields(self, number: int, key: bytes) -> dict[bytes, Any]:
+        """The fields of the reply: the named ones, and then without RETURN all others."""
+        request, view = self._request, self._view
+        view.check()
+        content = view.content(key) if self._needs_content else None
+        terms = self._selection.matched_terms(number, view.check) if self._highlighter else set()
+        hidden = self._definition.score_field  # as in Redis
+        fields: dict[bytes, Any] = {}
+        for name, value in self._named_fields(number, key, content):
+            if name != hidden and value is not Absent.VALUE and name not in fields:
+                fields[name] = shown = self._format(value) if type(value) is float else self._marked(name, value, terms)
+                self._charge(len(name) + (len(shown) if type(shown) is bytes else 0))
+        if request.returned or request.expands:
+            return fields
+        others = load_all(self._definition, content, request.dialect, view.check)
+        for name in (*fields, hidden) if hidden else fields:
+            others.pop(name, None)
+        self._charge(0, len(others))  # this bounds the loops over them
+        if self._highlighter:
+            for chunk in in_chunks(others.items(), view.check):
+                others.update({name: self._marked(name, value, terms) for name, value in chunk})
+        self._charge(sum(map(len, [*others, *others.values()])), 0)
+        return fields | others if fields else others
 
-    def _fields(self, number: int, key: bytes) -> Iterator[tuple[bytes, Any]]:
-        request, view, sources = self._request, self._view, self._sources
-        content: Any = None
-        if not request.returned or not self._distances.keys() >= set(sources.values()):
-            content = view.content(key)
+    def _marked(self, name: bytes, value: Any, terms: set[bytes]) -> Any:
+        """Applies HIGHLIGHT and SUMMARIZE. As in Redis, a summary also shortens the strings that are not TEXT."""
+        request = self._request
+        if self._highlighter is None or type(value) is not bytes:
+            return value
+        if not request.returned and request.markup.named and name not in request.markup.named:
+            return value
+        field = _field_returned_as(name, request, self._definition)
+        is_text = isinstance(field, TextField) and not field.no_index
+        return self._highlighter.apply(name, value, terms if is_text else set())
+
+    def _named_fields(self, number: int, key: bytes, content: Any) -> Iterator[tuple[bytes, Any]]:
+        request, sources = self._request, self._sources
         if not request.returned and request.markup.named:
             sources = sources | {name: name for name in request.markup.named if content.get(name) is not None}
         for name, source in sources.items():
@@ -343,10 +358,6 @@ class _Search:
                 yield name, key if value is Absent.VALUE and source == KEY else value
         if not request.returned and request.expands:
             yield b"$", self._value(number, content, b"$")
-        elif not request.returned:
-            fields = load_all(self._definition, content, request.dialect, view.check)
-            for chunk in in_chunks(fields.items(), view.check):
-                yield from chunk
 
     def _value(self, number: int, content: Any, source: bytes) -> Any:
         request, check = self._request, self._view.check

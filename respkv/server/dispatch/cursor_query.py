@@ -12,6 +12,7 @@ from respkv.commands.search.headers import Query, parts_with_header
 from respkv.keyspace.suspension import Check
 from respkv.reply import Encoded, Reply, RespError
 from respkv.resp.encoder import encode_checked
+from respkv.search import libraries
 from respkv.server.clients.cursors import Cursor, Cursors
 from respkv.server.dispatch.index_query import IndexQuery
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
@@ -84,9 +85,10 @@ class _CursorQuery(IndexQuery):
 
     def _merge(self, parts: list[Part], replies: list[Any], check: Check) -> Reply | NextPass:
         if first_error(replies) is None and len({checksum for checksum, _ in replies}) == 1:
-            from respkv.search.aggregate import paging, parse
-
             try:
+                libraries.require()
+                from respkv.search.aggregate import paging, parse
+
                 if (request := parse(self._call.args)).cursor is not None:
                     self._pages = paging.Pages(request, [result for _, result in replies], check)
                     return None

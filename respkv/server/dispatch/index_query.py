@@ -103,6 +103,8 @@ class IndexQuery:
                     return errors.index_changed(printable(self.index))
                 parts = [(shard, _with_version(args, self._versions[shard])) for shard, args in parts]
             replies = yield from self._ask(parts)
+            if len(parts) == 1 and type(replies[0]) is bytes and self._uses_full_header:
+                return Encoded(replies[0])  # a query's only shard has encoded the final reply
             merged = yield from call.in_slices(partial(self._merge, parts, replies))
             if not isinstance(merged, NextPass):
                 return merged

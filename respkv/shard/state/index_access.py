@@ -144,6 +144,7 @@ class IndexAccess:
                 partial(contents.whole, check=limited),
                 limited,
                 may_repeat=self._brief is not None,
+                before_slow_work=check if self._brief is None else self._brief.before_slow_step,
                 version=indexer.version,
                 in_windows=partial(contents.cold.in_windows, key_of=indexer.index.key_of),
             )

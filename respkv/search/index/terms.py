@@ -1,0 +1,211 @@
+"""The terms and tags of one query: their index records, and how many documents have them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import reduce
+from itertools import compress, count
+from operator import or_
+from typing import Final, NamedTuple
+
+from pyroaring import BitMap
+
+from respkv.keyspace.suspension import Check
+from respkv.search.arrays import Array, chunks, mask, np, to_array, to_bitmap
+from respkv.search.index.fields import FieldIndex
+from respkv.search.index.layers import RECORDS_TOGETHER, Lookup, Occurrences
+from respkv.search.index.positions import Clause
+from respkv.search.index.text import TextIndex
+
+STEM: Final = b"+"
+"""Marks the name of a stem's inflections, which count as one term."""
+SCOPED: Final = b"*"
+"""Marks the name of a term that is counted only in the searched fields."""
+
+_SLOTS_PER_SORTED_KEY: Final = 4  # a table with this many slots for each key costs as much as sorting the keys
+
+
+class Lookups:
+    """The lookups of one query, which matching, the statistics and scoring share. The first keep their records."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[TextIndex, tuple[bytes, ...]], Lookup | None] = {}
+        self._room = 2 * RECORDS_TOGETHER
+
+    def of(self, text: TextIndex, terms: Iterable[bytes]) -> Lookup | None:
+        """Returns None if the field has none of `terms`."""
+        key = text, tuple(terms)
+        if key not in self._known:
+            lookup = self._known[key] = text.look_up(key[1])
+            if lookup is not None and lookup.records <= self._room:
+                lookup.keeps_records = True
+                self._room -= lookup.records
+        return self._known[key]
+
+
+class _Source(NamedTuple):
+    """Terms of one clause in one field, with the position of each one's name, and whether they are searched there."""
+
+    lookup: Lookup
+    names: Array
+    weight: float
+    is_searched: bool
+
+
+class QueryTerms:
+    """The terms and tags that a query's scores depend on. `end` exceeds all document numbers.
+
+    As in Redis, a term that a document has in a searched field is counted in all TEXT fields. Its name begins
+    with the searched fields, and that of a tag is a key of `tags`, which has its documents.
+
+    Attributes:
+        clauses: for each clause, the positions of its names in `names`.
+    """
+
+    def __init__(
+        self,
+        clauses: list[Clause],
+        lookups: Lookups,
+        tags: dict[bytes, BitMap],
+        indexes: Iterable[FieldIndex],
+        end: int,
+        check: Check,
+    ) -> None:
+        bits = {index: 1 << at for at, index in enumerate(indexes) if isinstance(index, TextIndex)}
+        self.texts = list(bits)
+        self.end = end
+        own: dict[Clause, list[bytes]] = {}
+        for clause in clauses:
+            scope = b"%x" % sum([bits[text] for text in clause.fields]) if clause.fields else b""
+            own[clause] = [scope + name for name in clause.names.values()]
+            check()
+        self.names = sorted({name: None for names in own.values() for name in names})  # the names of tags come last
+        position = dict(zip(self.names, count()))
+        self.clauses: dict[Clause, Array] = {}
+        self._groups: list[list[_Source]] = []  # each name belongs to that of the first clause that has it
+        seen: set[int] = set()
+        for clause, names in own.items():
+            positions = list(map(position.__getitem__, names))
+            self.clauses[clause] = np.array(sorted(set(positions)), np.intp)
+            new = {term: at for term, at in zip(clause.names, positions, strict=True) if at not in seen}
+            if clause.fields and new and (group := list(self._sources_of(clause, new, lookups, check))):
+                self._groups.append(group)
+            seen.update(positions)
+        self._postings = sorted((position[name], posting) for name, posting in tags.items() if name in position)
+
+    def _sources_of(
+        self, clause: Clause, positions: dict[bytes, int], lookups: Lookups, check: Check
+    ) -> Iterator[_Source]:
+        mark, names = next(iter(clause.names.values()))[:1], np.array(list(positions.values()))
+        for text in self.texts:
+            is_searched = text in clause.fields
+            is_skipped = (mark == STEM and text.field.no_stem) or (mark == SCOPED and not is_searched)
+            if not is_skipped and (lookup := lookups.of(text, positions)):
+                yield _Source(lookup, names[lookup.present], text.field.weight, is_searched)
+            check()
+
+    def frequencies(self, hidden: BitMap | None, check: Check) -> dict[bytes, int]:
+        """For each name, the number of documents that have it and are not `hidden`."""
+        totals = dict.fromkeys(self.names, 0)
+        for group in self._groups:
+            at = group[0].names.item(0)
+            if all(each.names.item(0) == each.names.item(-1) == at for each in group):
+                having = reduce(or_, [each.lookup.documents(check) for each in group])
+                totals[self.names[at]] = len(having - hidden if hidden else having)
+            else:
+                counts = self._count_pattern(group, to_array(hidden) if hidden else None, check).tolist()
+                totals.update(compress(zip(self.names, counts, strict=True), counts))
+            check()
+        for at, posting in self._postings:
+            totals[self.names[at]] = len(posting - hidden if hidden else posting)
+        return totals
+
+    def _count_pattern(self, group: list[_Source], ignored: Array | None, check: Check) -> Array:
+        """The number of documents with each name, for a group that has one term for each name."""
+        totals, records = np.zeros(len(self.names), np.intp), sum([each.lookup.records for each in group])
+        if ignored is None and len(group) == 1:
+            totals[group[0].names] = group[0].lookup.having
+            return totals
+        bits = self.end.bit_length()
+        parts: Iterable[Array | None] = [None]
+        if ignored is not None or records > RECORDS_TOGETHER:
+            parts = self._parts(np.delete(np.arange(self.end), [] if ignored is None else ignored), records, check)
+        for part in parts:
+            found = [(names, each) for lookup, names, _, _ in group for each in lookup.find(part, check)]
+            if found:
+                keys = np.concatenate([(names << bits)[each.terms] | each.numbers for names, each in found])
+                keys = keys.astype(np.min_scalar_type(len(totals) << bits))  # narrow keys sort faster
+                keys.sort()
+                bounds = (np.arange(len(totals) + 1) << bits).astype(keys.dtype)
+                totals += np.diff(keys[_is_first(keys)].searchsorted(bounds))
+        return totals
+
+    def occurrences(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences]]:
+        """Yields the ascending `numbers` in parts, each with its records, ordered by name."""
+        sources = [source for group in self._groups for source in group]
+        records = sum([each.lookup.records for each in sources] + [len(posting) for _, posting in self._postings])
+        for part in self._parts(numbers, records, check):
+            found = [_combined(sources, len(self.names), part, check)]
+            if self._postings:
+                wanted = to_bitmap(part)
+                for at, posting in self._postings:
+                    having = to_array(posting & wanted)
+                    found.append(Occurrences(np.full(len(having), at), having, np.ones(len(having))))
+                    check()
+            yield part, Occurrences.joined(found)
+
+    def _parts(self, numbers: Array, records: int, check: Check) -> Iterator[Array]:
+        if len(numbers):
+            parts = records * (numbers.item(-1) + 1 - numbers.item(0)) // (self.end * RECORDS_TOGETHER) + 1
+            yield from chunks(numbers, check, min(RECORDS_TOGETHER, -(-len(numbers) // parts)))
+
+
+def _combined(sources: list[_Source], names: int, numbers: Array, check: Check) -> Occurrences:
+    """One record for each name and each document that has it in a searched field. Frequencies are weighted by field."""
+    found = [(source, each) for source in sources for each in source.lookup.find(numbers, check)]
+    if not found:
+        return Occurrences(np.empty(0, np.intp), np.empty(0, np.intp), np.empty(0))
+    bits = numbers.item(-1).bit_length()
+    keys = np.concatenate(
+        [
+            (source.names << bits).take(each.terms) | each.numbers if names > 1 else each.numbers
+            for source, each in found
+        ]
+    )
+    with np.errstate(all="ignore"):
+        frequencies = np.concatenate([each.frequencies * float(source.weight) for source, each in found])
+    is_searched = None
+    if not all(source.is_searched for source, _ in found):
+        is_searched = np.concatenate([np.full(len(each.numbers), source.is_searched) for source, each in found])
+    if is_searched is not None or len(found) > 1 or len(found[0][0].names) > 1:
+        keys, frequencies = _sums(keys, frequencies, is_searched, names << bits)
+    terms = keys >> bits
+    keys &= (1 << bits) - 1
+    return Occurrences(terms, keys, frequencies)
+
+
+def _sums(keys: Array, values: Array, is_wanted: Array | None, end: int) -> tuple[Array, Array]:
+    """The distinct keys in order, which are below `end`, and the sum of each one's values in their given order.
+
+    With `is_wanted`, a key is left out unless that is set for one of its values.
+    """
+    if end <= _SLOTS_PER_SORTED_KEY * len(keys):
+        distinct = mask(keys if is_wanted is None else keys[is_wanted], end).nonzero()[0]
+        return distinct, np.bincount(keys, values)[distinct]
+    order = keys.argsort(kind="stable")
+    keys, values = keys[order], values[order]
+    is_first = _is_first(keys)
+    sums, repeats = values[is_first], (~is_first).nonzero()[0]
+    with np.errstate(all="ignore"):
+        np.add.at(sums, repeats - np.arange(1, len(repeats) + 1), values[repeats])
+    if is_wanted is None:
+        return keys[is_first], sums
+    is_kept = np.logical_or.reduceat(is_wanted[order], is_first.nonzero()[0])
+    return keys[is_first][is_kept], sums[is_kept]
+
+
+def _is_first(keys: Array) -> Array:
+    """Which of the sorted `keys` differ from the one before."""
+    is_first = np.empty(len(keys), np.bool_)
+    is_first[0], is_first[1:] = True, keys[1:] != keys[:-1]
+    return is_first
