@@ -117,14 +117,15 @@ def _to_wire(header: Header) -> _Wire:
             return _Wire(header.index, protocol=header.protocol, version=header.version)
         case Rescore():
             payload = msgspec.msgpack.encode(header.statistics)
+            return _Wire(header.index, payload, header.checksum, version=header.version)
         case Page():
             is_first = header.excerpt == Excerpt()
             payload = _FIRST_EXCERPT if is_first else _EXCERPT_MARK + msgspec.msgpack.encode(header.excerpt)
+            return _Wire(header.index, payload, header.checksum, version=header.version)
         case AskVersion():
             return _Wire(header.index, version=_ASK_VERSION)
         case CheckAccess():
             return _Wire(header.index, checksum=_CHECK_ACCESS)
-    return _Wire(header.index, payload, header.checksum, version=header.version)
 
 
 def _from_wire(wire: _Wire) -> Header:

@@ -50,6 +50,7 @@ from respkv.search.schema import AnyField, GeoField, NumericField, TagField
 if TYPE_CHECKING:
     from respkv.search.view import View
 
+_FEW_ROWS: Final = 10  # these are made faster one by one
 _FULL_ARRAYS_MAX: Final = 16  # a request with more steps gets smaller batches, because each step may add an array
 
 
@@ -181,6 +182,9 @@ class _Aggregation:
 
     def _batches(self, names: Sequence[bytes]) -> Iterator[tuple[Batch, bool]]:
         """Yields each batch that has rows left, and whether it has passed all steps and has the properties `names`."""
+        if 0 < len(self._selection.numbers) <= _FEW_ROWS:
+            yield Batch(to_array(self._selection.numbers), self._view.index.key_of, self._budget), False
+            return
         size = CHUNK_ITEMS // (1 + len(self._first_steps) // _FULL_ARRAYS_MAX)
         selected = self._selection.numbers
         for step in self._first_steps:

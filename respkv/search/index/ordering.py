@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from pyroaring import BitMap
@@ -12,6 +13,7 @@ from respkv.search.arrays import CHUNK_ITEMS, Array, chunks, np, to_array, to_bi
 from respkv.search.index.dictionary import Dictionary
 
 _SAMPLE_ITEMS: Final = 128
+_FEW_ITEMS: Final = 100
 
 
 class Order(NamedTuple):
@@ -27,6 +29,8 @@ class Order(NamedTuple):
 def first(numbers: Array, orders: Sequence[Order], count: int, keys: Dictionary, check: Check) -> Array:
     """The first `count` of the ascending `numbers`, which stay ascending. Each order decides the ties of those before
     it, and the keys decide the rest."""
+    if count < len(numbers) <= _FEW_ITEMS and len(orders) == 1:
+        return _first_of_few(numbers, orders[0], count, keys)
     while len(numbers) > count:
         found = []
         for tied in chunks(numbers, check, max(CHUNK_ITEMS, 4 * count)):
@@ -39,6 +43,17 @@ def first(numbers: Array, orders: Sequence[Order], count: int, keys: Dictionary,
             found.append(tied if len(tied) <= wanted else to_array(_first_keys(to_bitmap(tied), wanted, keys, check)))
         numbers = np.sort(np.concatenate(found))
     return numbers
+
+
+def _first_of_few(numbers: Array, order: Order, count: int, keys: Dictionary) -> Array:
+    """Sorting a short list takes less time than the numpy calls of a quickselect."""
+    values = order.values_of(numbers)
+    columns = keys.strings.items[numbers], values, _is_missing(values), numbers
+    rows = sorted(zip(*[each.tolist() for each in columns], strict=True))
+    present = [(value, number) for _, value, is_missing, number in rows if not is_missing]
+    present.sort(key=itemgetter(0), reverse=order.descending)
+    ordered = [number for _, number in present] + [number for _, _, is_missing, number in rows if is_missing]
+    return np.array(sorted(ordered[:count]), np.intp)
 
 
 def at_positions(

@@ -201,12 +201,13 @@ class _Parser:
     def _take(self, expected: str) -> Token:
         """Consumes the next token, which must be one of the terminals in the space-separated `expected`."""
         pattern, kinds = _lexer(expected, self._is_dialect_1)
-        kind = "SEPARATOR"
-        while kind == "SEPARATOR":
+        while True:
             match: Any = pattern.match(self._text, self._end)
             if match is None:
                 raise self._error(self._end)
             kind, self._end = kinds[match.lastindex - 1], match.end()
+            if kind != "SEPARATOR":
+                break
         token = Token(match[0])
         token.kind, token.offset = kind, match.start()
         if kind != "END":

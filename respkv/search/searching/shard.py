@@ -10,7 +10,7 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import checked, in_chunks, sorted_in_chunks
+from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
 from respkv.search.aggregate.steps import KEY
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order
@@ -286,7 +286,7 @@ class _Search:
         """Loads as many of `numbers` as fit into the limit on the size of a result."""
         hits: list[Hit] = []
         size_bytes = 0
-        for hit in map(self._hit, self._view.in_windows(numbers), checked(evidence, self._view.check)):
+        for hit in map(self._hit, self._view.in_windows(numbers), evidence):
             size_bytes += hit.size_bytes
             if size_bytes > self._tunables.search_result_bytes_max:
                 break
@@ -294,6 +294,7 @@ class _Search:
         return hits
 
     def _hit(self, number: int, evidence: Evidence) -> Hit:
+        self._view.check()
         key, sort_value = self._view.index.key_of(number), self._sort_value(number)
         self._hit_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
         self._hit_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
@@ -314,7 +315,6 @@ class _Search:
     def _fields(self, number: int, key: bytes) -> dict[bytes, Any]:
         """The fields of the reply: the named ones, and then without RETURN all others."""
         request, view = self._request, self._view
-        view.check()
         content = view.content(key) if self._needs_content else None
         terms = self._selection.matched_terms(number, view.check) if self._highlighter else set()
         hidden = self._definition.score_field  # as in Redis
