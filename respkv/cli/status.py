@@ -85,7 +85,8 @@ def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> T
     from rich.table import Column, Table
 
     uses_tls = any(node.endpoint and node.endpoint.tls for node in nodes)  # then the port may belong to either view
-    address = "cluster view" if len(nodes) > 1 and not uses_tls else "address"
+    has_standalone = any(node.info.get("redis_mode") == "standalone" for node in nodes[1:])
+    address = "cluster view" if len(nodes) > 1 and not (uses_tls or has_standalone or nodes[0].is_strict) else "address"
     names = (Column("node", no_wrap=True), Column(address, no_wrap=True))
     columns = ("state", "leads", "replicas", "keys", "size", "free", "clients")
     table = Table(*names, *columns, title="Nodes", title_justify="left")

@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from threading import Event
 from typing import IO, BinaryIO, Final
@@ -80,6 +80,7 @@ class Import:
     only_database: int | None
     tally: Tally
     tunables: Tunables
+    advice: str = ""  # printed with the result
 
     def copy(
         self,
@@ -104,6 +105,8 @@ class Import:
                 f"{counted(self.tally.doubtful, 'key')} already existed when sent again after a failure; "
                 "any that the target had before the import were not overwritten"
             )
+        if self.advice:
+            print_error(self.advice)
 
 
 def is_address(source: str) -> bool:
@@ -213,7 +216,7 @@ def _import_server(address: Address, job: Import, *, once: bool) -> None:
         masters = cluster_masters(address) if is_cluster(address) else {}
         addresses = list(masters.values()) or [address]
         if not masters:
-            _advise_strict_standalone(job.target[0])
+            job = replace(job, advice=_standalone_advice(job.target[0]))
         # Keys may move between masters while their snapshots are taken. Following finds them, but overwrites keys.
         follows = not once or (len(addresses) > 1 and not job.keeps_existing)
         if follows:
@@ -228,13 +231,13 @@ def _import_server(address: Address, job: Import, *, once: bool) -> None:
                 _import_as_replica(first, masters, job, once=once, follows=follows)
 
 
-def _advise_strict_standalone(target: Address) -> None:
-    # Redis and earlier releases have neither the option nor the field.
-    if names := [node.node for node in gather(target) if node.info.get("strict_standalone") == "0"]:
-        print_error(
-            f"the source is a standalone server: set `strict-standalone yes` on {', '.join(names)} before clients"
-            " switch, or those that detect their mode will take respkv for a Redis Cluster"
-        )
+def _standalone_advice(target: Address) -> str:
+    """Advises `strict-standalone` if it is off on a node. Redis and earlier releases do not report the option."""
+    names = ", ".join(node.node for node in gather(target) if node.info.get("strict_standalone") == "0")
+    return names and (
+        f"the source is a standalone server: set `strict-standalone yes` on {names} before clients switch, or those"
+        " that detect their mode will take respkv for a Redis Cluster"
+    )
 
 
 def _replicate(address: Address, tunables: Tunables) -> Replication:

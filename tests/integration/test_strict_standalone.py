@@ -81,7 +81,8 @@ def test_mixed_settings_work_and_are_reported(cluster: TestCluster, first: Addre
 @pytest.mark.campaign
 def test_the_commands_that_inspect_and_copy(cluster: TestCluster, first: Address, tmp_path: Path) -> None:
     data, file = write(cluster["n1"]), str(tmp_path / "export.rdb")
-    for command in ("status", "top --once", "verify", "change status"):
+    assert "cluster view" not in run(cluster, "status")
+    for command in ("top --once", "verify", "change status"):
         assert "n2" in run(cluster, *command.split())
     for command in ("health", "config set strict-standalone yes --rewrite", "config get port", f"export {file}"):
         run(cluster, *command.split())
