@@ -6,7 +6,6 @@ Times are in seconds on the monotonic clock.
 from __future__ import annotations
 
 import itertools
-import os
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -21,18 +20,7 @@ REPLY_ON: Final = 0
 REPLY_SKIP: Final = 1
 REPLY_OFF: Final = 2
 
-_PID_LIMIT: Final = 1 << 22  # on Linux
-
 _ids = itertools.count(1)
-
-
-def use_machine_wide_ids() -> None:
-    """Makes client IDs differ from those of all other processes on this machine: their low bits hold the process ID.
-
-    Behind a shared port, an ID that is sent to the wrong process then matches no client there.
-    """
-    global _ids
-    _ids = itertools.count(_PID_LIMIT + os.getpid(), _PID_LIMIT)
 
 
 class Session:
