@@ -18,6 +18,7 @@ from respkv.server.dispatch.call import ScriptCall
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.scope import sort_pattern_error
+from respkv.server.dispatch.strict import needs_cluster_support
 from respkv.server.events.channels import Channels
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.pubsub import Messaging
@@ -112,6 +113,8 @@ class ScriptBridge:
             db.when_applied(partial(self._publish, args[1], args[2], sharded=sharded))
             remote = self._messaging.peer_subscribers.audience(args[1], db.suspender.check, sharded=sharded)
             return remote + self._channels.audience(args[1], sharded=sharded)
+        if not clustered and self._config.config.strict_standalone and needs_cluster_support(spec):
+            raise errors.KnownError.CLUSTER_DISABLED.error()
         if spec.name not in _INFORMATIONAL and not spec.name.endswith("|help") and not self.permits(spec, args):
             raise errors.generic("This Redis command is not allowed from script")
         session = Session(cluster_view=clustered, user=self._access.initial_user(), authenticated=True)
