@@ -339,7 +339,7 @@ def _refuse(name: str, arity: int, since: str, syntax: str, reason: str) -> None
         f"CLUSTER|{name}",
         kind="server",
         arity=arity,
-        flags="admin stale",
+        flags="admin noscript stale" if name == "RESET" else "admin stale",
         group="cluster",
         since=since,
         summary=f"Refused: {reason}",
