@@ -276,11 +276,13 @@ class QueryEvaluation:
         return Operand(_union([form.matches for form in forms]), [form.clauses[0] for form in forms])
 
     def _affix(self, fields: list[TextIndex], text: bytes, affix: tree.Affix, among: BitMap) -> Operand:
-        terms: set[bytes] = set()
+        terms: dict[bytes, None] = {}  # they are found almost in order, which makes sorting them cheap
         # A shard that has a term only in other fields does not find it, so no shard may count it there.
         mark = SCOPED if len(fields) < len(self._texts) else b"="
         for index in fields:
-            terms.update(islice(index.expand(text, affix.kind, self._check, affix.distance), EXPANSIONS_MAX + 1))
+            terms |= dict.fromkeys(
+                islice(index.expand(text, affix.kind, self._check, affix.distance), EXPANSIONS_MAX + 1)
+            )
             if self._expansions + len(terms) > EXPANSIONS_MAX:
                 raise errors.generic(
                     f"the prefixes, wildcards and fuzzy words match more than {EXPANSIONS_MAX} terms; use longer ones"

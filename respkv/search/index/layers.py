@@ -36,6 +36,7 @@ _BITMAP_TERMS_MAX: Final = 8  # enough for the inflections of a word; a pattern 
 _BITMAPS_MAX: Final = 128
 _BITMAP_RECORD_BYTES: Final = 2  # at most
 _RECORDS_PER_LAYER: Final = 20_000  # reading this many records costs as much as making a small layer
+_RECORDS_PER_START: Final = 6
 _FEW_DOCUMENTS: Final = 2000
 _RECORDS_PER_TERM: Final = 4  # reading this many records costs as much as sorting one term of a sequence
 READ_TERMS_MAX: Final = 1 << 18
@@ -61,11 +62,21 @@ class Occurrences(NamedTuple):
 
 
 class _Layer(NamedTuple):
-    """Each of `records` is a code followed by a document number. It is outdated if that changed after `version`."""
+    """Each of `records` is a code followed by a document number. It is outdated if that changed after `version`.
+
+    A merged layer with many records for each code has `starts`: by code, the number of records with lower codes.
+    """
 
     records: Array
     frequencies: Array
     version: int
+    starts: Array | None = None
+
+    def edges(self, bounds: Array, codes: Array | None) -> Array:
+        """The positions of `bounds` in `records`. If they are the first records that `codes` can have, pass those."""
+        if self.starts is None or codes is None:
+            return self.records.searchsorted(bounds)
+        return self.starts.take(codes, mode="clip")
 
 
 class Layers:
@@ -139,7 +150,10 @@ class Layers:
         records = np.concatenate([layer.records[kept] for layer, kept in zip(layers, current, strict=True)])
         frequencies = np.concatenate([layer.frequencies[kept] for layer, kept in zip(layers, current, strict=True)])
         order = records.argsort(kind="stable")  # this merges the sorted parts
-        return _Layer(records[order], frequencies[order], max(layer.version for layer in layers))
+        records, starts = records[order], None
+        if len(records) >= _RECORDS_PER_START * len(self.having.items):
+            starts = records.searchsorted(np.arange(len(self.having.items) + 1) << NUMBER_BITS).astype(np.int32)
+        return _Layer(records, frequencies[order], max(layer.version for layer in layers), starts)
 
     def release(self) -> Iterator[None]:
         while self._layers:
@@ -250,7 +264,7 @@ class Lookup:
     def matching(self, among: BitMap, check: Check) -> BitMap:
         """The documents of `among` that have any of the terms."""
         if len(self._codes) > _BITMAP_TERMS_MAX and 0 < len(among) * _RECORDS_PER_TERM < self.records:
-            return BitMap().union(*[to_bitmap(each.numbers) for each in self.find(to_array(among), check)])
+            return BitMap().union(*[_distinct(each.numbers) for each in self.find(to_array(among), check)])
         return among and among & self.documents(check)
 
     def documents(self, check: Check) -> BitMap:
@@ -259,7 +273,7 @@ class Lookup:
             if self.records >= _COMMON_RECORDS_MIN and len(self._codes) <= _BITMAP_TERMS_MAX:
                 parts = (self._layers.bitmap_of(code, check) for code in self._codes.tolist())
             else:
-                parts = (to_bitmap(each.numbers) for each in self.find(None, check))
+                parts = (_distinct(each.numbers) for each in self.find(None, check))
             self._documents = reduce(or_, parts)
         return self._documents
 
@@ -288,6 +302,11 @@ class Lookup:
         return layers.find(codes, self.records, low, high, check)
 
 
+def _distinct(numbers: Array) -> BitMap:
+    """A bitmap takes ascending numbers several times faster, and a mask sorts many of them in linear time."""
+    return to_bitmap(mask(numbers, numbers.max() + 1).nonzero()[0] if len(numbers) > _FEW_DOCUMENTS else numbers)
+
+
 def _search(layers: list[_Layer], codes: Array, low: int, high: int) -> tuple[Occurrences, list[int]]:
     """The records with `codes` in documents from `low` to `high`, and how many of them each layer has."""
     positions: list[Array | slice]
@@ -299,7 +318,8 @@ def _search(layers: list[_Layer], codes: Array, low: int, high: int) -> tuple[Oc
     else:
         order = codes.argsort()  # searching in order is several times faster
         bounds = (codes[order, None] << NUMBER_BITS) + [low, high + 1]
-        table = np.array([layer.records.searchsorted(bounds) for layer in layers]).take(order.argsort(), axis=1)
+        whole = bounds >> NUMBER_BITS if (low, high) == (0, NUMBER_MASK) else None
+        table = np.array([layer.edges(bounds, whole) for layer in layers], np.intp).take(order.argsort(), axis=1)
         starts, ends = table[..., 0], table[..., 1]
         counts, joined = ends - starts, np.asarray(spans(starts.ravel(), ends.ravel()))
         positions = [joined[at:end] for at, end in pairwise([0, *counts.sum(axis=1).cumsum().tolist()])]

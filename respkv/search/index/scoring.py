@@ -127,6 +127,13 @@ def growth_max(part: Statistics, whole: Statistics, scorer: str = DEFAULT_SCORER
     return rarer * max(length if scorer == "BM25STD" else 1 / length, 1.0) * _ROUNDING
 
 
+def rarities(names: list[bytes], statistics: Statistics, scorer: str) -> list[float]:
+    """The `rarity` of each name. The terms of a pattern have few distinct frequencies."""
+    counts = [-1 if name == CONSTANT else statistics.frequencies.get(name, 0) for name in names]
+    known = {count: rarity(name, statistics, scorer) for count, name in dict(zip(counts, names, strict=True)).items()}
+    return list(map(known.__getitem__, counts))
+
+
 def rarity(name: bytes, statistics: Statistics, scorer: str) -> float:
     having = statistics.frequencies.get(name, 0)  # a term may be newer than the statistics
     if scorer == "BM25STD":

@@ -57,7 +57,8 @@ class Selection:
         if not self.terms.names:
             return []
         statistics = statistics or self.statistics
-        sums = self._sums_of_shares(statistics, check)
+        is_dense = self._name_weights is not None and self.terms.are_dense(len(self.numbers))
+        sums = (self._sums_from_columns if is_dense else self._sums_from_records)(statistics, check)
         return [Order(partial(self._scores, sums, statistics, check), descending=True)]
 
     def by_distance(self, alias: bytes, *, descending: bool = False) -> Order:
@@ -95,9 +96,27 @@ class Selection:
             for number in chunk
         ]
 
-    def _sums_of_shares(self, statistics: Statistics, check: Check) -> Array:
-        """By document number. The items of documents that are not selected are undefined."""
-        rarities = np.array([scoring.rarity(name, statistics, self.scorer) for name in self.terms.names])
+    def _sums_from_columns(self, statistics: Statistics, check: Check) -> Array:
+        """Works like `_sums_from_records`, but scores all documents, which is faster for a few common words."""
+        sums, weights = np.zeros(self.terms.end), self._name_weights
+        assert weights is not None
+        for name, column in self.terms.columns(check):
+            rarity = scoring.rarity(self.terms.names[name], statistics, self.scorer)
+            for start in range(0, len(sums) if weights[name] else 0, _SHARES_TOGETHER):
+                at = slice(start, min(start + _SHARES_TOGETHER, len(sums)))
+                with np.errstate(all="ignore"):
+                    shares = scoring.share(
+                        weights[name], rarity, column[at], self._lengths(at), statistics, self.scorer
+                    )
+                    if np.isnan(shares).any():  # huge weights must not affect a document without the term
+                        shares[column[at] == 0] = 0.0
+                    sums[at] += shares
+                check()
+        return sums
+
+    def _sums_from_records(self, statistics: Statistics, check: Check) -> Array:
+        """The sum of the shares by document number. It is undefined for a document that is not selected."""
+        rarities = np.array(scoring.rarities(self.terms.names, statistics, self.scorer))
         sums, selected = np.empty(self.terms.end), to_array(self.numbers)
         sums[selected] = 0.0
         for part, found, weights in self._hits(selected, check):
@@ -172,14 +191,26 @@ class Selection:
 
     def _weights(self, part: Array, found: Occurrences, check: Check) -> Array:
         """For each record of `part`, the sum of its weights in all clauses."""
-        is_by_name = not any(map(self._is_partial, self.terms.clauses))
-        weights = np.zeros(len(self.terms.names if is_by_name else found.terms))
-        for clause, names in self.terms.clauses.items():
-            at, weight = (names, clause.weight) if is_by_name else self._counted(clause, part, found)
+        if self._name_weights is not None:
+            return self._name_weights.take(found.terms)
+        weights = np.zeros(len(found.terms))
+        for clause in self.terms.clauses:
+            at, weight = self._counted(clause, part, found)
             with np.errstate(all="ignore"):
                 weights[at] += weight
             check()
-        return weights[found.terms] if is_by_name else weights
+        return weights
+
+    @cached_property
+    def _name_weights(self) -> Array | None:
+        """For each name, the sum of its weights in all clauses. None if that depends on the document."""
+        if any(map(self._is_partial, self.terms.clauses)):
+            return None
+        weights = np.zeros(len(self.terms.names))
+        with np.errstate(all="ignore"):
+            for clause, names in self.terms.clauses.items():
+                weights[names] += clause.weight
+        return weights
 
     def _is_partial(self, clause: Clause) -> bool:
         """Whether a clause does not count for some of the selected documents."""
@@ -194,8 +225,8 @@ class Selection:
             weight = np.where(is_counted[found.numbers[at]], weight, 0.0)
         return at, weight
 
-    def _lengths(self, numbers: Array) -> Array:
-        total = np.zeros(len(numbers))
+    def _lengths(self, numbers: Array | slice) -> Array:
+        total = np.zeros(numbers.stop - numbers.start if isinstance(numbers, slice) else len(numbers))
         with np.errstate(all="ignore"):
             for text in self.terms.texts:
                 if text.length:

@@ -87,7 +87,9 @@ class QueryTerms:
         for clause, names in own.items():
             positions = list(map(position.__getitem__, names))
             self.clauses[clause] = np.array(sorted(set(positions)), np.intp)
-            new = {term: at for term, at in zip(clause.names, positions, strict=True) if at not in seen}
+            new = dict(zip(clause.names, positions, strict=True))
+            if not seen.isdisjoint(positions):
+                new = {term: at for term, at in new.items() if at not in seen}
             if clause.fields and new and (group := list(self._sources_of(clause, new, lookups, check))):
                 self._groups.append(group)
             seen.update(positions)
@@ -108,8 +110,7 @@ class QueryTerms:
         """For each name, the number of documents that have it and are not `hidden`."""
         totals = dict.fromkeys(self.names, 0)
         for group in self._groups:
-            at = group[0].names.item(0)
-            if all(each.names.item(0) == each.names.item(-1) == at for each in group):
+            if (at := _only_name(group)) is not None:
                 having = reduce(or_, [each.lookup.documents(check) for each in group])
                 totals[self.names[at]] = len(having - hidden if hidden else having)
             else:
@@ -140,6 +141,25 @@ class QueryTerms:
                 totals += np.diff(keys[_is_first(keys)].searchsorted(bounds))
         return totals
 
+    def are_dense(self, documents: int) -> bool:
+        """Whether `columns` may replace `occurrences` for this many documents, and is faster."""
+        if self._postings or documents * _SLOTS_PER_SORTED_KEY < self.end:
+            return False
+        sources = [source for group in self._groups for source in group]
+        if None in map(_only_name, self._groups) or not all(source.is_searched for source in sources):
+            return False
+        return len(self._groups) * documents <= _SLOTS_PER_SORTED_KEY * sum([each.lookup.records for each in sources])
+
+    def columns(self, check: Check) -> Iterator[tuple[int, Array]]:
+        """Yields the position of each name in order, with its weighted frequencies by document number."""
+        for group in sorted(self._groups, key=lambda group: group[0].names.item(0)):
+            column = np.zeros(self.end)
+            for source in group:
+                for found in source.lookup.find(None, check):
+                    with np.errstate(all="ignore"):
+                        np.add.at(column, found.numbers, found.frequencies * float(source.weight))
+            yield group[0].names.item(0), column
+
     def occurrences(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences]]:
         """Yields the ascending `numbers` in parts, each with its records, ordered by name."""
         sources = [source for group in self._groups for source in group]
@@ -158,6 +178,12 @@ class QueryTerms:
         if len(numbers):
             parts = records * (numbers.item(-1) + 1 - numbers.item(0)) // (self.end * RECORDS_TOGETHER) + 1
             yield from chunks(numbers, check, min(RECORDS_TOGETHER, -(-len(numbers) // parts)))
+
+
+def _only_name(group: list[_Source]) -> int | None:
+    """The position of the name that all terms of a group have, as those of a word do. None for most patterns."""
+    at: int = group[0].names.item(0)
+    return at if all(each.names.item(0) == each.names.item(-1) == at for each in group) else None
 
 
 def _combined(sources: list[_Source], names: int, numbers: Array, check: Check) -> Occurrences:

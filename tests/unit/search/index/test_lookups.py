@@ -9,6 +9,7 @@ import pytest
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import ReadTooSlow
+from respkv.search.arrays import to_array
 from respkv.search.index import Index, layers, terms
 from respkv.search.index.postings import no_check
 from respkv.search.query.parser import parse_query
@@ -49,6 +50,17 @@ def test_results_are_those_of_a_new_index_of_the_visible_documents(
             results = best(index, BitMap(index.number_of(key.encode()) for key in shown))
         fresh = new_index(SCHEMA, **shown)
         assert results == best(fresh, fresh.numbers)
+
+
+@pytest.mark.parametrize("scorer", ["BM25STD", "TFIDF"])
+def test_scores_on_arrays_equal_those_of_the_evidence_to_the_last_bit(scorer: str) -> None:
+    rng = Random(2)
+    index = new_index(SCHEMA, **{str(key): document(rng) for key in range(100)})
+    for query in (*QUERIES, "(tea)=>{$weight: 0.3} | walks | (w1)=>{$weight: 0}"):
+        selection = select(index, query, scorer=scorer)
+        expected = [selection.score(each, no_check) for each in selection.evidence(list(selection.numbers), no_check)]
+        [order] = selection.by_score(no_check)
+        assert order.values_of(to_array(selection.numbers)).tolist() == expected, query
 
 
 def test_a_cached_bitmap_is_counted_and_does_not_pass_to_the_next_term_with_its_code() -> None:
