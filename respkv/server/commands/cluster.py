@@ -15,7 +15,7 @@ respkv assigns slots and nodes itself, so the subcommands that would change them
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from respkv import errors
 from respkv.cluster.topology import Node, Shard
@@ -30,6 +30,8 @@ from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.routing import SlotRouter
+
+ONLINE: Final = b"online"
 
 _cluster = partial(command, kind="server", flags="stale", group="cluster")
 _cluster_admin = partial(command, kind="server", flags="admin stale", group="cluster", tips="nondeterministic_output")
@@ -68,7 +70,7 @@ def cluster_slots(call: Call, router: SlotRouter, endpoints: Endpoints, view: Vi
     rows: list[list[Any]] = []
     for leader, shards in led.items():
         for shard in shards:
-            replicas = [name for name in shard.replicas if name not in led and _is_online(router, shard, name)]
+            replicas = [name for name in shard.replicas if name not in led and _health(router, shard, name) == ONLINE]
             nodes = [_slot_node(call, router, endpoints, name) for name in (leader, *replicas)]
             rows += [[first, last, *nodes] for first, last in router.topology.ranges(shard.id)]
     return sorted(rows, key=lambda row: row[0])
@@ -88,24 +90,19 @@ def _slot_node(call: Call, router: SlotRouter, endpoints: Endpoints, name: str) 
     tips="nondeterministic_output",
     complexity="O(N) for N nodes",
 )
-def cluster_shards(
-    call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter, changes: MembershipChanges
-) -> Reply:
+def cluster_shards(call: Call, router: SlotRouter, endpoints: Endpoints, view: ViewRouter) -> Reply:
     """Returns one entry per shard that owns slots, in order. A node appears in the entry of each of its replicas."""
     view.map_sent(call.session)
-    failed = failed_nodes(router, changes.view())
     return [
         {
             b"slots": [slot for pair in router.topology.ranges(shard.id) for slot in pair],
-            b"nodes": [_shard_node(call, router, endpoints, shard, name, failed) for name in router.nodes_of(shard)],
+            b"nodes": [_shard_node(call, router, endpoints, shard, name) for name in router.nodes_of(shard)],
         }
         for shard in router.topology.owning_shards
     ]
 
 
-def _shard_node(
-    call: Call, router: SlotRouter, endpoints: Endpoints, shard: Shard, name: str, failed: set[str]
-) -> Reply:
+def _shard_node(call: Call, router: SlotRouter, endpoints: Endpoints, shard: Shard, name: str) -> Reply:
     endpoint = endpoints.of(name, call.session)
     fields: dict[bytes, Reply] = {
         b"id": router.topology.redis_id(name).encode(),
@@ -116,17 +113,20 @@ def _shard_node(
         b"hostname": endpoint.hostname.encode() or None,
         b"role": b"master" if router.owner(shard) == name else b"replica",
         b"replication-offset": _offset(router, shard, name),
-        b"health": b"fail" if name in failed else b"online" if _is_online(router, shard, name) else b"loading",
+        b"health": _health(router, shard, name),
     }
     return {field: value for field, value in fields.items() if value is not None}
 
 
-def _is_online(router: SlotRouter, shard: Shard, name: str) -> bool:
-    """Returns whether clients may read from the replica of `shard` on node `name`.
+def _health(router: SlotRouter, shard: Shard, name: str) -> bytes:
+    """Returns the `health` of node `name` in CLUSTER SHARDS.
 
-    Unlike in Redis, they may not if the node is suspected: it has just died, or may be cut off from its leader.
+    It is `fail` if the node is unreachable, `loading` if its replica of `shard` is missing or still copying data, and
+    otherwise `online`.
     """
-    return router.is_reachable(name) and not router.is_loading(shard, name)
+    if not router.is_reachable(name):
+        return b"fail"
+    return b"loading" if router.is_loading(shard, name) else ONLINE
 
 
 def _offset(router: SlotRouter, shard: Shard, name: str) -> int:
@@ -229,14 +229,17 @@ def cluster_count_failure_reports(call: Call, router: SlotRouter) -> Reply:
 @_cluster(
     "CLUSTER|INFO", arity=2, since="3.0.0", summary="Summarize the state of the cluster", tips="nondeterministic_output"
 )
-def cluster_info(call: Call, router: SlotRouter, peers: Peers, changes: MembershipChanges) -> Reply:
+def cluster_info(call: Call, router: SlotRouter, peers: Peers) -> Reply:
     topology = router.topology
     led, counts = router.masters(), peers.counts
-    slots = _slots_by_state(router, failed_nodes(router, changes.view()))
+    with_leader = [shard for shard in topology.owning_shards if router.reachable_leader(shard) is not None]
+    served = sum(last - first + 1 for first, last in _ranges(router, with_leader))
     fields = {
-        "cluster_state": "ok" if slots["ok"] == SLOTS else "fail",
+        "cluster_state": "ok" if served == SLOTS else "fail",
         "cluster_slots_assigned": SLOTS,
-        **{f"cluster_slots_{state}": count for state, count in slots.items()},
+        "cluster_slots_ok": served,
+        "cluster_slots_pfail": 0,
+        "cluster_slots_fail": SLOTS - served,
         "cluster_known_nodes": len(topology.nodes),
         "cluster_size": len(led),
         "cluster_current_epoch": topology.epoch,
@@ -246,16 +249,6 @@ def cluster_info(call: Call, router: SlotRouter, peers: Peers, changes: Membersh
         "total_cluster_links_buffer_limit_exceeded": 0,
     }
     return Verbatim("".join(f"{name}:{value}\r\n" for name, value in fields.items()).encode())
-
-
-def _slots_by_state(router: SlotRouter, failed: set[str]) -> dict[str, int]:
-    """Counts the slots with a reachable leader (`ok`), those that a suspected node may lead (`pfail`), and the rest."""
-    counts = {"ok": 0, "pfail": 0, "fail": 0}
-    for shard in router.topology.owning_shards:
-        has_suspect = any(not router.is_reachable(name) and name not in failed for name in shard.replicas)
-        state = "ok" if router.reachable_leader(shard) is not None else "pfail" if has_suspect else "fail"
-        counts[state] += sum(last - first + 1 for first, last in router.topology.ranges(shard.id))
-    return counts
 
 
 def _messages(which: str, count: int, pings: int) -> dict[str, int]:

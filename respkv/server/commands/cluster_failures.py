@@ -1,4 +1,4 @@
-"""Tells a failed node from one that only this node cannot reach, for the replies of CLUSTER.
+"""Tells a failed node from one that only this node cannot reach, for CLUSTER NODES.
 
 A node without a link to this one is *suspected* (Redis's `fail?`) until it counts as *failed* (`fail`). That takes a
 majority which reports it unreachable, and no connected peer that still reaches it. So neither a single broken link nor

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from respkv.cluster.map import REPAIR_VERSION
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report, ReportView
-from respkv.search import libraries
 from respkv.server.limits.degradation import Degradation
 from respkv.shard.replica.leader_transfer import ClusterFacts, NodeFacts
 from respkv.shard.replica.placement import COUNTED_CLIENTS_MAX
@@ -88,5 +87,4 @@ class FactCollector:
         return tuple(node for node in self._maps.current.node_ids if not view.is_alive(node))
 
     def _building(self) -> tuple[int, ...]:
-        indexes = {shard: replica.machine.indexes for shard, replica in self._replicas.items()}
-        return tuple(shard for shard, its in indexes.items() if its.is_unready or libraries.failure(its.indexers))
+        return tuple(shard for shard, replica in self._replicas.items() if replica.machine.indexes.is_unready)
