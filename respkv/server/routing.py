@@ -197,6 +197,15 @@ class SlotRouter:
             return None
         return next((self.owner(shard) for shard in self.topology.shards_of(node) if shard.tokens), None)
 
+    def awaits_own_slots(self, node: str) -> bool:
+        """Returns whether `node`, which is listed as a replica, is the preferred leader of one of several shards.
+
+        It will then take over only some of a master's slots, which a Redis replica never does. If Redisson has known
+        it as that master's replica, it can stop reading those slots for good. So CLUSTER NODES names no master for it.
+        """
+        shards = self.topology.live_shards
+        return len(shards) > 1 and any(shard.replicas[0] == node for shard in shards)
+
     def replicas_of(self, master: str) -> list[str]:
         """Returns the nodes that are listed as replicas of `master`."""
         return [node.id for node in self.topology.nodes if self.master_of(node.id) == master]

@@ -178,7 +178,7 @@ def _node_line(
         topology.redis_id(node.id),
         f"{endpoint.ip}:{endpoint.port}@{node.peer_port}" + (f",{endpoint.hostname}" if endpoint.hostname else ""),
         ",".join(flags),
-        topology.redis_id(master) if master else "-",
+        topology.redis_id(master) if master and not router.awaits_own_slots(node.id) else "-",
         "0",
         "0",
         str(topology.epoch),

@@ -327,3 +327,16 @@ def test_a_pipelined_script_that_leaves_its_shard_is_rolled_back_and_can_be_retr
     assert error_code(client(f"{command} k0{{g}}")) == "TRYAGAIN"
     assert client(f"{command} k0{{g}}") == 2
     assert client("GET k0{two}") == b"4"
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_returning_node_has_no_listed_master_if_it_will_take_over_only_some_slots(shards: int) -> None:
+    """Redisson would otherwise disable the new master for reads when it removes the former replica."""
+    with Sim(3, shards, tunables=Tunables(placement_tenure_min_s=LONG_S)) as sim:
+        sim.kill("a")
+        sim.elect("b")
+        sim.rejoin("a")
+        for name in "abc":
+            a, b, _ = map(bytes.split, sim.connect(name, cluster_view=True)("CLUSTER NODES").splitlines())
+            assert a[2].endswith(b"slave")
+            assert a[3] == (b[0] if shards == 1 else b"-")

@@ -175,7 +175,7 @@ class Redisson(Client):
         """Also reads from every replica, as Redisson does by default."""
         assert wire.pipeline("PUBSUB SHARDNUMSUB 0", "PUBSUB NUMPAT") == [[b"0", 0], 0]
         nodes = live_nodes(wire)
-        for replica in (node for node in nodes if "slave" in node.flags):
+        for replica in (node for node in nodes if node.master_id != "-"):
             [master] = [node for node in nodes if node.id == replica.master_id]
             reads = [f"GET {key}" for key in KEYS if any(slot_of(key.encode()) in each for each in master.slots)]
             succeed(self.connect(replica.address, "cluster"), "READONLY", *reads)
