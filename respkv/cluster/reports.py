@@ -72,6 +72,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         stale_reads: the shards whose followers on this node have recently served reads after READONLY.
         syncs_every_write: its `appendfsync` is `always`. Releases up to 0.4.0 omit it.
         unindexed_keys: about how many keys its replica of the migration's target should index before the handover.
+        restarted_queries: the number of its running search queries that an earlier handover has started again.
     """
 
     is_marked: bool = False
@@ -97,6 +98,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     stale_reads: tuple[int, ...] = ()
     syncs_every_write: bool | None = None
     unindexed_keys: int = 0
+    restarted_queries: int = 0
 
     def is_marked_for(self, version: int) -> bool:
         """Returns whether releases that do not support the cluster version `version` refuse the node's directory."""

@@ -52,6 +52,8 @@ _PHASE_EVENTS: Final = {
 class LocalGate(Protocol):
     """This node's gate, which `respkv.server.clients.gate` implements."""
 
+    restarted_queries: int
+
     def receive(self, coordinator: str, message: CloseGate | OpenGate) -> None: ...
 
     def confirm_if_drained(self, send: Send) -> None: ...
@@ -253,8 +255,13 @@ class Migrations(Service):
             return report
         shards = tuple(self._extend_shard_report(each, self._migration) for each in report.shards)
         indexes = self._target_indexes(self._migration)
-        unindexed_keys = 0 if indexes is None else indexes.unindexed_keys
-        return replace(report, shards=shards, handover_problem=self._coordinator.problem, unindexed_keys=unindexed_keys)
+        return replace(
+            report,
+            shards=shards,
+            handover_problem=self._coordinator.problem,
+            unindexed_keys=0 if indexes is None else indexes.unindexed_keys,
+            restarted_queries=self._gate.restarted_queries,
+        )
 
     def _extend_shard_report(self, report: ShardReport, migration: Migration) -> ShardReport:
         handle, status = self._handles[report.shard], self._movers[report.shard].status()

@@ -57,6 +57,8 @@ class Gate:
     Attributes:
         unsubmitted: the transactions that have been routed, but will submit some of their parts later. They do not wait
             for the gate, which is not drained while there are any.
+        restarted_queries: the number of running search queries that a handover has started again. The next handover
+            waits for them before it closes the gate.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class Gate:
         clock: Clock,
     ) -> None:
         self.unsubmitted: set[object] = set()
+        self.restarted_queries = 0
         self._maps = maps
         self._handles = handles
         self._clients = clients

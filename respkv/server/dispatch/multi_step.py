@@ -115,10 +115,18 @@ class MultiStepCall(Call, kw_only=True):
 
     def repeating(self, attempt: Callable[[], Steps[T]]) -> Steps[T]:
         """Runs `attempt()`, and starts it again whenever it raises SlotsMoved."""
-        while True:
-            yield from self.begin()
-            with suppress(SlotsMoved):
-                return (yield from attempt())
+        is_counted = False
+        try:
+            while True:
+                yield from self.begin()
+                with suppress(SlotsMoved):
+                    return (yield from attempt())
+                if self.spec.routing.uses_indexes and not is_counted:  # a query may take longer than a migration
+                    is_counted = True
+                    self.gate.restarted_queries += 1
+        finally:
+            if is_counted:
+                self.gate.restarted_queries -= 1
 
     def in_slices(self, work: Callable[[Check], T]) -> Steps[T]:
         """Returns `work(check)`, where `check` lets the event loop run. `work` must have no side effects.

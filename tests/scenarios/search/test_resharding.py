@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
 from respkv.control.migration import index_wait
+from respkv.keyspace.suspension import ReadTooSlow
 from respkv.search.index.core import Index
 from respkv.shard.migration import dropper
 from respkv.shard.migration.copy import SlotCopy
-from tests.scenarios.search.support import CREATE, SMALL_STEPS, add_red, found, indexes_of, red, stall_indexing
+from respkv.shard.state.index_access import IndexAccess
+from respkv.shard.state.slow_queries import SlowQueries
+from tests.scenarios.search.support import CREATE, RED, SMALL_STEPS, add_red, found, indexes_of, red, stall_indexing
 from tests.sim import cold
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import Handovers, begin_move, finish_move, hand_over, stage, wait_until_staged
@@ -95,6 +99,26 @@ def test_the_handover_waits_for_a_follower_through_a_failover_and_a_restart() ->
         assert [indexed(sim, name, 1) for name in "abc"] == [[12]] * 3
         finish_move(sim)
         assert red(sim) == keys
+
+
+@pytest.mark.slow
+def test_a_slow_query_is_not_started_again_by_every_handover() -> None:
+    with Sim(nodes=1, tunables=TUNABLES) as sim:
+        keys, handovers = prepare(sim), Handovers(sim)
+        with (
+            patch.object(IndexAccess, "open", side_effect=ReadTooSlow),
+            patch.object(SlowQueries, "advance", lambda *_, **_options: None),
+        ):
+            slow = sim.send("a", RED)
+            sim.run(0.1)
+            handovers.hand_over()
+            sim.run(0.2)
+            handovers.release()
+            sim.run(1)
+            assert len(sim.events("handover_committed")) == 1
+            assert b"a slow search query is running on a" in sim.call("a", "CLUSTER CHANGE STATUS")
+        assert found(slow.reply()) == keys
+        sim.run_until("handover_committed", seconds=1)
 
 
 def test_a_cancelled_migration_leaves_no_document_on_the_target(sim: Sim) -> None:
