@@ -17,7 +17,7 @@ from respkv.keyspace.values import HASH, TREE_FLAG
 from respkv.search.contents import Contents, Indexable
 from respkv.search.schema import Definition
 
-_FEW: Final = 1 / 8  # of the backlog's limit; a query indexes that much in tens of milliseconds
+_FEW: Final = 1 / 64  # of the backlog's limit; a query indexes that much within its brief attempt
 
 
 class DeferredKeys:

@@ -54,6 +54,7 @@ _KEY_BYTES: Final = 120  # of a key that is pending or has failed
 _TRANSIENT_CODES: Final = ("OOM", "TRYAGAIN")  # other replicas may index the document, so no result may omit it
 _SCAN_STEP_KEYS: Final = 500
 _STEP_BYTES: Final = 256 << 10  # a slow query begins only between two steps
+_DEFERRED_STEP_KEYS: Final = 32  # fewer, because that query has no use for them
 _HIDDEN_STEP_DOCUMENTS: Final = 20_000
 _UNREADY_BACKLOG: Final = 4  # back-pressure keeps a replica that has caught up with the log below this
 _UNREADY_VECTORS: Final = 20_000  # a query scans those that are in no graph yet
@@ -262,7 +263,7 @@ class Indexer:
         self._index_some(self.pending, contents, check)
         self._build_further(contents, check)
         if self.deferred.keys:
-            self._index_some(self.deferred.keys, contents, check)
+            self._index_some(self.deferred.keys, contents, check, _DEFERRED_STEP_KEYS)
         if not self.is_building:
             self.unsaved_extra += self.index.keep_up()
 
@@ -276,10 +277,12 @@ class Indexer:
                     self._scan = None
         self._index_some(self._scanned, contents, check)
 
-    def _index_some(self, keys: dict[bytes, int], contents: Contents, check: Check) -> None:
+    def _index_some(self, keys: dict[bytes, int], contents: Contents, check: Check, keys_max: int = 0) -> None:
         """Takes one step's worth of `keys`, and indexes them as of the last applied entry."""
         bytes_left = _STEP_BYTES
-        for key in contents.cold.in_windows(list(islice(reversed(keys), self._db.tunables.index_step_keys))):
+        for key in contents.cold.in_windows(
+            list(islice(reversed(keys), keys_max or self._db.tunables.index_step_keys))
+        ):
             if key in keys:  # or else a query has indexed it meanwhile
                 bytes_left -= self._take_and_index(key, keys, contents, check)
                 self.index.after_change(check)

@@ -69,6 +69,7 @@ class Sender:
         self._announce_stall = announce_stall
         self._throttle = throttle
         self._repair = repair
+        self._has_staged_all = False  # the last acknowledged part has left the attempt ready
         self._is_target_new = is_target_new
         self._definitions: list[Definition] | None = None  # the last that this attempt has sent
         self._request: list[bytes] | None = None  # not acknowledged yet
@@ -78,6 +79,8 @@ class Sender:
     @property
     def is_ready(self) -> bool:
         """Whether a handover is likely to succeed."""
+        if self._machine.indexes.indexers and not self._has_staged_all:  # the target cannot report its backlog yet
+            return False
         return self.copy is not None and self._is_current(self.copy) and self.copy.is_ready and not self._problem
 
     @property
@@ -111,7 +114,7 @@ class Sender:
                 self._machine.engine, self._new_attempt(), self._slots, self._announce_stall, self._repair.keys.is_lost
             )
             self.copy = self._machine.migration.copy = copy
-            self._definitions = None
+            self._definitions, self._has_staged_all = None, False
             self._request, self._is_in_flight = request_args(Import(copy.attempt, self._slots)), False
         self._idle_ticks += 1
         has_changes = copy.has_changes or self._has_unsent_definitions
@@ -181,6 +184,7 @@ class Sender:
             self._request = None
             if is_part:
                 copy.acknowledge(*(reply if isinstance(reply, list) else ()))
+                self._has_staged_all = copy.is_ready
             if copy.has_backlog:
                 self._send(copy)
         elif reply != NOT_YET:

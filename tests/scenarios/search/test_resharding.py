@@ -49,9 +49,9 @@ def indexed(sim: Sim, name: str, shard: int) -> list[int]:
 def test_the_migration_waits_for_indexing_but_queries_and_writes_do_not(sim: Sim) -> None:
     keys, (own,) = prepare(sim), sim.keys_of_shard(1, prefix="doc:")
     resume_source, resume_target = stall_indexing(sim, "a", 0), stall_indexing(sim, "a", 1)
-    stage(sim, MOVING, target=1)
+    begin_move(sim, MOVING, target=1)
     sim.world.delays_handover = False
-    sim.run(0.5)
+    sim.run(1)
     assert b"shard 1 is indexing the copied keys on a" in sim.call("a", "CLUSTER CHANGE STATUS")
     assert (sim.call("a", f"HSET {own} color blue"), red(sim), indexed(sim, "a", 1)) == (1, keys, [1])
     resume_target()
