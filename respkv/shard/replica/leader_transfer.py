@@ -86,6 +86,7 @@ class ClusterFacts(NamedTuple):
     unreachable_shards: tuple[int, ...] = ()
 
     def of(self, peer: str) -> NodeFacts:
+        """Returns the facts of `peer`. An absent one gets those of this node, so that it causes no transfer."""
         return self.peers.get(peer) or self.own._replace(is_returning=True)
 
 
@@ -108,14 +109,17 @@ class LeaderTransfers:
         self._cause: Cause | None = None  # of the transfer that the last review chose
         self._cause_since = 0.0
         self._has_built = False  # it has led with all indexes built in this term
+        self._build_wait_until: float | None = None  # see `_waits_for_build`
 
     def follow(self, shard: Shard) -> None:
         """Takes the shard's new list of replicas from `shard`, after the cluster topology has changed."""
         self._shard = shard
         self._placement.follow(shard.replicas)
+        if self._group.id in shard.replicas:
+            self._build_wait_until = None
 
     def on_elected(self) -> None:
-        self._retry_at, self._cause, self._has_built = {}, None, False
+        self._retry_at, self._cause, self._has_built, self._build_wait_until = {}, None, False, None
         self._handle.take_command_counts()
         elections = self._group.elections
         if elections.transferred_by in elections.stopping_peers:  # that cause ends with the node's restart
@@ -163,7 +167,20 @@ class LeaderTransfers:
         logs, rank = replacement.other_logs(), {name: at for at, name in enumerate(self._shard.replicas)}
         others = self._rate(sorted(able_successors(self._group) + logs, key=lambda name: rank.get(name, len(rank))))
         ready = set(filter(self._has_caught_up, others)) - keys.askers - replacement.peers.keys()
+        if own.is_leaving and self._waits_for_build(own, others):
+            own = own._replace(is_leaving=False)
         return next_leader(own, others, ready=ready, sources=keys.sources + logs, placed=placed)
+
+    def _waits_for_build(self, own: Fitness, others: Mapping[str, Fitness]) -> bool:
+        """Returns whether a leader that is being removed stays for now, because its successor is building an index.
+
+        The deadline is set only once, because every slow command pauses the removal.
+        """
+        if own.is_degraded or own.is_building or not min(others.values(), default=_FLAWLESS).is_building:
+            return False
+        if self._build_wait_until is None:
+            self._build_wait_until = self._now() + SUCCESSOR_BUILD_WAIT_S
+        return self._now() < self._build_wait_until
 
     def _own_fitness(self) -> Fitness:
         own, machine = self.facts.own, self._handle.machine
@@ -199,9 +216,6 @@ class LeaderTransfers:
     def _confirm_s(self, transfer: Transfer) -> float:
         if transfer.cause is Cause.BUILDING and self._has_built:
             return LATER_BUILD_CONFIRM_S
-        if transfer.cause is Cause.LEAVING and self._shard.id in self.facts.of(transfer.to).building:
-            own = self._own_fitness()
-            return 0.0 if own.is_degraded or own.is_building else SUCCESSOR_BUILD_WAIT_S
         return _TIMING[transfer.cause].confirm_s
 
     def _log(self, transfer: Transfer) -> None:
