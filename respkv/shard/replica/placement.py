@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from respkv.raft.timing import NEVER
 from respkv.tunables import Tunables
 
 MOVE_SHARE = 0.75  # the share of commands that attracts leadership to a node
@@ -49,6 +50,8 @@ class Placement:
 
     def follow(self, replicas: tuple[str, ...]) -> None:
         """Sets the shard's replicas after a membership change. They may include nodes that are not voters yet."""
+        if self._followed == self._replicas[0] != replicas[0]:
+            self._followed_busy_at = NEVER  # its load may have been that of cluster clients; the next sample decides
         self._replicas = replicas
         if self.target not in replicas:
             self.stop_following_clients()
@@ -82,12 +85,13 @@ class Placement:
         busiest = next((name for name, share in shares.items() if share >= MOVE_SHARE), None)
         if busiest != self._busiest:
             self._busiest, self._busiest_since = busiest, now
-        if busiest == self._node or (busiest is not None and now - self._busiest_since >= lasting_s):  # staying is free
+        # The leader's own load counts at once, because following it needs no transfer.
+        if busiest == self._node or (busiest is not None and now - self._busiest_since >= lasting_s):
             self._followed = busiest
         if shares[self.target] >= STAY_SHARE:
             self._followed_busy_at = now
-        elif now - self._followed_busy_at >= lasting_s and busiest in {None, self._replicas[0]}:  # or it moves twice
-            self._followed = None
+        elif now - self._followed_busy_at >= lasting_s and busiest in {None, self._replicas[0]}:
+            self._followed = None  # not while a third node is the busiest, because leadership would move twice
 
     def stop_following_clients(self) -> None:
         """Makes the preferred leader the target again."""

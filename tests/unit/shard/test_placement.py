@@ -102,6 +102,15 @@ def test_a_new_term_or_the_removal_of_the_followed_node_restores_the_preferred_l
     assert leader.sample(LASTING_S + 1, b=2000) == "d"
 
 
+@pytest.mark.parametrize("counted_for", "ab")
+def test_a_former_preferred_leader_stays_only_for_its_standalone_clients(counted_for: str) -> None:
+    """The commands of cluster clients count for whichever node is the preferred leader."""
+    leader = Leader("a", cluster_clients=20)
+    leader.sample(1, a=2000)
+    leader.placement.follow(("b", "a", "c"))
+    assert [leader.placement.target, leader.sample(1, **{counted_for: 2000})] == ["a", counted_for]
+
+
 def test_transfers_back_off_from_the_previous_leader_and_after_a_failed_transfer() -> None:
     assert Leader("b", "a").wait_s() == BACKOFF_S
     leader = Leader("b", "c")
