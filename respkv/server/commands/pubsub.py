@@ -48,13 +48,14 @@ def _reply_with_confirmations(
 ) -> Reply | Later:
     """Replies with (un)subscribe confirmations, after any pending messages. With CLIENT REPLY OFF, pushes them.
 
-    The reply waits until the peers have the new subscriber counts, so that a later script on any node uses them.
+    The reply waits until the peers have the new subscriber counts, so that a later script on any node uses them. EXEC
+    does not wait, because a message could then arrive between its commands, and be sent after its last UNSUBSCRIBE.
     """
     call.connection.update_slow_path()
     encoded = b"".join(confirmations)
     if not call.in_transaction:
         encoded = outbox.take(call.connection) + encoded
-    if not (call.is_muted or messaging.has_no_peers):
+    if not (call.is_muted or call.in_transaction or messaging.has_no_peers):
         messaging.send_changes(partial(call.later(), Encoded(encoded)))
         return LATER
     messaging.send_changes()

@@ -66,6 +66,16 @@ def test_a_confirmation_waits_until_the_peers_have_the_count(sim):
         assert wire.replies(2 * count) == [[b"message", b"news", b"x"]] * 2 * count
 
 
+def test_no_message_follows_a_transaction_that_has_unsubscribed_again(sim):
+    hold = sim.hold(PUBSUB_QUERY)
+    wire = sim.send("b", "MULTI", "SUBSCRIBE news", "UNSUBSCRIBE news", "EXEC")
+    sim.run(0.05)
+    sim.call("c", "PUBLISH news x")
+    hold.release()
+    assert wire.replies(4)[-1] == [[b"subscribe", b"news", 1], [b"unsubscribe", b"news", 0]]
+    assert wire("PING") == b"PONG"
+
+
 def test_a_silent_peer_delays_subscribers_once(sim):
     for _ in range(2):  # after it has responded, it is waited for again
         hold = sim.hold(PUBSUB_QUERY, targets="a")
