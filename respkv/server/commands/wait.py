@@ -58,7 +58,11 @@ _durability = partial(
 def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegistry, acks: Acks, syncs: Syncs) -> Later:
     is_aof = call.spec.name == "waitaof"
     required = _parse_waitaof(call) if is_aof else Synced(followers=integer(call.args[1]))
-    must_poll = is_aof and _must_poll(syncs)
+    if is_aof and not (syncs.syncs_every_write or syncs.can_poll):
+        raise errors.generic(
+            "WAITAOF cannot be used unless appendfsync is 'always' or all nodes run respkv 0.5.0 or newer"
+        )
+    must_poll = is_aof and syncs.should_poll
     timeout_ms = parse_timeout_ms(call.args[-1])
     now = clients.clock.now()
     deadline = now + timeout_ms / 1000 if timeout_ms else _FOREVER
@@ -67,11 +71,14 @@ def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegist
     answer = call.later()
 
     async def count() -> Reply:
-        has_written = await waiting.pass_own_writes()
-        if must_poll:
-            return list(await syncs.wait(waiting.shards, required, waiting.should_stop) if has_written else Synced())
-        followers = await acks.followers(waiting.shards(), required.followers, waiting.should_stop, waiting.is_removed)
-        return [1, followers] if is_aof else followers
+        has_written = await waiting.wait_for_own_writes()
+        if not must_poll:
+            acked = await acks.followers(waiting.shards(), required.followers, waiting.should_stop, waiting.is_removed)
+            if not is_aof:
+                return acked
+            if not syncs.should_poll:  # a node with another `appendfsync` may have connected meanwhile
+                return [1, acked]
+        return list(await syncs.wait(waiting.shards, required, waiting.should_stop) if has_written else Synced())
 
     async def wait_and_reply() -> None:
         answer(waiting.end(await count()))
@@ -83,16 +90,6 @@ def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegist
 def _parse_waitaof(call: Call) -> Synced:
     local = integer_between(call.args[1], 0, 1)
     return Synced(local, at_least(0, call.args[2], "value is out of range, must be positive"))
-
-
-def _must_poll(syncs: Syncs) -> bool:
-    """Returns whether some node acknowledges entries before it syncs them. Raises RespError if one cannot be polled."""
-    policies = syncs.policies()
-    if None in policies and not syncs.syncs_every_write:
-        raise errors.generic(
-            "WAITAOF cannot be used unless appendfsync is 'always' or all nodes run respkv 0.5.0 or newer"
-        )
-    return False in policies and None not in policies
 
 
 def _written_shards(call: Call, router: SlotRouter, view: ViewRouter) -> list[ShardHandle]:
@@ -144,7 +141,7 @@ class _Waiting:
     def shards(self) -> list[int]:
         return [handle.shard for handle in self._handles if not self.is_removed(handle.shard)]
 
-    async def pass_own_writes(self) -> bool:
+    async def wait_for_own_writes(self) -> bool:
         """Waits for the client's writes in flight. Returns False if the wait has ended before them."""
         if self._barrier is not None:
             remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - self._clients.clock.now())

@@ -75,17 +75,30 @@ class Syncs(Service):
     def extend_report(self, report: Report) -> Report:
         return replace(report, syncs_every_write=self.syncs_every_write)
 
-    def policies(self) -> set[bool | None]:
+    @property
+    def can_poll(self) -> bool:
+        """Whether all connected nodes know `SyncRequest`."""
+        return None not in self._policies()
+
+    @property
+    def should_poll(self) -> bool:
+        """Whether a connected node acknowledges entries before it syncs them, and polling is possible."""
+        return False in self._policies() and self.can_poll
+
+    def _policies(self) -> set[bool | None]:
         """Returns the values of `Report.syncs_every_write` among the connected nodes."""
         return {self.syncs_every_write, *(report.syncs_every_write for report in self._view().reports.values())}
 
     async def wait(self, shards: Callable[[], list[int]], required: Synced, should_stop: Callable[[], bool]) -> Synced:
         """Returns the lowest counts over `shards()` as soon as they reach `required`, or `should_stop()` is true."""
         indexes: dict[int, int] = {}
+
+        async def refresh(shard: int) -> None:
+            indexes[shard], _ = await self._acks.query(shard, indexes.get(shard, 0))  # a new leader may lower it
+            self._poll(shard)
+
         while True:
-            for shard in shards():  # a new leader may lower the index
-                indexes[shard], _ = await self._acks.query(shard, indexes.get(shard, 0))
-                self._poll(shard)
+            await asyncio.gather(*map(refresh, shards()))
             await asyncio.sleep(POLL_S)
             counts = [self._count(shard, indexes[shard]) for shard in shards()]
             least = Synced(*map(min, zip(*counts, strict=True)))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from respkv.server.host.acks import ACKS_REQUEST
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
 
 
@@ -34,6 +36,23 @@ def test_a_replica_counts_only_after_its_sync(sim, lax, slow, counts):
     wire = sim.connect("b")
     assert wire.pipeline("SET k v", "WAIT 2 500", "WAITAOF 1 2 500") == [b"OK", 2, counts]
     assert wire("WAITAOF 1 2 0") == [1, 2]
+
+
+def test_a_node_that_connects_during_the_wait_counts_only_after_its_sync(sim):
+    set_policy(sim, "c")
+    sim.disconnect("a", "c")
+    sim.slow_disk("c", 2)
+    wire = sim.send("a", "SET k v", "WAITAOF 1 2 800")
+    sim.run(0.2)
+    sim.reconnect("a", "c")
+    assert wire.replies(2) == [b"OK", [1, 1]]
+
+
+def test_the_delays_of_silent_leaders_do_not_add_up():
+    with Sim(shards=3) as sim:
+        set_policy(sim, "abc")
+        sim.hold(ACKS_REQUEST)
+        assert sim.send("a", "WAITAOF 1 1 100").outcome(within_s=1.5 * DEFAULT_TUNABLES.acks_timeout_s) == [0, 0]
 
 
 def test_a_silent_follower_does_not_delay_the_others(sim):
