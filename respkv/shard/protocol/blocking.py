@@ -17,7 +17,8 @@ from respkv.shard.protocol.runs import Ops, Run, command_of
 BLOCK_OP: Final = b"\0block"
 WITHDRAW_OP: Final = b"\0withdraw"
 PEEK_OP: Final = b"\0peek"
-"""`PEEK_OP, command...` replies 1 if the blocking command would not wait, and otherwise null. It changes nothing.
+"""`PEEK_OP, command...` replies 1 if the blocking command would not wait or would create a consumer, and otherwise
+null. It changes nothing.
 
 A client that waits for keys of several shards sends each shard a `Block` with this as its command. The client's node
 thus learns when a key has data, and nothing is popped yet. After it has acted on that, it sends a `Withdraw`, so that

@@ -71,7 +71,7 @@ class KeyRepair:
     `engine` returns the replica's current storage engine. `announce_stall` is that of `ServerHooks`.
 
     Attributes:
-        sources: the replicas that this leader wants to hand over to, because they have one of its unreadable keys.
+        sources: the replicas that should lead instead of this one, because they have one of its unreadable keys.
     """
 
     def __init__(

@@ -1,11 +1,11 @@
 """Decides which replica should lead a shard. All functions are pure; `leader_transfer` supplies the facts and acts.
 
-A replica's *fitness* ranks it as a leader. A leader hands over to a strictly fitter replica, and leader placement only
+A replica's *fitness* ranks it as a leader. Leadership moves to a strictly fitter replica, and leader placement only
 chooses among equally fit ones. So no transfer undoes another, provided that a replica never rates itself worse than the
-others rate it. It may rate itself better, which lets it sit out a brief problem.
+others rate it. It may rate itself better, and thus keep its leadership during a brief problem.
 
-The one exception is a *repair request*: only a leader can pass on data, so a leader that lacks some hands over to a
-replica that has it, even to a less fit one. That replica does not hand back before the repair, which ends the request.
+The one exception is a *repair request*: only a leader can replicate data, so a leader that lacks some transfers
+leadership to a replica that has it, even to a less fit one. That replica leads until the repair has ended the request.
 
 `tests/models/test_leadership.py` enumerates the states of three replicas, and checks that the transfers end.
 """
@@ -20,7 +20,7 @@ from respkv.shard.replica.replacement import Condition
 
 
 class Fitness(NamedTuple):
-    """What speaks against a replica as the leader, with the gravest first. Lower is fitter.
+    """A replica's drawbacks as a leader, with the most serious first. Lower is fitter.
 
     Attributes:
         condition: the state of its data.
@@ -70,13 +70,13 @@ def next_leader(
     if best is not None and others[best].condition < own.condition:
         return Transfer(best, Cause.CONDITION)
     source = fittest(others, sources)
-    if source is not None and others[source].condition == own.condition:  # a worse one would hand back at once
+    if source is not None and others[source].condition == own.condition:  # a worse one would transfer it back
         return Transfer(source, Cause.REPAIR_REQUEST)
     best = best if own.is_leaving else fittest(others, ready)
     if best is not None and others[best] < own:
         differences = (cause for cause, its, mine in zip(Cause, others[best], own, strict=False) if its != mine)
         return Transfer(best, next(differences))
-    # Placement is not worth an election among ailing replicas, but all of them miss the link to a node that is down.
+    # Placement requires two healthy replicas. It tolerates missing links, because a node that is down counts for all.
     if placed is not None and placed in ready and others[placed] == own == Fitness(missing_links=own.missing_links):
         return Transfer(placed, Cause.PLACEMENT)
     return None
