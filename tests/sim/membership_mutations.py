@@ -21,7 +21,7 @@ from respkv.raft.messages import PREVOTE, VOTE
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.reconfiguration import Situation, Step
 from respkv.raft.rejoin import VoterRecovery
-from respkv.shard.replica import store
+from respkv.shard.replica import leader_transfer, store
 from respkv.shard.replica.membership import Membership
 from respkv.shard.replica.snapshots import RateLimit
 from tests.sim.planting import Replace, mutation, wrap
@@ -225,7 +225,8 @@ def transfer_to_non_voter(replace: Replace) -> None:
     may_lead, begin = Group.may_lead, LeadershipTransfer.begin
     replace(Group, "may_lead", lambda self, name: with_all_as_voters(self.core, lambda: may_lead(self, name)))
     replace(LeadershipTransfer, "begin", lambda self, name: with_all_as_voters(self._core, lambda: begin(self, name)))
-    _report_lag_of_non_voters(replace)
+    replace(leader_transfer, "able_successors", lambda group: list(filter(group.may_lead, group.core.nodes)))
+    replace(leader_transfer.ClusterFacts, "of", lambda self, _peer: self.own)  # a non-voter also counts as building
 
 
 @mutation("a configuration entry is appended during a leadership transfer")
