@@ -34,7 +34,8 @@ class DeferredKeys:
         self._db = db
         self._slots = db.hidden.slots
         self._added = 0.0  # since `keys` was last empty, as a multiple of the backlog's limit
-        self._large_hashes: dict[bytes, bytes] = {}  # the keys that `read_large` has seen, by collection id
+        # The keys that `read_large` has seen, by collection id. A renamed hash may be staged under both of its keys.
+        self._large_hashes: dict[bytes, tuple[bytes, ...]] = {}
 
     def add(self, key: bytes, size_bytes: int) -> None:
         limits = self._db.tunables
@@ -67,7 +68,8 @@ class DeferredKeys:
             return None
         root = PageCache(engine).applied(key)
         assert isinstance(root, Root)
-        self._large_hashes[root.collection_id] = key
+        if key not in (owners := self._large_hashes.get(root.collection_id, ())):
+            self._large_hashes[root.collection_id] = (*owners, key)
         top = root.tops[0]
         if top.height or not all(engine.has(page_key(root.collection_id, at), PAGES_BUCKET) for at in top.numbers):
             self.unreadable.add(key)
@@ -81,4 +83,4 @@ class DeferredKeys:
         known = self._large_hashes
         if not self._db.hidden:
             self._large_hashes = {}
-        return [known[each] for each in collection_ids if each in known] if known else []
+        return [key for each in collection_ids for key in known.get(each, ())] if known else []

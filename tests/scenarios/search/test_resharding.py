@@ -175,6 +175,26 @@ def test_a_page_that_the_handover_carries_without_its_root_is_indexed(sim: Sim, 
     assert red(sim) == [MOVING]
 
 
+def test_a_page_is_indexed_for_a_renamed_hash_whose_old_key_is_still_staged(sim: Sim, monkeypatch) -> None:
+    old = MOVING.encode() + b"old"
+    sim.connect("a").pipeline(CREATE, ["HSET", old, "color", "blue", *PADDING])
+    resume = stall_indexing(sim, "a", 1)
+    stage(sim, MOVING, target=1)
+    copy = sim.replica("a").machine.migration.copy
+    with patch.object(SlotCopy, "_fill", lambda *_: None):
+        sim.call("a", ["RENAME", old, MOVING])
+        deletion = copy._dirty.pop(old)  # as if the next part had ended before it
+    wait_until_staged(sim)
+    resume()
+    sim.run_until(lambda: indexed(sim, "a", 1) == [2])
+    monkeypatch.setattr(SlotCopy, "_fill", lambda *_: None)
+    sim.call("a", f"HSET {MOVING} color red")
+    copy._dirty[old] = deletion
+    del copy._dirty[MOVING.encode()]
+    hand_over(sim)
+    assert red(sim) == [MOVING]
+
+
 def test_scores_and_counts_ignore_the_copies_in_hidden_slots(sim: Sim) -> None:
     sim.call("a", "FT.CREATE docs SCHEMA text TEXT color TAG size NUMERIC")
     for number, key in enumerate(f"{{{tag}}}{at}" for tag in ("a", "m", "g") for at in range(2)):
