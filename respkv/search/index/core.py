@@ -214,6 +214,7 @@ class Index:
 
     def keep_up(self) -> int:
         """Does a short step of background work. Returns how many documents have been added to a graph."""
+        self._vectors = self._vectors[1:] + self._vectors[:1]  # under steady writes, the first field always has work
         return next((vectors.keep_up() for vectors in self._vectors if vectors.has_upkeep), 0)
 
     def release(self) -> Iterator[None]:

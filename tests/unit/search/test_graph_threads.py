@@ -14,6 +14,7 @@ from respkv.search.index.vectors import Vectors, graph
 from respkv.search.index.vectors.hnsw import HnswVectors
 from respkv.search.jobs import Compute, compute_inline
 from respkv.system.threads import Worker
+from tests.support import indexes
 from tests.support.vectors import blob, finish_upkeep, no_check, put, vector_field
 
 ALL = BitMap(range(10_000))
@@ -147,3 +148,12 @@ def test_an_export_without_usearch_is_not_taken_for_an_empty_index() -> None:
     Vectors(vectors.field).restore(parts, ALL, no_check)
     with pytest.raises(ValueError, match="malformed"):
         vectors.restore(parts, ALL, no_check)
+
+
+def test_steady_writes_keep_no_field_from_building_its_graph() -> None:
+    kind = "VECTOR HNSW 6 TYPE FLOAT32 DIM 4 DISTANCE_METRIC L2"
+    index = indexes.new_index(f"SCHEMA first {kind} second {kind}")
+    for number, point in enumerate(POINTS[:1050]):
+        indexes.put(index, f"doc:{number}", {"first": point.tobytes(), "second": point.tobytes()})
+        index.keep_up()
+    assert index.unlinked_vectors < 10
