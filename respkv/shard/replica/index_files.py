@@ -266,15 +266,18 @@ class IndexFiles:
         return not self._lacks_space()
 
     async def _save(self, indexes: Indexes, indexer: Indexer) -> None:
-        began_at, self._is_saving = self._now(), True
+        began_at, index, self._is_saving = self._now(), indexer.index, True
         fields = {"shard": self._shard, "index": printable(indexer.definition.name)}
 
         def save() -> None:
             size_bytes, self._last_failure = self._write(indexer), ""
             log.info("index_saved", **fields, bytes=size_bytes, duration_ms=round(1000 * (self._now() - began_at)))
 
+        def is_wanted() -> bool:  # FT.ALTER replaces the index, whose export would then be inconsistent
+            return indexes.is_active(indexer) and indexer.index is index
+
         try:
-            await self._run_in_slices(save, partial(indexes.is_active, indexer), self._worker.pause)
+            await self._run_in_slices(save, is_wanted, self._worker.pause)
         except Exception as error:  # only the cache is lost
             indexer.unsaved_extra = len(indexer.index) + 1  # it stays due
             if is_out_of_space(error):

@@ -371,3 +371,23 @@ def test_a_quarantine_keeps_no_index_files(tmp_path: Path) -> None:
     quarantine_files(shard, list(shard.iterdir()), FaultDisk(), SYSTEM_CLOCK)
     quarantine_directory(shard, FaultDisk(), SYSTEM_CLOCK)
     assert [path.name for path in tmp_path.glob("*/*")] == ["1.data", "1.data"]
+
+
+def test_a_save_is_abandoned_when_its_index_gets_further_fields(sim: Sim) -> None:
+    export, held, suspender = Index.export, [], sim.replica("a").index_files._suspender
+
+    def hold_and_export(index: Index, check: Any) -> Iterator[bytes]:
+        held.append(index)
+        while held:
+            suspender.before_slow_step()
+        yield from export(index, check)
+
+    with patch.object(Index, "export", hold_and_export):
+        make_blue(sim, KEYS[:5])
+        sim.run_until(lambda: held)
+    sim.call("a", "FT.ALTER docs SCHEMA ADD shape TAG")
+    add_red(sim, 100, "doc:new")
+    sim.run_until(lambda: not indexes_of(sim, "a").has_work)
+    held.clear()
+    wait_saved(sim)
+    assert (sim.events("index_save_failed"), restart(sim)) == ([], 0)
