@@ -12,6 +12,7 @@ from random import Random
 import pytest
 import redis
 
+from tests.crash.growth import command_line, wait_connected
 from tests.released.version import VERSION_3_PEERS, Program, Version, cluster, peers_since, single
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster, wait_until
 
@@ -87,6 +88,21 @@ def test_every_node_gives_the_results_of_the_release(version: Version, released:
             assert (total, set(found[::2])) == matches[query]
             assert scores == sorted(scores, reverse=True)
             assert node.call("FT.SEARCH", "docs", *query.split(), "NOCONTENT")[0] == total
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("version", peers_since(4), ids=str)
+def test_a_new_shard_gets_the_index_from_sources_of_both_versions(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    with mixed(tmp_path, version, released, "n1") as nodes:
+        fill(nodes["n2"])
+        wait_connected(nodes)
+        expected, output = replies(nodes["n2"]), tmp_path / "change.txt"
+        with command_line(nodes["n2"], output, "shard", "add") as tool:
+            assert tool.wait() == 0, output.read_text()
+        assert [replies(node) for node in nodes.nodes] == [expected] * 3
 
 
 def outcomes(node: NodeProcess, words: list[str]) -> Iterator[object]:
