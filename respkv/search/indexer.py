@@ -200,7 +200,7 @@ class Indexer:
         return max(unscanned + len(self._scanned), len(self._hashes.unconfirmed))
 
     @property
-    def lag_keys(self) -> int:
+    def unindexed_keys(self) -> int:
         """About how many keys should be indexed before the hidden slots are handed over; 0 if they are few."""
         if self.is_broken:
             return 0

@@ -197,8 +197,8 @@ def _give_up(_fetch: Fetch) -> NoReturn:
 
 
 def _may_catch_up_briefly(indexer: Indexer) -> bool:
-    is_busy = indexer.queries or indexer.pin is not None or indexer.is_within_large_document
-    return not is_busy and indexer.unbuilt_keys <= _BRIEF_BUILD_KEYS_MAX
+    would_interrupt = indexer.queries or indexer.pin is not None or indexer.is_within_large_document
+    return not would_interrupt and indexer.unbuilt_keys <= _BRIEF_BUILD_KEYS_MAX
 
 
 def _is_far_from_built(indexer: Indexer, db: Db) -> bool:

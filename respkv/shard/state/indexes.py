@@ -278,7 +278,7 @@ class Indexes:
     def unindexed_keys(self) -> int:
         """About how many keys should be indexed before this shard takes over slots; 0 if they are few."""
         unscanned = len(self._unstarted) * (len(self._db.engine) + 1) if self._unstarted else 0
-        return unscanned + sum(indexer.lag_keys for indexer in self._busy)
+        return unscanned + sum(indexer.unindexed_keys for indexer in self._busy)
 
     @property
     def has_many_deferred_keys(self) -> bool:
