@@ -72,12 +72,18 @@ class Indexes:
     """
 
     def __init__(
-        self, db: Db, now: Callable[[], float], on_work: Callable[[], None], compute: Compute = compute_inline
+        self,
+        db: Db,
+        now: Callable[[], float],
+        on_work: Callable[[], None],
+        compute: Compute = compute_inline,
+        announce_stall: Callable[[], None] = lambda: None,
     ) -> None:
         self.indexers: dict[Definition, Indexer | None] = {}
         self.on_work = on_work
         self._db = db
         self._compute = compute
+        self._announce_stall = announce_stall
         self.suspender = Suspender(now)
         self.is_suspended = False
         self._slice_began_at = 0.0
@@ -158,6 +164,8 @@ class Indexes:
 
     def _extend(self, indexer: Indexer, definition: Definition, may_skip_scan: bool) -> None:
         if may_skip_scan and not indexer.is_building and definition.extends_without_scan(indexer.definition):
+            if not libraries.are_loaded([definition]):  # the first vector field probes usearch on the event loop
+                self._announce_stall()
             indexer.extend(definition)
         elif libraries.are_loaded([definition]):  # else there is no graph to keep, and a thread imports usearch first
             indexer.extend(definition)

@@ -84,7 +84,10 @@ class Machine:
         self.db = Db(engine, clock.now) if shared is None else shared.db.reader()
         if shared is None:
             shared = SharedState(
-                self.db, Indexes(self.db, clock.now, self.settings.on_index_work, self.settings.compute),
+                self.db,
+                Indexes(
+                    self.db, clock.now, self.settings.on_index_work, self.settings.compute, self.settings.announce_stall
+                ),
                 SlowQueries(self._run_in_background, clock.now, self.settings.on_index_work), Watches(clock),
                 WaitQueues(engine.applied), RecentWrites(engine.applied),
                 Locks(engine, clock, self.settings.on_lock_change),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import UserDict
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -53,3 +54,17 @@ def test_a_cluster_without_the_libraries_keeps_its_leader_and_can_add_a_shard(mo
         sim.operate("ADD-SHARD 1")
         assert REASON in str(sim.call("b", RED))
         assert (sim.call("b", "DBSIZE"), indexes_of(sim, "a").has_work) == (20, False)
+
+
+def test_a_probe_that_delays_an_entry_is_announced() -> None:
+    with Sim(nodes=1) as sim:
+        sim.call("a", CREATE)
+        sim.run(0.2)
+        indexes, field = indexes_of(sim, "a"), "v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2"
+        assert indexes._announce_stall == sim.replica("a").machine.settings.announce_stall
+        with (
+            patch.object(libraries, "_was_tried", lambda group: group is libraries._BASE),
+            patch.object(indexes, "_announce_stall") as announce,
+        ):
+            assert sim.call("a", f"FT.ALTER docs SKIPINITIALSCAN SCHEMA ADD {field}") == b"OK"
+        announce.assert_called_once()
