@@ -201,6 +201,8 @@ class Elections:
     def on_prevote(self, name: str, message: Prevote) -> None:
         core = self._core
         term, (_, last_index, last_term) = message.term, core.log[-1]
+        if name == core.leader_id and term > core.term:  # it has stepped down, so its stall is no reason to wait
+            self._extensions.pop(name, None)
         is_up_to_date = (message.last_term, message.last_index) >= (last_term, last_index)
         granted = term > core.term and is_up_to_date and not self._sticky and core.votes
         self._send(name, Prevoted(PREVOTED, self._shard, term if granted else core.term, granted))

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from respkv.raft.messages import EXTEND_TIMEOUT
+from respkv.raft.messages import ACK, EXTEND_TIMEOUT
 from respkv.resp.encoder import encode_commands
 from respkv.server.limits import stalls
 from respkv.shard.protocol.messages import READ_DONE
@@ -218,3 +218,13 @@ def test_the_leader_announces_that_it_decodes_a_large_forwarded_batch():
         assert (sim.call("b", [b"SADD", b"key", *WORDS[:10]]), announced) == (10, [])
         assert sim.call("b", [b"SADD", b"key", *WORDS]) == 90
         assert announced
+
+
+def test_an_announced_stall_does_not_delay_the_election_after_its_leader_has_stepped_down():
+    with Sim() as sim:
+        sim.act("a", sim["a"].server.stalls.announce)
+        silence = sim.hold(ACK)
+        sim.run_until("leader_lost")
+        silence.discard()
+        sim.run(2)
+        assert any(sim.replica(name).group.readable for name in "abc")
