@@ -219,6 +219,36 @@ def measure_queries(directory: Path, scale: float) -> Iterator[str]:
             yield f"{name}, {total:,} results of {count:,} hashes: {one_ms:.1f} ms; three shards {three_ms:.1f} ms"
 
 
+# ---- small queries
+
+SMALL_CASES: dict[str, Callable[[int], list[str]]] = {
+    "a tag": lambda n: ["FT.SEARCH", f"@owner:{{user{n}}}"],
+    "a tag with NOCONTENT": lambda n: ["FT.SEARCH", f"@owner:{{user{n}}}", "NOCONTENT"],
+    "two tags": lambda n: ["FT.SEARCH", f"@state:{{open}} @owner:{{user{n}}}"],
+    "a range": lambda n: ["FT.SEARCH", f"@created:[{n} ({n + MATCHES}]"],
+    "a rare word": lambda n: ["FT.SEARCH", f"word{3000 + n}"],
+    "two words": lambda n: ["FT.SEARCH", f"word{100 + n} word30"],
+    "a common word and a tag": lambda n: ["FT.SEARCH", f"word5 @owner:{{user{n}}}"],
+    "GROUPBY with COUNT": lambda n: f"FT.AGGREGATE @owner:{{user{n}}} GROUPBY 1 @state REDUCE COUNT 0".split(),
+}
+
+
+def measure_small(directory: Path, scale: float) -> Iterator[str]:
+    """Measures `SMALL_CASES`. As in an application, the queries differ, so that their parse trees are not cached."""
+    rng, count = random.Random(1), _scaled(DOCUMENTS // 10, scale)
+    with _start(directory) as node:
+        records = (_record(n, rng) | {"created": n, "title": _text(rng, TITLE_WORDS)} for n in range(count))
+        pipeline(node.port, (_hset(f"doc:{number}", record) for number, record in enumerate(records)))
+        _create_index(node, "doc", ["title", *FIELDS])
+        _wait_until_indexed(node)
+        for name, case in SMALL_CASES.items():
+            queries = map(case, range(_scaled(QUERIES, scale, 2)))
+            commands: list[Command] = [[verb, "doc", *words] for verb, *words in queries]
+            results = median(reply[0] for reply, _ in round_trips(node.port, commands))
+            cost_us = median(_cost_us(node, commands, is_pipelined=False) for _ in range(ROUNDS))
+            yield f"{name}, about {results:.0f} results of {count:,} hashes: {cost_us:.0f} us"
+
+
 # ---- vector queries
 
 
@@ -336,6 +366,7 @@ PARTS: dict[str, Callable[[Path, float], Iterator[str]]] = {
     "json": measure_json,
     "tags": measure_tags,
     "queries": measure_queries,
+    "small": measure_small,
     "vectors": measure_vectors,
     "rebuild": measure_rebuild,
     "writes": measure_writes,

@@ -272,7 +272,8 @@ def test_the_background_benchmark_measures_every_job(driver: Driver, tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("part", "lines"), {"json": 6, "tags": 2, "queries": 9, "vectors": 8, "rebuild": 2, "writes": 4}.items()
+    ("part", "lines"),
+    {"json": 6, "tags": 2, "queries": 11, "small": 8, "vectors": 8, "rebuild": 2, "writes": 4}.items(),
 )
 def test_each_part_of_the_documents_benchmark_reports_its_figures(part: str, lines: int, tmp_path: Path) -> None:
     report = list(documents.PARTS[part](tmp_path, 0.002))
