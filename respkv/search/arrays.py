@@ -24,22 +24,40 @@ finally:
     if not _was_set:
         del os.environ["OPENBLAS_NUM_THREADS"]
 
-__all__ = ["Array", "chunks", "mask", "np", "spans", "to_array", "to_bitmap"]
+__all__ = ["Array", "chunks", "joined", "mask", "np", "spans", "to_array", "to_bitmap", "weighted"]
 
 Array = NDArray[Any]
 
 CHUNK_ITEMS: Final = 1 << 16
+_FEW_ITEMS: Final = 32  # copying these one by one takes less time than setting up a buffer
 
 
 def to_array(numbers: BitMap) -> Array:
     """The numbers in ascending order, in the type that numpy indexes with."""
+    if len(numbers) <= _FEW_ITEMS:
+        return np.fromiter(numbers, np.intp, len(numbers))
     return np.asarray(numbers.to_array()).astype(np.intp)
 
 
 def to_bitmap(numbers: Array) -> BitMap:
+    if len(numbers) <= _FEW_ITEMS:
+        return BitMap(numbers.tolist(), optimize=False)
     found = BitMap()
     found.update(array("I", numbers.astype(np.uint32).tobytes()))  # faster than the constructor
     return found
+
+
+def joined(parts: list[Array]) -> Array:
+    """Works like `np.concatenate`, but does not copy a single part."""
+    return parts[0] if len(parts) == 1 else np.concatenate(parts)
+
+
+def weighted(counts: Array, weight: float) -> Array:
+    """Multiplies integers by a weight, which is usually 1. An overflow gives infinity."""
+    if weight == 1:
+        return counts.astype(float)
+    with np.errstate(all="ignore"):
+        return counts * float(weight)
 
 
 def mask(numbers: Array, end: int) -> Array:

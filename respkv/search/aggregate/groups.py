@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from itertools import product
+from typing import Any
 
 import msgspec
 
@@ -31,11 +33,18 @@ class Groups:
         self._by_rank: dict[bytes, tuple[tuple[Scalar, ...], list[Accumulator]]] = {}
 
     def add(self, row: Row) -> None:
-        choices = [items_of(row.properties.get(name)) or (None,) for name in self._step.names]
-        self._budget.check_rows(math.prod(map(len, choices)))
-        for values in product(*choices):
+        for values in self._groups_of(row):
             for accumulator in self._accumulators(values):
                 accumulator.add(row)
+
+    def _groups_of(self, row: Row) -> Iterable[tuple[Any, ...]]:
+        """The values that identify each group of a row."""
+        values = tuple(map(row.properties.get, self._step.names))
+        if tuple not in map(type, values):
+            return [values]
+        choices = [items_of(value) or (None,) for value in values]
+        self._budget.check_rows(math.prod(map(len, choices)))
+        return product(*choices)
 
     def add_batch(self, batch: Batch) -> None:
         """Adds a batch that is not empty, and has all the properties that the step reads."""

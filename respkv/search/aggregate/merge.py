@@ -7,8 +7,8 @@ from itertools import chain, islice
 from operator import attrgetter
 
 from respkv import errors
-from respkv.keyspace.suspension import Check, map_in_chunks, sorted_in_chunks
-from respkv.reply import ByProtocol, Reply, Simple
+from respkv.keyspace.suspension import Check, checked, sorted_in_chunks
+from respkv.reply import ByProtocol, Reply
 from respkv.search.aggregate.groups import Groups
 from respkv.search.aggregate.limits import Budget
 from respkv.search.aggregate.request import Request
@@ -16,6 +16,7 @@ from respkv.search.aggregate.shard import ShardResult
 from respkv.search.aggregate.steps import SCORE, Apply, Arrange, Filter, GroupBy, Load, Row, Step, add_missing, rank_by
 from respkv.search.aggregate.values import to_reply
 from respkv.search.index import scoring
+from respkv.search.replies import FIELDS, VALUES, resp3_reply
 
 
 def reply(request: Request, results: list[ShardResult], check: Check = lambda: None) -> Reply:
@@ -39,15 +40,12 @@ def final_rows(request: Request, results: list[ShardResult], check: Check) -> tu
 
 
 def rows_reply(total: int, rows: list[dict[bytes, Reply]], check: Check) -> Reply:
-    attributes, values = Simple(b"extra_attributes"), Simple(b"values")
-    resp3 = {
-        Simple(b"attributes"): [],
-        Simple(b"format"): Simple(b"STRING"),
-        Simple(b"results"): map_in_chunks(lambda row: {attributes: row, values: []}, rows, check),
-        Simple(b"total_results"): total,
-        Simple(b"warning"): [],
-    }
-    return ByProtocol([total, *map_in_chunks(lambda row: list(chain.from_iterable(row.items())), rows, check)], resp3)
+    resp2: list[Reply] = [total]
+    resp3: list[Reply] = []
+    for row in checked(rows, check):
+        resp2.append(list(chain.from_iterable(row.items())))
+        resp3.append({FIELDS: row, VALUES: []})
+    return ByProtocol(resp2, resp3_reply(total, resp3))
 
 
 class _Table:

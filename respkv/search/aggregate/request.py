@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from respkv import errors
@@ -38,6 +39,7 @@ from respkv.search.query.tree import Nearest, Query
 from respkv.search.words import Words, unsupported
 
 _SORT_KEYS_MAX: Final = 8
+_CACHED_BYTES_MAX: Final = 512
 _SAMPLE_MAX: Final = 1000
 _UNSUPPORTED: Final = frozenset(
     b"BM25STD_TANH_FACTOR EXPANDER EXPLAINSCORE FORMAT INFIELDS INKEYS INORDER LANGUAGE NOCONTENT "
@@ -77,12 +79,44 @@ class Request:
         return step
 
 
+class _Options(NamedTuple):
+    """The arguments after the query. Requests share them, so do not modify them."""
+
+    steps: list[Step]
+    params: dict[bytes, bytes]
+    dialect: int
+    verbatim: bool
+    scorer: str | None
+    timeout_ms: int | None
+    cursor: CursorOptions | None
+
+
 def parse(args: list[bytes]) -> Request:
     """Parses the whole command except the index's name. Raises RespError."""
     if len(args) > ARGUMENTS_MAX:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer steps or parameters")
-    words, steps = Words(args, 2), StepParser()
-    text = words.take("the query")
+    text, rest = Words(args, 2).take("the query"), tuple(args[3:])
+    options = (_parse_options_cached if sum(map(len, rest)) <= _CACHED_BYTES_MAX else _parse_options)(rest)
+    query, adds_scores = parse_query(text, options.params, options.dialect), options.scorer is not None
+    plan = resolve(options.steps, {SCORE} if adds_scores else set())
+    if isinstance(query, Nearest):
+        # Each shard finds its own nearest documents, and only the nearest of all those may reach the steps.
+        plan.insert(0, Arrange((SortKey(query.alias),), count=query.count, is_nearest=True))
+    merge_point = next((at for at, step in enumerate(plan) if _needs_all_shards(step, adds_scores)), len(plan))
+    return Request(
+        query,
+        tuple(plan),
+        merge_point,
+        options.dialect,
+        options.verbatim,
+        options.scorer,
+        options.timeout_ms,
+        options.cursor,
+    )
+
+
+def _parse_options(args: tuple[bytes, ...]) -> _Options:
+    words, steps = Words(args), StepParser()
     params: dict[bytes, bytes] = {}
     dialect, verbatim, adds_scores, scorer, timeout_ms = 1, False, False, "BM25STD", None
     cursor = None
@@ -106,15 +140,10 @@ def parse(args: list[bytes]) -> Request:
     if cursor is not None and timeout_ms is None:
         timeout_ms = 0  # the maximum, because this one query does the work of all pages
     uses_terms(scorer)  # refuses a scorer that is not supported
-    query = parse_query(text, params, dialect)
-    plan = resolve(steps.steps, {SCORE} if adds_scores else set())
-    if isinstance(query, Nearest):
-        # Each shard finds its own nearest documents, and only the nearest of all those may reach the steps.
-        plan.insert(0, Arrange((SortKey(query.alias),), count=query.count, is_nearest=True))
-    merge_point = next((at for at, step in enumerate(plan) if _needs_all_shards(step, adds_scores)), len(plan))
-    return Request(
-        query, tuple(plan), merge_point, dialect, verbatim, scorer if adds_scores else None, timeout_ms, cursor
-    )
+    return _Options(steps.steps, params, dialect, verbatim, scorer if adds_scores else None, timeout_ms, cursor)
+
+
+_parse_options_cached: Final = lru_cache(128)(_parse_options)  # applications send the same steps with many queries
 
 
 def _cursor_options(words: Words) -> CursorOptions:

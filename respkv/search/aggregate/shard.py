@@ -13,7 +13,6 @@ From dialect 3 on, a row shows all values of a JSON path as an array, but steps 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -94,8 +93,8 @@ class _Aggregation:
         self._read = {name for step in request.steps for name in step.reads}
         read = {name for step in request.steps[: request.merge_point + 1] for name in step.reads}
         self._first_steps = [
-            replace(step, sources=tuple(each for each in step.sources if each.name in read))
-            if isinstance(step, Load)
+            Load(tuple(each for each in step.sources if each.name in read))
+            if isinstance(step, Load) and not step.is_implicit
             else step
             for step in request.steps[: request.merge_point]
             if not isinstance(step, LoadAll)
@@ -109,12 +108,12 @@ class _Aggregation:
 
     def groups(self, step: GroupBy) -> ShardResult:
         groups = Groups(step, self._budget)
-        for batch, is_complete in self._batches(step.reads):
-            if is_complete:
+        for batch in self._batches(step.reads):
+            if isinstance(batch, Batch):
                 groups.add_batch(batch)
             else:
                 for number, properties in self._one_by_one(batch):
-                    groups.add(Row(batch.key_of(number), properties))
+                    groups.add(Row(self._view.index.key_of(number), properties))
         return ShardResult(0, groups=groups.partial_groups())
 
     def first_rows(self, step: Arrange | None) -> ShardResult:
@@ -123,8 +122,8 @@ class _Aggregation:
         order, count = ((), excess) if step is None else (step.order, min(step.offset + step.count, excess))
         names = [key.name for key in order]
         first, total = list[tuple[bytes, int]](), 0
-        for batch, is_complete in self._batches(names):
-            if is_complete:
+        for batch in self._batches(names):
+            if isinstance(batch, Batch):
                 positions = self._first_positions(batch, order, count)
                 total += len(batch) - len(positions)
                 found = batch.properties(names, positions)
@@ -132,7 +131,7 @@ class _Aggregation:
             else:
                 rows = self._one_by_one(batch)
             for number, properties in rows:
-                rank = rank_by(order, Row(batch.key_of(number), properties), self._budget, sorts_nulls=True)
+                rank = rank_by(order, Row(self._view.index.key_of(number), properties), self._budget, sorts_nulls=True)
                 first.append((rank, number))
                 self._budget.hold(len(rank))
                 self._budget.check_rows(min(count, len(first)))
@@ -180,10 +179,10 @@ class _Aggregation:
                 compile_path(identifier)
                 self._view.check()
 
-    def _batches(self, names: Sequence[bytes]) -> Iterator[tuple[Batch, bool]]:
-        """Yields each batch that has rows left, and whether it has passed all steps and has the properties `names`."""
-        if 0 < len(self._selection.numbers) <= _FEW_ROWS:
-            yield Batch(to_array(self._selection.numbers), self._view.index.key_of, self._budget), False
+    def _batches(self, names: Sequence[bytes]) -> Iterator[Batch | list[int]]:
+        """Yields batches that have passed all steps and have the properties `names`, and the other rows' numbers."""
+        if len(self._selection.numbers) <= _FEW_ROWS:
+            yield list(self._selection.numbers)
             return
         size = CHUNK_ITEMS // (1 + len(self._first_steps) // _FULL_ARRAYS_MAX)
         selected = self._selection.numbers
@@ -192,7 +191,7 @@ class _Aggregation:
                 if (field := self._fields.get(source.identifier)) is not None and not field.sortable:
                     selected = selected - self._view.index.coerced(field)
         for numbers in chunks(to_array(self._selection.numbers - selected), self._view.check, size):
-            yield Batch(numbers, self._view.index.key_of, self._budget), False
+            yield numbers.tolist()
         for numbers in chunks(to_array(selected), self._view.check, size):
             batch = Batch(numbers, self._view.index.key_of, self._budget)
             try:
@@ -201,7 +200,7 @@ class _Aggregation:
             except NotVectorized:
                 is_complete = False
             if batch:
-                yield batch, is_complete
+                yield batch if is_complete else batch.numbers.tolist()
 
     def _run_vectorized(self, batch: Batch) -> None:
         defined = set(self._selection.distances)
@@ -253,8 +252,8 @@ class _Aggregation:
         first = self._view.index.first(to_bitmap(batch.numbers), orders, count, self._view.check)
         return batch.numbers.searchsorted(first)
 
-    def _one_by_one(self, batch: Batch) -> Iterator[tuple[int, Properties]]:
-        for number in self._view.in_windows(batch.numbers.tolist()):
+    def _one_by_one(self, numbers: list[int]) -> Iterator[tuple[int, Properties]]:
+        for number in self._view.in_windows(numbers):
             if (properties := self._run_steps(self._first_steps, number)) is not None:
                 yield number, properties
 
@@ -320,13 +319,13 @@ class _Aggregation:
     def _value(self, identifier: bytes, number: int, step: Load) -> tuple[Value, ...]:
         """A tuple with the value, which may be null, or an empty one if it is missing."""
         index, field = self._view.index, self._fields.get(identifier)
-        is_indexed = step.is_implicit and isinstance(field, NumericField | TagField)
+        is_indexed = step.is_implicit and isinstance(field, (NumericField, TagField))
         value: Value
         if identifier == KEY:
             value = index.key_of(number)
         elif identifier in self._selection.distances:
             value = self._selection.distances[identifier].get(number)
-        elif field and (self._is_sorted(identifier, step) or (is_indexed and number not in index.coerced(field))):
+        elif field and ((is_indexed and number not in index.coerced(field)) or self._is_sorted(identifier, step)):
             value = index.sort_value(field, number)
         elif self._definition.on_json:
             return self._json_value(identifier if field is None else field.identifier, self._content(number), field)

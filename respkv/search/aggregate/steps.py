@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, NamedTuple
 
 import msgspec
@@ -119,12 +120,12 @@ class Reducer:
         return () if self.function == b"COUNT" else (self.source, *(key.name for key in self.order))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class GroupBy:
     names: tuple[bytes, ...]
     reducers: tuple[Reducer, ...]
 
-    @property
+    @cached_property
     def reads(self) -> tuple[bytes, ...]:
         return (*self.names, *(name for reducer in self.reducers for name in reducer.reads))
 

@@ -69,6 +69,9 @@ class Index:
             field = NumericField(identifier=source, name=source)
             self._indexes.append(ScoreIndex(field) if earlier is None else earlier._indexes[-1])
         self._texts = [index for index in self._fields.values() if isinstance(index, TextIndex)]
+        self._text_bits = {
+            each: 1 << at for at, each in enumerate(self._fields.values()) if isinstance(each, TextIndex)
+        }
         self._vectors = [index.vectors for index in self._fields.values() if isinstance(index, VectorIndex)]
         self._paths = [compile_path(each.field.identifier) if definition.on_json else None for each in self._indexes]
         self._locator = Locator()
@@ -266,6 +269,7 @@ class Index:
         rules = self.language if is_own else Language.of_query(self.definition, language, keeps_stopwords)
         evaluation = QueryEvaluation(
             self._fields,
+            self._texts,
             self._keys,
             rules,
             check,
@@ -276,7 +280,7 @@ class Index:
         )
         root = evaluation.evaluate(query, among) or Operand(BitMap(), [])
         clauses = root.clauses if is_scored else []
-        terms = QueryTerms(clauses, evaluation.lookups, evaluation.tags, self._fields.values(), self._keys.end, check)
+        terms = QueryTerms(clauses, evaluation.lookups, evaluation.tags, self._text_bits, self._keys.end, check)
         scores = self.document_scores if scorer and self.definition.score_field else None
         # As in Redis, the other scorers give 0 without terms. A filter by tags must keep the documents' own scores.
         needs_terms = name == scoring.DEFAULT_SCORER or evaluation.has_filter_tags

@@ -101,6 +101,7 @@ class QueryEvaluation:
     def __init__(
         self,
         fields: dict[bytes, FieldIndex],
+        texts: list[TextIndex],
         keys: Dictionary,
         language: Language,
         check: Check,
@@ -116,7 +117,7 @@ class QueryEvaluation:
         self.has_filter_tags = False
         self._ranks_tags = False
         self._fields = fields
-        self._texts = [index for index in fields.values() if isinstance(index, TextIndex)]
+        self._texts = texts
         self._keys = keys
         self._language = language
         self._check = check
@@ -273,6 +274,8 @@ class QueryEvaluation:
                 forms.append(self._any(stemmed, dict.fromkeys(sorted(inflections), STEM + stem), among))
             if stem != term:
                 forms.append(self._any(stemmed, {stem: b"=" + stem}, among))
+        if len(forms) == 1:
+            return forms[0]
         return Operand(_union([form.matches for form in forms]), [form.clauses[0] for form in forms])
 
     def _affix(self, fields: list[TextIndex], text: bytes, affix: tree.Affix, among: BitMap) -> Operand:
@@ -293,8 +296,7 @@ class QueryEvaluation:
         return self._any(fields, {term: mark + term for term in sorted(terms)}, among)
 
     def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> Operand:
-        lookups = (self.lookups.of(index, names) for index in fields)
-        found = _union(lookup.matching(among, self._check) for lookup in lookups if lookup)
+        found = _union(each.matching(among, self._check) for index in fields if (each := self.lookups.of(index, names)))
         return Operand(found, [Clause(fields, names if fields else {}, None)])
 
     def _phrase(self, fields: list[TextIndex], terms: list[bytes], among: BitMap) -> Operand:
@@ -310,4 +312,5 @@ def _joined(matches: BitMap, parts: list[Operand], *, is_union: bool = False) ->
 
 
 def _union(parts: Iterable[BitMap]) -> BitMap:
-    return reduce(or_, parts, BitMap())
+    rest = iter(parts)
+    return reduce(or_, rest, next(rest, None) or BitMap())

@@ -55,9 +55,9 @@ class Occurrences(NamedTuple):
         return parts[0] if len(parts) == 1 else cls(*map(np.concatenate, zip(*parts, strict=True)))
 
     def where(self, is_kept: Array) -> Occurrences:
-        if np.count_nonzero(is_kept) == len(is_kept):
-            return self
         at = is_kept.nonzero()[0]
+        if len(at) == len(is_kept):
+            return self
         return Occurrences(self.terms[at], self.numbers[at], self.frequencies[at])
 
 
@@ -170,7 +170,7 @@ class Layers:
         """The sequences of `numbers` in one array, and their sizes."""
         return np.frombuffer(b"".join(self._sequences.items[numbers].tolist()), CODE), self.sizes(numbers)
 
-    def find(self, codes: Array, records: int, low: int, high: int, check: Check) -> Iterator[Occurrences]:
+    def find(self, codes: list[int], records: int, low: int, high: int, check: Check) -> Iterator[Occurrences]:
         """Yields those of the `records` with `codes` that are in documents from `low` to `high`."""
         has_outdated = sum([len(layer.records) for layer in self._layers]) > self.records
         is_one_step = records + _RECORDS_PER_TERM * len(codes) * len(self._layers) <= RECORDS_TOGETHER
@@ -182,22 +182,22 @@ class Layers:
             yield found
             check()
 
-    def find_in_sequences(self, codes: Array, records: int, among: Array) -> Occurrences | None:
+    def find_in_sequences(self, codes: list[int], records: int, among: Array) -> Occurrences | None:
         """The records with `codes` of a few documents, or None if it is faster to read all `records` with them."""
         terms_max = records if len(codes) == 1 else (records - _RECORDS_PER_LAYER) // _RECORDS_PER_TERM
         if len(among) > min(_FEW_DOCUMENTS, terms_max // _RECORDS_PER_TERM):
             return None
-        if sum(self._sizes.items[among].tolist()) > min(READ_TERMS_MAX, terms_max):
+        sequences = self._sequences.items[among].tolist()
+        if sum(map(len, sequences)) > min(READ_TERMS_MAX, terms_max) * CODE.itemsize:
             return None
         if len(codes) > 1:
             return _search([self._layer_of(among)], codes, 0, NUMBER_MASK)[0]
-        code = codes.item()
-        counts = np.array([array("I", each).count(code) for each in self._sequences.items[among].tolist()])
+        counts = np.array([array("I", each).count(codes[0]) for each in sequences])
         return Occurrences(np.zeros(len(among), np.intp), among, counts).where(counts)
 
     def bitmap_of(self, code: int, check: Check) -> BitMap:
         """The documents with a common term. Do not modify them. After a write, only the newer layers are read."""
-        found, version = self._bitmaps.get(code, (BitMap(), 0))
+        found, version = self._bitmaps.get(code) or (BitMap(), 0)
         if version < self._version:
             found = found - to_bitmap((self._versions.items > version).nonzero()[0]) if found else BitMap()
             for layer in [layer for layer in self._layers if layer.version > version]:
@@ -254,9 +254,9 @@ class Lookup:
     def __init__(self, layers: Layers, codes: Sequence[int | None]) -> None:
         self.present = [at for at, code in enumerate(codes) if code is not None]
         self._layers = layers
-        self._codes = np.array([codes[at] for at in self.present], np.int64)
-        self.having = layers.having.items[self._codes]
-        self.records: int = sum(self.having.tolist())
+        self._codes = [code for code in codes if code is not None]
+        self.having: list[int] = list(map(layers.having.items.item, self._codes))
+        self.records = sum(self.having)
         self.keeps_records = False
         self._documents: BitMap | None = None
         self._kept: list[Occurrences] = []
@@ -271,7 +271,7 @@ class Lookup:
         """All documents that have any of the terms. Do not modify them."""
         if self._documents is None:
             if self.records >= _COMMON_RECORDS_MIN and len(self._codes) <= _BITMAP_TERMS_MAX:
-                parts = (self._layers.bitmap_of(code, check) for code in self._codes.tolist())
+                parts = (self._layers.bitmap_of(code, check) for code in self._codes)
             else:
                 parts = (_distinct(each.numbers) for each in self.find(None, check))
             self._documents = reduce(or_, parts)
@@ -307,22 +307,23 @@ def _distinct(numbers: Array) -> BitMap:
     return to_bitmap(mask(numbers, numbers.max() + 1).nonzero()[0] if len(numbers) > _FEW_DOCUMENTS else numbers)
 
 
-def _search(layers: list[_Layer], codes: Array, low: int, high: int) -> tuple[Occurrences, list[int]]:
+def _search(layers: list[_Layer], codes: list[int], low: int, high: int) -> tuple[Occurrences, list[int]]:
     """The records with `codes` in documents from `low` to `high`, and how many of them each layer has."""
     positions: list[Array | slice]
     if len(codes) == 1:
-        start = codes.item() << NUMBER_BITS
+        start = codes[0] << NUMBER_BITS
         bounds = np.array([start + low, start + high + 1])
         edges = [layer.records.searchsorted(bounds).tolist() for layer in layers]
         positions, terms = [slice(*each) for each in edges], np.zeros(sum([end - at for at, end in edges]), np.uint8)
     else:
-        order = codes.argsort()  # searching in order is several times faster
-        bounds = (codes[order, None] << NUMBER_BITS) + [low, high + 1]
+        wanted = np.array(codes, np.int64)
+        order = wanted.argsort()  # searching in order is several times faster
+        bounds = (wanted[order, None] << NUMBER_BITS) + [low, high + 1]
         whole = bounds >> NUMBER_BITS if (low, high) == (0, NUMBER_MASK) else None
         table = np.array([layer.edges(bounds, whole) for layer in layers], np.intp).take(order.argsort(), axis=1)
         starts, ends = table[..., 0], table[..., 1]
-        counts, joined = ends - starts, np.asarray(spans(starts.ravel(), ends.ravel()))
-        positions = [joined[at:end] for at, end in pairwise([0, *counts.sum(axis=1).cumsum().tolist()])]
+        counts, spanned = ends - starts, np.asarray(spans(starts.ravel(), ends.ravel()))
+        positions = [spanned[at:end] for at, end in pairwise([0, *counts.sum(axis=1).cumsum().tolist()])]
         terms = np.tile(np.arange(len(codes)), len(layers)).repeat(counts.ravel())
     records = [layer.records[at] for layer, at in zip(layers, positions, strict=True)]
     frequencies = [layer.frequencies[at] for layer, at in zip(layers, positions, strict=True)]

@@ -9,8 +9,8 @@ from typing import Final
 
 from pyroaring import BitMap
 
-from respkv.keyspace.suspension import Check, in_chunks
-from respkv.search.arrays import Array, mask, np, spans, to_array
+from respkv.keyspace.suspension import Check, checked, in_chunks
+from respkv.search.arrays import Array, mask, np, spans, to_array, weighted
 from respkv.search.index import scoring
 from respkv.search.index.layers import Occurrences
 from respkv.search.index.ordering import Order
@@ -78,23 +78,17 @@ class Selection:
             return [Evidence(factor=score) for chunk in in_chunks(scores, check) for score in chunk]
         if not self.terms.names or not len(numbers):
             return [Evidence()] * len(numbers)
-        hits: dict[int, list[tuple[bytes, float, float]]] = {}
-        lengths: dict[int, float] = {}
-        factors: dict[int, float] = {}
-        for part, found, weights in self._hits(to_array(BitMap(numbers)), check):
-            lengths.update(zip(part.tolist(), self._lengths(part).tolist(), strict=True))
-            factors.update(zip(part.tolist(), self._factors(part, check).tolist(), strict=True))
-            rows = zip(*[each.tolist() for each in (*found, weights)], strict=True)
-            for chunk in in_chunks(rows, check):
-                for name, number, frequency, weight in chunk:
-                    hits.setdefault(number, []).append((self.terms.names[name], weight, frequency))
-        return [
-            Evidence(lengths[number], tuple(hits[number]), factors[number])
-            if number in hits and factors[number]
-            else Evidence()
-            for chunk in in_chunks(numbers, check)
-            for number in chunk
-        ]
+        names, evidence = self.terms.names, {}
+        for part, found, weights in self._hits(to_array(BitMap(numbers, optimize=False)), check):
+            hits: dict[int, list[tuple[bytes, float, float]]] = {}
+            columns = found.terms.tolist(), weights.tolist(), found.frequencies.tolist()
+            for number, name, weight, frequency in zip(checked(found.numbers.tolist(), check), *columns, strict=True):
+                hits.setdefault(number, []).append((names[name], weight, frequency))
+            lengths, factors = self._lengths(part).tolist(), self._factors(part, check).tolist()
+            for number, length, factor in zip(checked(part.tolist(), check), lengths, factors, strict=True):
+                is_scored = number in hits and factor
+                evidence[number] = Evidence(length, tuple(hits[number]), factor) if is_scored else Evidence()
+        return list(map(evidence.__getitem__, numbers))
 
     def _sums_from_columns(self, statistics: Statistics, check: Check) -> Array:
         """Works like `_sums_from_records`, but scores all documents, which is faster for a few common words."""
@@ -206,11 +200,11 @@ class Selection:
         """For each name, the sum of its weights in all clauses. None if that depends on the document."""
         if any(map(self._is_partial, self.terms.clauses)):
             return None
-        weights = np.zeros(len(self.terms.names))
-        with np.errstate(all="ignore"):
-            for clause, names in self.terms.clauses.items():
-                weights[names] += clause.weight
-        return weights
+        weights = [0.0] * len(self.terms.names)
+        for clause, names in self.terms.clauses.items():
+            for at in names:
+                weights[at] += clause.weight
+        return np.array(weights)
 
     def _is_partial(self, clause: Clause) -> bool:
         """Whether a clause does not count for some of the selected documents."""
@@ -230,5 +224,5 @@ class Selection:
         with np.errstate(all="ignore"):
             for text in self.terms.texts:
                 if text.length:
-                    total += text.lengths.items[numbers] * float(text.field.weight)
+                    total += weighted(text.lengths.items[numbers], text.field.weight)
         return total

@@ -11,8 +11,7 @@ from typing import Final, NamedTuple
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-from respkv.search.arrays import Array, chunks, mask, np, to_array, to_bitmap
-from respkv.search.index.fields import FieldIndex
+from respkv.search.arrays import Array, chunks, joined, mask, np, to_array, to_bitmap, weighted
 from respkv.search.index.layers import RECORDS_TOGETHER, Lookup, Occurrences
 from respkv.search.index.positions import Clause
 from respkv.search.index.text import TextIndex
@@ -47,16 +46,23 @@ class _Source(NamedTuple):
     """Terms of one clause in one field, with the position of each one's name, and whether they are searched there."""
 
     lookup: Lookup
-    names: Array
+    names: list[int]
     weight: float
     is_searched: bool
+
+    def keys(self, found: Occurrences, bits: int) -> Array:
+        """For each record, the position of its name, followed by its document number in `bits` bits."""
+        if len(self.names) > 1:
+            keys: Array = (np.array(self.names) << bits).take(found.terms) | found.numbers
+            return keys
+        return found.numbers | self.names[0] << bits if self.names[0] else found.numbers
 
 
 class QueryTerms:
     """The terms and tags that a query's scores depend on. `end` exceeds all document numbers.
 
     As in Redis, a term that a document has in a searched field is counted in all TEXT fields. Its name begins
-    with the searched fields, and that of a tag is a key of `tags`, which has its documents.
+    with the searched fields' `bits`, and that of a tag is a key of `tags`, which has its documents.
 
     Attributes:
         clauses: for each clause, the positions of its names in `names`.
@@ -67,26 +73,25 @@ class QueryTerms:
         clauses: list[Clause],
         lookups: Lookups,
         tags: dict[bytes, BitMap],
-        indexes: Iterable[FieldIndex],
+        bits: dict[TextIndex, int],
         end: int,
         check: Check,
     ) -> None:
-        bits = {index: 1 << at for at, index in enumerate(indexes) if isinstance(index, TextIndex)}
         self.texts = list(bits)
         self.end = end
         own: dict[Clause, list[bytes]] = {}
         for clause in clauses:
-            scope = b"%x" % sum([bits[text] for text in clause.fields]) if clause.fields else b""
+            scope = b"%x" % sum(map(bits.__getitem__, clause.fields)) if clause.fields else b""
             own[clause] = [scope + name for name in clause.names.values()]
             check()
         self.names = sorted({name: None for names in own.values() for name in names})  # the names of tags come last
         position = dict(zip(self.names, count()))
-        self.clauses: dict[Clause, Array] = {}
+        self.clauses: dict[Clause, list[int]] = {}
         self._groups: list[list[_Source]] = []  # each name belongs to that of the first clause that has it
         seen: set[int] = set()
         for clause, names in own.items():
             positions = list(map(position.__getitem__, names))
-            self.clauses[clause] = np.array(sorted(set(positions)), np.intp)
+            self.clauses[clause] = sorted(set(positions))
             new = dict(zip(clause.names, positions, strict=True))
             if not seen.isdisjoint(positions):
                 new = {term: at for term, at in new.items() if at not in seen}
@@ -98,12 +103,12 @@ class QueryTerms:
     def _sources_of(
         self, clause: Clause, positions: dict[bytes, int], lookups: Lookups, check: Check
     ) -> Iterator[_Source]:
-        mark, names = next(iter(clause.names.values()))[:1], np.array(list(positions.values()))
+        mark, names = next(iter(clause.names.values()))[:1], list(positions.values())
         for text in self.texts:
             is_searched = text in clause.fields
             is_skipped = (mark == STEM and text.field.no_stem) or (mark == SCOPED and not is_searched)
             if not is_skipped and (lookup := lookups.of(text, positions)):
-                yield _Source(lookup, names[lookup.present], text.field.weight, is_searched)
+                yield _Source(lookup, [names[at] for at in lookup.present], text.field.weight, is_searched)
             check()
 
     def frequencies(self, hidden: BitMap | None, check: Check) -> dict[bytes, int]:
@@ -132,10 +137,9 @@ class QueryTerms:
         if ignored is not None or records > RECORDS_TOGETHER:
             parts = self._parts(np.delete(np.arange(self.end), [] if ignored is None else ignored), records, check)
         for part in parts:
-            found = [(names, each) for lookup, names, _, _ in group for each in lookup.find(part, check)]
+            found = [source.keys(each, bits) for source in group for each in source.lookup.find(part, check)]
             if found:
-                keys = np.concatenate([(names << bits)[each.terms] | each.numbers for names, each in found])
-                keys = keys.astype(np.min_scalar_type(len(totals) << bits))  # narrow keys sort faster
+                keys = joined(found).astype(np.min_scalar_type(len(totals) << bits))  # narrow keys sort faster
                 keys.sort()
                 bounds = (np.arange(len(totals) + 1) << bits).astype(keys.dtype)
                 totals += np.diff(keys[_is_first(keys)].searchsorted(bounds))
@@ -152,13 +156,13 @@ class QueryTerms:
 
     def columns(self, check: Check) -> Iterator[tuple[int, Array]]:
         """Yields the position of each name in order, with its weighted frequencies by document number."""
-        for group in sorted(self._groups, key=lambda group: group[0].names.item(0)):
+        for group in sorted(self._groups, key=lambda group: group[0].names[0]):
             column = np.zeros(self.end)
             for source in group:
                 for found in source.lookup.find(None, check):
                     with np.errstate(all="ignore"):
-                        np.add.at(column, found.numbers, found.frequencies * float(source.weight))
-            yield group[0].names.item(0), column
+                        np.add.at(column, found.numbers, weighted(found.frequencies, source.weight))
+            yield group[0].names[0], column
 
     def occurrences(self, numbers: Array, check: Check) -> Iterator[tuple[Array, Occurrences]]:
         """Yields the ascending `numbers` in parts, each with its records, ordered by name."""
@@ -182,8 +186,8 @@ class QueryTerms:
 
 def _only_name(group: list[_Source]) -> int | None:
     """The position of the name that all terms of a group have, as those of a word do. None for most patterns."""
-    at: int = group[0].names.item(0)
-    return at if all(each.names.item(0) == each.names.item(-1) == at for each in group) else None
+    at = group[0].names[0]
+    return at if all(each.names[0] == each.names[-1] == at for each in group) else None
 
 
 def _combined(sources: list[_Source], names: int, numbers: Array, check: Check) -> Occurrences:
@@ -192,22 +196,18 @@ def _combined(sources: list[_Source], names: int, numbers: Array, check: Check) 
     if not found:
         return Occurrences(np.empty(0, np.intp), np.empty(0, np.intp), np.empty(0))
     bits = numbers.item(-1).bit_length()
-    keys = np.concatenate(
-        [
-            (source.names << bits).take(each.terms) | each.numbers if names > 1 else each.numbers
-            for source, each in found
-        ]
-    )
-    with np.errstate(all="ignore"):
-        frequencies = np.concatenate([each.frequencies * float(source.weight) for source, each in found])
+    keys = joined([source.keys(each, bits) for source, each in found])
+    frequencies = joined([weighted(each.frequencies, source.weight) for source, each in found])
     is_searched = None
     if not all(source.is_searched for source, _ in found):
         is_searched = np.concatenate([np.full(len(each.numbers), source.is_searched) for source, each in found])
-    if is_searched is not None or len(found) > 1 or len(found[0][0].names) > 1:
+    positions = [source.names[0] for source, _ in found if len(source.names) == 1]
+    is_one_part_per_name = len(positions) == len(found) and positions == sorted(set(positions))
+    if is_searched is not None or not is_one_part_per_name:
         keys, frequencies = _sums(keys, frequencies, is_searched, names << bits)
-    terms = keys >> bits
-    keys &= (1 << bits) - 1
-    return Occurrences(terms, keys, frequencies)
+    if names == 1:
+        return Occurrences(np.zeros(len(keys), np.intp), keys, frequencies)
+    return Occurrences(keys >> bits, keys & (1 << bits) - 1, frequencies)
 
 
 def _sums(keys: Array, values: Array, is_wanted: Array | None, end: int) -> tuple[Array, Array]:
@@ -221,9 +221,7 @@ def _sums(keys: Array, values: Array, is_wanted: Array | None, end: int) -> tupl
     order = keys.argsort(kind="stable")
     keys, values = keys[order], values[order]
     is_first = _is_first(keys)
-    sums, repeats = values[is_first], (~is_first).nonzero()[0]
-    with np.errstate(all="ignore"):
-        np.add.at(sums, repeats - np.arange(1, len(repeats) + 1), values[repeats])
+    sums = np.bincount(is_first.cumsum(), values)[1:]
     if is_wanted is None:
         return keys[is_first], sums
     is_kept = np.logical_or.reduceat(is_wanted[order], is_first.nonzero()[0])

@@ -12,11 +12,12 @@ from respkv.reply import ByProtocol, Reply, Simple
 from respkv.search.excerpt import Excerpt
 from respkv.search.index import scoring
 from respkv.search.query.tree import Nearest, has_words
+from respkv.search.replies import FIELDS, VALUES, resp3_reply
 from respkv.search.searching import limits
 from respkv.search.searching.request import Request
 from respkv.search.searching.shard import Hit, ShardResult, SortValue
 
-_ID, _SCORE, _SORT_KEY, _FIELDS, _VALUES = map(Simple, b"id score sortkey extra_attributes values".split())
+_ID, _SCORE, _SORT_KEY = map(Simple, (b"id", b"score", b"sortkey"))
 
 
 class Undecided(Exception):
@@ -56,7 +57,7 @@ def ordered(request: Request, hits: list[Hit], statistics: scoring.Statistics, c
         is_by_score = statistics.has_terms and has_words(request.query.filter)
     else:
         is_by_score = statistics.has_terms or any(hit.evidence.factor != 1 for hit in hits)
-    if is_by_score:
+    if is_by_score and len(hits) > 1:
         scores = {hit.key: _score(request, statistics, check, hit) for hit in hits}
         return sorted_in_chunks(hits, check, lambda hit: scores[hit.key], descends=True)
     return hits
@@ -79,18 +80,13 @@ def _page_reply(request: Request, total: int, page: list[Hit], statistics: scori
         resp2 += parts.values()
         if request.with_content:
             check()
-            parts[_FIELDS] = fields = hit.content()
+            parts[FIELDS] = fields = hit.content()
             resp2.append(fields)  # RESP2 flattens a map
-        resp3.append({**parts, _VALUES: []})
+        parts[VALUES] = []
+        resp3.append(parts)
     return ByProtocol(
         errors.generic("EXPAND format is only supported with RESP3") if request.expands else resp2,
-        {
-            Simple(b"attributes"): [],
-            Simple(b"format"): Simple(b"EXPAND" if request.expands else b"STRING"),
-            Simple(b"results"): resp3,
-            Simple(b"total_results"): total,
-            Simple(b"warning"): [],
-        },
+        resp3_reply(total, resp3, expands=request.expands),
     )
 
 

@@ -10,7 +10,7 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
+from respkv.keyspace.suspension import checked, in_chunks, sorted_in_chunks
 from respkv.search.aggregate.steps import KEY
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order
@@ -27,6 +27,7 @@ from respkv.search.words import unsupported
 
 SortValue = float | bytes | None
 
+_NO_FIELDS: Final = msgspec.msgpack.encode({})
 _DEEP_OFFSET_MIN: Final = 200
 _SAMPLE_HITS: Final = 128
 _SAMPLE_STEP_MIN: Final = 64  # a hit of the sample costs about as much as this many others
@@ -286,7 +287,7 @@ class _Search:
         """Loads as many of `numbers` as fit into the limit on the size of a result."""
         hits: list[Hit] = []
         size_bytes = 0
-        for hit in map(self._hit, self._view.in_windows(numbers), evidence):
+        for hit in map(self._hit, self._view.in_windows(numbers), checked(evidence, self._view.check)):
             size_bytes += hit.size_bytes
             if size_bytes > self._tunables.search_result_bytes_max:
                 break
@@ -294,16 +295,19 @@ class _Search:
         return hits
 
     def _hit(self, number: int, evidence: Evidence) -> Hit:
-        self._view.check()
-        key, sort_value = self._view.index.key_of(number), self._sort_value(number)
+        key = self._view.index.key_of(number)
+        sort_value = self._sort_value(number)
         self._hit_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
         self._hit_bytes += len(evidence.hits) * limits.FIELD_OVERHEAD_BYTES
-        fields = self._fields(number, key) if self._with_content else {}
+        distance = 0.0 if self._nearest is None else self._nearest[number]
+        if not self._with_content:
+            return Hit(key, sort_value, distance, evidence, _NO_FIELDS, self._hit_bytes)
+        self._view.check()
+        fields = self._fields(number, key)
         nulls: tuple[tuple[int, bytes], ...] = ()
         if None in fields.values():
             nulls = tuple((at, name) for at, name in enumerate(fields) if fields[name] is None)
             fields = {name: value for name, value in fields.items() if value is not None}
-        distance = 0.0 if self._nearest is None else self._nearest[number]
         return Hit(key, sort_value, distance, evidence, msgspec.msgpack.encode(fields), self._hit_bytes, nulls)
 
     def _charge(self, size_bytes: int, fields: int = 1) -> None:
