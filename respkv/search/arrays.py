@@ -34,8 +34,6 @@ _FEW_ITEMS: Final = 32  # copying these one by one takes less time than setting 
 
 def to_array(numbers: BitMap) -> Array:
     """The numbers in ascending order, in the type that numpy indexes with."""
-    if len(numbers) <= _FEW_ITEMS:
-        return np.fromiter(numbers, np.intp, len(numbers))
     return np.asarray(numbers.to_array()).astype(np.intp)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
 from respkv import errors
@@ -74,12 +74,13 @@ class Request:
     def shared_step(self) -> Arrange | GroupBy | None:
         """The step at the merge point if each shard can run a part of it, which it cannot if the step needs scores."""
         step = self.steps[self.merge_point] if self.merge_point < len(self.steps) else None
-        if not isinstance(step, Arrange | GroupBy) or (self.scorer is not None and SCORE in step.reads):
+        if not isinstance(step, (Arrange, GroupBy)) or (self.scorer is not None and SCORE in step.reads):
             return None
         return step
 
 
-class _Options(NamedTuple):
+@dataclass(frozen=True)
+class _Options:
     """The arguments after the query. Requests share them, so do not modify them."""
 
     steps: list[Step]
@@ -90,6 +91,13 @@ class _Options(NamedTuple):
     timeout_ms: int | None
     cursor: CursorOptions | None
 
+    @cached_property
+    def plan(self) -> tuple[tuple[Step, ...], int]:
+        """The resolved steps and their merge point. Raises RespError, which an error in the query must precede."""
+        adds_scores = self.scorer is not None
+        steps = tuple(resolve(self.steps, {SCORE} if adds_scores else set()))
+        return steps, next((at for at, step in enumerate(steps) if _needs_all_shards(step, adds_scores)), len(steps))
+
 
 def parse(args: list[bytes]) -> Request:
     """Parses the whole command except the index's name. Raises RespError."""
@@ -97,21 +105,13 @@ def parse(args: list[bytes]) -> Request:
         raise exceeded(f"{ARGUMENTS_MAX} arguments", "use fewer steps or parameters")
     text, rest = Words(args, 2).take("the query"), tuple(args[3:])
     options = (_parse_options_cached if sum(map(len, rest)) <= _CACHED_BYTES_MAX else _parse_options)(rest)
-    query, adds_scores = parse_query(text, options.params, options.dialect), options.scorer is not None
-    plan = resolve(options.steps, {SCORE} if adds_scores else set())
+    query = parse_query(text, options.params, options.dialect)
+    steps, merge_point = options.plan
     if isinstance(query, Nearest):
         # Each shard finds its own nearest documents, and only the nearest of all those may reach the steps.
-        plan.insert(0, Arrange((SortKey(query.alias),), count=query.count, is_nearest=True))
-    merge_point = next((at for at, step in enumerate(plan) if _needs_all_shards(step, adds_scores)), len(plan))
+        steps, merge_point = (Arrange((SortKey(query.alias),), count=query.count, is_nearest=True), *steps), 0
     return Request(
-        query,
-        tuple(plan),
-        merge_point,
-        options.dialect,
-        options.verbatim,
-        options.scorer,
-        options.timeout_ms,
-        options.cursor,
+        query, steps, merge_point, options.dialect, options.verbatim, options.scorer, options.timeout_ms, options.cursor
     )
 
 

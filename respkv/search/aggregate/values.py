@@ -63,9 +63,9 @@ def items_of(value: Value) -> tuple[Scalar, ...]:
 
 def size_bytes(value: Value) -> int:
     """Roughly the memory that `value` takes."""
-    if isinstance(value, tuple):
-        return sum(map(size_bytes, value)) + 32 * len(value)
-    return len(value) if isinstance(value, bytes) else 8
+    if isinstance(value, bytes):
+        return len(value)
+    return sum(map(size_bytes, value)) + 32 * len(value) if isinstance(value, tuple) else 8
 
 
 def rank_of(value: Value, *, descending: bool = False) -> bytes:

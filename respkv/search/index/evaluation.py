@@ -78,13 +78,15 @@ def _empty_not_indexed() -> RespError:
 def ranks(query: tree.Query) -> bool:
     """Whether a query has words or alternatives. Any other is a filter, whose tags are the same for all matches."""
     match query:
+        case tree.Tags():
+            return len(query.values) > 1
+        case tree.Term() | tree.Phrase() | tree.Affix() | tree.Or() | tree.Optional():
+            return True
         case tree.And():
             return any(map(ranks, query.children))
         case tree.Proximity() | tree.Weighted():
             return ranks(query.child)
-        case tree.Tags():
-            return len(query.values) > 1
-    return isinstance(query, tree.Term | tree.Phrase | tree.Affix | tree.Or | tree.Optional)
+    return False
 
 
 class QueryEvaluation:
@@ -134,6 +136,10 @@ class QueryEvaluation:
         """
         self._check()
         match query:
+            case tree.Tags():
+                return self._tags(query, among)
+            case tree.Term() | tree.Phrase() | tree.Affix():
+                return self._text(query, among)
             case tree.And():
                 return self._intersection(query, among)
             case tree.Proximity(tree.And() as child):
@@ -145,10 +151,6 @@ class QueryEvaluation:
                 return _joined(_union(part.matches for part in parts), parts, is_union=True) if parts else None
             case tree.Not() | tree.Optional() | tree.Weighted():
                 return self._modified(query, among)
-            case tree.Term() | tree.Phrase() | tree.Affix():
-                return self._text(query, among)
-            case tree.Tags():
-                return self._tags(query, among)
             case tree.Everything() | tree.Range() | tree.Circle():
                 return self._constant(query, among)
             case tree.Missing():
@@ -296,7 +298,10 @@ class QueryEvaluation:
         return self._any(fields, {term: mark + term for term in sorted(terms)}, among)
 
     def _any(self, fields: list[TextIndex], names: dict[bytes, bytes], among: BitMap) -> Operand:
-        found = _union(each.matching(among, self._check) for index in fields if (each := self.lookups.of(index, names)))
+        found = BitMap()
+        for index in fields:
+            if lookup := self.lookups.of(index, names):
+                found |= lookup.matching(among, self._check)
         return Operand(found, [Clause(fields, names if fields else {}, None)])
 
     def _phrase(self, fields: list[TextIndex], terms: list[bytes], among: BitMap) -> Operand:
@@ -312,5 +317,4 @@ def _joined(matches: BitMap, parts: list[Operand], *, is_union: bool = False) ->
 
 
 def _union(parts: Iterable[BitMap]) -> BitMap:
-    rest = iter(parts)
-    return reduce(or_, rest, next(rest, None) or BitMap())
+    return reduce(or_, parts, BitMap())

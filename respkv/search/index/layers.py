@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-from respkv.search.arrays import CHUNK_ITEMS, Array, mask, np, spans, to_array, to_bitmap
+from respkv.search.arrays import CHUNK_ITEMS, Array, joined, mask, np, spans, to_array, to_bitmap
 from respkv.search.index.column import Column
 
 CODE: Final = np.dtype("<u4")
@@ -38,6 +38,7 @@ _BITMAP_RECORD_BYTES: Final = 2  # at most
 _RECORDS_PER_LAYER: Final = 20_000  # reading this many records costs as much as making a small layer
 _RECORDS_PER_START: Final = 6
 _FEW_DOCUMENTS: Final = 2000
+_PROBED_DOCUMENTS_MAX: Final = 32  # testing these against a bitmap costs less than filtering the records
 _RECORDS_PER_TERM: Final = 4  # reading this many records costs as much as sorting one term of a sequence
 READ_TERMS_MAX: Final = 1 << 18
 _OUTDATED_RECORDS_MIN: Final = 1 << 15
@@ -273,7 +274,7 @@ class Lookup:
             if self.records >= _COMMON_RECORDS_MIN and len(self._codes) <= _BITMAP_TERMS_MAX:
                 parts = (self._layers.bitmap_of(code, check) for code in self._codes)
             else:
-                parts = (_distinct(each.numbers) for each in self.find(None, check))
+                parts = (_distinct(each.numbers) for each in self._kept or self._read(None, check))
             self._documents = reduce(or_, parts)
         return self._documents
 
@@ -282,6 +283,11 @@ class Lookup:
 
         All records of one document are in one part, in the order of the terms.
         """
+        if among is not None and self._documents is not None and len(among) <= _PROBED_DOCUMENTS_MAX:
+            having = list(filter(self._documents.__contains__, among.tolist()))
+            if not having:
+                return
+            among = None if len(having) == len(self._documents) else np.array(having)
         if among is not None and (few := self._layers.find_in_sequences(self._codes, self.records, among)):
             yield from [few] if len(few.numbers) else []
             return
@@ -309,24 +315,30 @@ def _distinct(numbers: Array) -> BitMap:
 
 def _search(layers: list[_Layer], codes: list[int], low: int, high: int) -> tuple[Occurrences, list[int]]:
     """The records with `codes` in documents from `low` to `high`, and how many of them each layer has."""
-    positions: list[Array | slice]
     if len(codes) == 1:
-        start = codes[0] << NUMBER_BITS
-        bounds = np.array([start + low, start + high + 1])
-        edges = [layer.records.searchsorted(bounds).tolist() for layer in layers]
-        positions, terms = [slice(*each) for each in edges], np.zeros(sum([end - at for at, end in edges]), np.uint8)
-    else:
-        wanted = np.array(codes, np.int64)
-        order = wanted.argsort()  # searching in order is several times faster
-        bounds = (wanted[order, None] << NUMBER_BITS) + [low, high + 1]
-        whole = bounds >> NUMBER_BITS if (low, high) == (0, NUMBER_MASK) else None
-        table = np.array([layer.edges(bounds, whole) for layer in layers], np.intp).take(order.argsort(), axis=1)
-        starts, ends = table[..., 0], table[..., 1]
-        counts, spanned = ends - starts, np.asarray(spans(starts.ravel(), ends.ravel()))
-        positions = [spanned[at:end] for at, end in pairwise([0, *counts.sum(axis=1).cumsum().tolist()])]
-        terms = np.tile(np.arange(len(codes)), len(layers)).repeat(counts.ravel())
-    records = [layer.records[at] for layer, at in zip(layers, positions, strict=True)]
-    frequencies = [layer.frequencies[at] for layer, at in zip(layers, positions, strict=True)]
-    numbers = np.concatenate(records)
+        return _search_one(layers, codes[0], low, high)
+    wanted = np.array(codes, np.int64)
+    order = wanted.argsort()  # searching in order is several times faster
+    bounds = (wanted[order, None] << NUMBER_BITS) + [low, high + 1]
+    whole = bounds >> NUMBER_BITS if (low, high) == (0, NUMBER_MASK) else None
+    table = np.array([layer.edges(bounds, whole) for layer in layers], np.intp).take(order.argsort(), axis=1)
+    starts, ends = table[..., 0], table[..., 1]
+    counts, spanned = ends - starts, np.asarray(spans(starts.ravel(), ends.ravel()))
+    positions = [spanned[at:end] for at, end in pairwise([0, *counts.sum(axis=1).cumsum().tolist()])]
+    terms = np.tile(np.arange(len(codes)), len(layers)).repeat(counts.ravel())
+    numbers = np.concatenate([layer.records[at] for layer, at in zip(layers, positions, strict=True)])
     numbers &= NUMBER_MASK
-    return Occurrences(terms, numbers, np.concatenate(frequencies)), list(map(len, records))
+    frequencies = np.concatenate([layer.frequencies[at] for layer, at in zip(layers, positions, strict=True)])
+    return Occurrences(terms, numbers, frequencies), list(map(len, positions))
+
+
+def _search_one(layers: list[_Layer], code: int, low: int, high: int) -> tuple[Occurrences, list[int]]:
+    """The records of one code are a slice of each layer."""
+    bounds = np.array([(code << NUMBER_BITS) + low, (code << NUMBER_BITS) + high + 1])
+    records, frequencies = [], []
+    for layer in layers:
+        start, end = layer.records.searchsorted(bounds).tolist()
+        records.append(layer.records[start:end])
+        frequencies.append(layer.frequencies[start:end])
+    numbers = joined(records) & NUMBER_MASK
+    return Occurrences(np.zeros(len(numbers), np.uint8), numbers, joined(frequencies)), list(map(len, records))

@@ -179,9 +179,16 @@ class Selection:
             return
         for part, found in self.terms.occurrences(numbers, check):
             weights = self._weights(part, found, check)
-            is_hit = np.logical_and(weights, found.frequencies)
-            counted = found.where(is_hit)
-            yield part, counted, weights if counted is found else weights[is_hit]
+            if self._may_have_zero_weights:
+                is_hit = np.logical_and(weights, found.frequencies)
+                yield part, found.where(is_hit), weights[is_hit]
+            else:
+                yield part, found, weights
+
+    @property
+    def _may_have_zero_weights(self) -> bool:
+        weights = [clause.weight for clause in self.terms.clauses] + [text.field.weight for text in self.terms.texts]
+        return self._name_weights is None or 0 in weights
 
     def _weights(self, part: Array, found: Occurrences, check: Check) -> Array:
         """For each record of `part`, the sum of its weights in all clauses."""

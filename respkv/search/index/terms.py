@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator
 from functools import reduce
 from itertools import compress, count
 from operator import or_
-from typing import Final, NamedTuple
+from typing import Final
 
+import msgspec
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
@@ -42,7 +43,7 @@ class Lookups:
         return self._known[key]
 
 
-class _Source(NamedTuple):
+class _Source(msgspec.Struct):
     """Terms of one clause in one field, with the position of each one's name, and whether they are searched there."""
 
     lookup: Lookup
@@ -95,21 +96,22 @@ class QueryTerms:
             new = dict(zip(clause.names, positions, strict=True))
             if not seen.isdisjoint(positions):
                 new = {term: at for term, at in new.items() if at not in seen}
-            if clause.fields and new and (group := list(self._sources_of(clause, new, lookups, check))):
+            if clause.fields and new and (group := self._sources_of(clause, new, lookups, check)):
                 self._groups.append(group)
             seen.update(positions)
+        self._groups.sort(key=lambda group: group[0].names[0])
         self._postings = sorted((position[name], posting) for name, posting in tags.items() if name in position)
 
-    def _sources_of(
-        self, clause: Clause, positions: dict[bytes, int], lookups: Lookups, check: Check
-    ) -> Iterator[_Source]:
+    def _sources_of(self, clause: Clause, positions: dict[bytes, int], lookups: Lookups, check: Check) -> list[_Source]:
         mark, names = next(iter(clause.names.values()))[:1], list(positions.values())
+        sources = []
         for text in self.texts:
             is_searched = text in clause.fields
             is_skipped = (mark == STEM and text.field.no_stem) or (mark == SCOPED and not is_searched)
             if not is_skipped and (lookup := lookups.of(text, positions)):
-                yield _Source(lookup, [names[at] for at in lookup.present], text.field.weight, is_searched)
+                sources.append(_Source(lookup, [names[at] for at in lookup.present], text.field.weight, is_searched))
             check()
+        return sources
 
     def frequencies(self, hidden: BitMap | None, check: Check) -> dict[bytes, int]:
         """For each name, the number of documents that have it and are not `hidden`."""
@@ -156,7 +158,7 @@ class QueryTerms:
 
     def columns(self, check: Check) -> Iterator[tuple[int, Array]]:
         """Yields the position of each name in order, with its weighted frequencies by document number."""
-        for group in sorted(self._groups, key=lambda group: group[0].names[0]):
+        for group in self._groups:
             column = np.zeros(self.end)
             for source in group:
                 for found in source.lookup.find(None, check):
@@ -178,16 +180,20 @@ class QueryTerms:
                     check()
             yield part, Occurrences.joined(found)
 
-    def _parts(self, numbers: Array, records: int, check: Check) -> Iterator[Array]:
-        if len(numbers):
-            parts = records * (numbers.item(-1) + 1 - numbers.item(0)) // (self.end * RECORDS_TOGETHER) + 1
-            yield from chunks(numbers, check, min(RECORDS_TOGETHER, -(-len(numbers) // parts)))
+    def _parts(self, numbers: Array, records: int, check: Check) -> Iterable[Array]:
+        if not len(numbers):
+            return []
+        parts = records * (numbers.item(-1) + 1 - numbers.item(0)) // (self.end * RECORDS_TOGETHER) + 1
+        return chunks(numbers, check, min(RECORDS_TOGETHER, -(-len(numbers) // parts)))
 
 
 def _only_name(group: list[_Source]) -> int | None:
     """The position of the name that all terms of a group have, as those of a word do. None for most patterns."""
     at = group[0].names[0]
-    return at if all(each.names[0] == each.names[-1] == at for each in group) else None
+    for source in group:
+        if not source.names[0] == source.names[-1] == at:
+            return None
+    return at
 
 
 def _combined(sources: list[_Source], names: int, numbers: Array, check: Check) -> Occurrences:
@@ -195,18 +201,18 @@ def _combined(sources: list[_Source], names: int, numbers: Array, check: Check) 
     found = [(source, each) for source in sources for each in source.lookup.find(numbers, check)]
     if not found:
         return Occurrences(np.empty(0, np.intp), np.empty(0, np.intp), np.empty(0))
-    bits = numbers.item(-1).bit_length()
-    keys = joined([source.keys(each, bits) for source, each in found])
     frequencies = joined([weighted(each.frequencies, source.weight) for source, each in found])
     is_searched = None
     if not all(source.is_searched for source, _ in found):
         is_searched = np.concatenate([np.full(len(each.numbers), source.is_searched) for source, each in found])
     positions = [source.names[0] for source, _ in found if len(source.names) == 1]
     is_one_part_per_name = len(positions) == len(found) and positions == sorted(set(positions))
-    if is_searched is not None or not is_one_part_per_name:
-        keys, frequencies = _sums(keys, frequencies, is_searched, names << bits)
-    if names == 1:
-        return Occurrences(np.zeros(len(keys), np.intp), keys, frequencies)
+    if is_searched is None and is_one_part_per_name:
+        parts = [each.numbers for _, each in found]
+        return Occurrences(np.array(positions).repeat(list(map(len, parts))), joined(parts), frequencies)
+    bits = numbers.item(-1).bit_length()
+    keys = joined([source.keys(each, bits) for source, each in found])
+    keys, frequencies = _sums(keys, frequencies, is_searched, names << bits)
     return Occurrences(keys >> bits, keys & (1 << bits) - 1, frequencies)
 
 
@@ -221,6 +227,8 @@ def _sums(keys: Array, values: Array, is_wanted: Array | None, end: int) -> tupl
     order = keys.argsort(kind="stable")
     keys, values = keys[order], values[order]
     is_first = _is_first(keys)
+    if is_wanted is None and np.count_nonzero(is_first) == len(keys):
+        return keys, values
     sums = np.bincount(is_first.cumsum(), values)[1:]
     if is_wanted is None:
         return keys[is_first], sums

@@ -246,6 +246,8 @@ class TextIndex(FieldIndex):
 
     def inflections(self, stem: bytes, check: Check) -> list[bytes]:
         """The terms that have this stem and differ from it."""
+        if not self._inflections.values:
+            return []
         prefix = stem + _AFTER_STEM
         return [value[len(prefix) :] for value, _ in self._inflections.expand(prefix, "prefix", check)]
 

@@ -22,7 +22,9 @@ from __future__ import annotations
 
 import re
 from functools import cache, lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from respkv import errors
 from respkv.printable import printable
@@ -85,7 +87,7 @@ class Token(str):
     offset: int
 
 
-class Tree(NamedTuple):
+class Tree(msgspec.Struct, frozen=True):
     """A node of a parse tree, with the name of its rule. Its children are tokens and trees, without punctuation."""
 
     kind: str

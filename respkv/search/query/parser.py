@@ -183,7 +183,7 @@ class _Builder:
         node = self._operand(item, kind, scope)
         while self._is_dialect_1 and kind in _WORDS and items and _kind(items[0]) in _WORDS:
             node = self._join(tree.And, node, self._text(items.popleft(), scope), scope)  # they form one operand
-        while items and _kind(items[0]) == "attributes":
+        while items and items[0].kind == "attributes":
             node = with_attributes(node, self._attributes(items.popleft().children))
         return node
 
@@ -387,13 +387,15 @@ def _kind(item: Token | Tree) -> str:
 
 
 def _is_star(item: Any) -> bool:
-    while _kind(item) == "expression" and len(item.children) == 1:
+    while item.kind == "expression" and len(item.children) == 1:
         [item] = item.children
-    return _kind(item) == "STAR"
+    return bool(item.kind == "STAR")
 
 
 def _scoped(node: tree.Term | tree.Phrase | tree.Affix, scope: Scope) -> Query:
-    return tree.NOTHING if scope is None else replace(node, fields=scope)
+    if scope is None:
+        return tree.NOTHING
+    return replace(node, fields=scope) if scope else node
 
 
 def _with_proximity(node: Query, slop: int | None, in_order: bool) -> Query:

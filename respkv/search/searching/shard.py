@@ -145,6 +145,7 @@ class _Search:
         self._nearest = self._distances[request.query.alias] if isinstance(request.query, Nearest) else None
         self._sort_field = self._find_sort_field()
         self._sources = self._find_sources()
+        self._has_named_fields = bool(self._sources or request.markup.named or request.expands)
         self._needs_content = not request.returned or not self._distances.keys() >= set(self._sources.values())
         self._format = expanded_number if request.expands else to_text
         self._with_content = request.with_content
@@ -323,7 +324,7 @@ class _Search:
         terms = self._selection.matched_terms(number, view.check) if self._highlighter else set()
         hidden = self._definition.score_field  # as in Redis
         fields: dict[bytes, Any] = {}
-        for name, value in self._named_fields(number, key, content):
+        for name, value in self._named_fields(number, key, content) if self._has_named_fields else ():
             if name != hidden and value is not Absent.VALUE and name not in fields:
                 fields[name] = shown = self._format(value) if type(value) is float else self._marked(name, value, terms)
                 self._charge(len(name) + (len(shown) if type(shown) is bytes else 0))

@@ -124,11 +124,10 @@ class IndexQuery:
         yield from call.proceed()
         operations, keep = [call.operation(*part) for part in parts], call.metered()
         replies = yield call.gather([(enter, query_args(ticket, args)) for enter, args in operations], keep)
-        while True:
+        while any(isinstance(reply, RespError) for reply in replies):
+            if failures := [reply for reply in replies if isinstance(reply, RespError) and reply != QUERY_RUNNING]:
+                return failures
             running = [index for index, reply in enumerate(replies) if reply == QUERY_RUNNING]
-            failures = [reply for reply in replies if isinstance(reply, RespError) and reply != QUERY_RUNNING]
-            if failures or not running:
-                return failures or list(replies)
             yield from self._pause(min(POLL_S_MAX, max(POLL_S_MIN, self._waited_s / 10)) if ticket else 0)
             yield from call.proceed()
             self._name = self._name or random.randbytes(NAME_BYTES)
@@ -137,6 +136,7 @@ class IndexQuery:
             polls = [(call.router.handles[parts[at][0]].read, query_args(ticket, operations[at][1])) for at in running]
             for index, reply in zip(running, (yield call.gather(polls, keep)), strict=True):
                 replies[index] = reply
+        return list(replies)
 
     def _pause(self, seconds: float) -> Steps[None]:
         if self._call.connection.closing:
