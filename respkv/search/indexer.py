@@ -41,7 +41,7 @@ from respkv.search.key_scan import KeyScan, Listing
 from respkv.search.parsed import LARGE_BYTES, ParsedDocuments
 from respkv.search.pin import Pin
 from respkv.search.saving import UNKNOWN, ContentHashes, content_hash
-from respkv.search.schema import Definition
+from respkv.search.schema import Definition, VectorField
 from respkv.storage.errors import Damaged
 
 log = structlog.get_logger()
@@ -201,12 +201,16 @@ class Indexer:
 
     @property
     def unindexed_keys(self) -> int:
-        """About how many keys should be indexed before the hidden slots are handed over; 0 if they are few."""
+        """About how many keys should be indexed before the hidden slots are handed over; 0 if they are few.
+
+        A key counts once more for each graph that it has yet to enter, so that every step lowers the number.
+        """
         if self.is_broken:
             return 0
         is_behind = self.is_unready or self.deferred.are_many
-        keys = self.unbuilt_keys + len(self.deferred.keys) + len(self.pending) + self.index.unlinked_vectors
-        return max(1, keys) if is_behind else 0
+        keys = self.unbuilt_keys + len(self.deferred.keys) + len(self.pending)
+        graphs = sum(isinstance(field, VectorField) for field in self.definition.fields)
+        return max(1, keys * (1 + graphs) + self.index.unlinked_vectors) if is_behind else 0
 
     @property
     def is_unready(self) -> bool:

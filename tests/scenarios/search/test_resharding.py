@@ -239,3 +239,18 @@ def test_a_replacement_leads_only_after_its_build(nodes: int) -> None:
         resume()
         sim.wait_for_leaders(new)
         assert red(sim, new) == keys
+
+
+def test_a_document_whose_vectors_still_await_their_graphs_counts_as_progress(sim: Sim, monkeypatch) -> None:
+    """Otherwise the coordinator would give up on a build, during which no graph grows."""
+    monkeypatch.setattr("respkv.search.index.vectors.hnsw.HnswVectors.unlinked", property(len))
+    vector = "VECTOR HNSW 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
+    sim.call("a", f"FT.CREATE docs PREFIX 1 doc: SCHEMA v {vector} w {vector}")
+    sim.connect("a").pipeline(*(f"HSET {MOVING}{number} v abcd w abcd" for number in range(40)))
+    sim.run(1)
+    stall_indexing(sim, "a", 1)
+    stage(sim, MOVING, target=1)
+    indexes = indexes_of(sim, "a", 1)
+    before = indexes.unindexed_keys
+    sim.act("a", lambda: type(indexes).advance(indexes))
+    assert 0 < indexes.unindexed_keys < before
