@@ -32,6 +32,7 @@ from respkv.raft.journal import Journal
 from respkv.raft.log import VoterStatus
 from respkv.reply import NULL_ARRAY, OK, LargeBulk, OrderedSet, Pairs, RespError, Simple, Verbatim
 from respkv.resp.encoder import encode as encode_reply
+from respkv.search.jobs import compute_inline
 from respkv.server.auth.access import Access
 from respkv.server.auth.users import USERS_ACK, USERS_RECORD, SharedUsers
 from respkv.server.events import peer_messages
@@ -366,6 +367,7 @@ class InlineWorker:
         return lambda: None
 
     submit_slow = submit
+    compute = staticmethod(compute_inline)
 
     async def pause(self) -> None:
         pass

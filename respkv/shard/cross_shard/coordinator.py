@@ -4,7 +4,7 @@ Shard 0's other writes wait until a round ends. So that a failed shard does not 
 as unavailable until it answers a probe. Transactions that need it are refused without being executed, and the node that
 the client is connected to resubmits them.
 
-A shard may be unreachable only because the link to its leader has failed. `respkv.server.limits.connectivity` then
+A shard may be unreachable only because the link to its leader has failed. `respkv.shard.replica.leadership` then
 transfers shard 0's leadership to a replica that still reaches it.
 """
 

@@ -252,7 +252,7 @@ def test_config_set_changes_live_options_and_notifies_watchers() -> None:
 
 
 SETTABLE = {
-    "requirepass", "appendfsync", "maxclients", "timeout", "tcp-keepalive", "proto-max-bulk-len",
+    "requirepass", "appendfsync", "maxclients", "timeout", "tcp-keepalive", "proto-max-bulk-len", "strict-standalone",
     "client-query-buffer-limit", "client-output-buffer-limit", "cluster-timeout-ms", "log-level", "loglevel",
     "maxmemory", "maxmemory-clients", "collection-memory", "maxmemory-policy", "maxmemory-samples",
     "lfu-log-factor", "lfu-decay-time", "slowlog-log-slower-than", "slowlog-max-len", "latency-monitor-threshold",

@@ -34,7 +34,7 @@ CONNECTED_S = TUNABLES.members_connected_s
 class InlineWorker:
     """A stub worker that runs jobs inline and calls `on_pause` at every pause."""
 
-    submit = None  # these tests write no large values
+    submit = compute = None  # these tests write no large values and no vectors
 
     def __init__(self) -> None:
         self.on_pause: Callable[[], None] = lambda: None
