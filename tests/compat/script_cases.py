@@ -238,7 +238,6 @@ return type(loadfile)
 return type(jit)
 return type(KEYS)
 return type(ARGV)
-return type(server)
 return _VERSION
 return {type(redis.REDIS_VERSION),type(redis.REDIS_VERSION_NUM)}
 return {redis.LOG_DEBUG,redis.LOG_VERBOSE,redis.LOG_NOTICE,redis.LOG_WARNING,redis.REPL_ALL,redis.REPL_NONE,redis.REPL_AOF,redis.REPL_SLAVE,redis.REPL_REPLICA}
