@@ -62,6 +62,7 @@ class Corruption:
 
     def __init__(self, world: World) -> None:
         self.flips: list[Flip] = []
+        self._journal_flips: list[Flip] = []  # never forgotten: a power failure can bring a deleted segment back
         self._damaged: list[DamagedFile] = []
         self._world = world
         self._rng = random.Random(f"corruption {world.seed}")
@@ -166,6 +167,8 @@ class Corruption:
             return
         node.disk.flip_bit(path, at)
         self.flips.append(Flip(node, shard, path.name, at, path.read_bytes()[at], span.units))
+        if shard is None:
+            self._journal_flips.append(self.flips[-1])
         detail = f"{path.relative_to(node.disk.root)} at {at}: {' '.join(sorted(map(str, span.units))[:4])}"
         self._world.event_log.record(node.name, f"corrupt {span.kind}", detail.replace("\\x00", ""))
         if shard is not None and len({flip.node for flip in self.flips if flip.shard == shard and flip.units}) > 2:
@@ -174,7 +177,8 @@ class Corruption:
     # -- the account
 
     def has_hit_journal(self, node: SimNode) -> bool:
-        return bool(self._flips_of(node, None)) or self.journals.has_hit(node)
+        is_back = any(flip.node is node and flip.files() for flip in self._journal_flips)
+        return is_back or bool(self._flips_of(node, None)) or self.journals.has_hit(node)
 
     def _flips_of(self, node: SimNode, shard: int | None) -> list[Flip]:
         return [flip for flip in self.flips if flip.node is node and flip.shard == shard]
