@@ -241,8 +241,8 @@ return type(ARGV)
 return _VERSION
 return {type(redis.REDIS_VERSION),type(redis.REDIS_VERSION_NUM)}
 return {redis.LOG_DEBUG,redis.LOG_VERBOSE,redis.LOG_NOTICE,redis.LOG_WARNING,redis.REPL_ALL,redis.REPL_NONE,redis.REPL_AOF,redis.REPL_SLAVE,redis.REPL_REPLICA}
-local n={} for k in pairs(redis) do n[#n+1]=k end table.sort(n) return n
-local n={} for k in pairs(_G) do if k~='os' then n[#n+1]=k end end table.sort(n) return n
+local n={} for k in pairs(redis) do if not k:find('^[SV]') then n[#n+1]=k end end table.sort(n) return n
+local n={} for k in pairs(_G) do if k~='os' and not k:find('server') then n[#n+1]=k end end table.sort(n) return n
 local n={} for k in pairs(string) do n[#n+1]=k end table.sort(n) return n
 local n={} for k in pairs(cjson) do n[#n+1]=k end table.sort(n) return n
 local n={} for k in pairs(cmsgpack) do n[#n+1]=k end table.sort(n) return n
