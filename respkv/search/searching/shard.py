@@ -10,7 +10,7 @@ from pyroaring import BitMap
 
 from respkv import errors
 from respkv.documents.paths import compile_path
-from respkv.keyspace.suspension import checked, in_chunks, sorted_in_chunks
+from respkv.keyspace.suspension import in_chunks, sorted_in_chunks
 from respkv.search.aggregate.steps import KEY
 from respkv.search.aggregate.values import to_text
 from respkv.search.index.ordering import Order
@@ -288,7 +288,7 @@ class _Search:
         """Loads as many of `numbers` as fit into the limit on the size of a result."""
         hits: list[Hit] = []
         size_bytes = 0
-        for hit in map(self._hit, self._view.in_windows(numbers), checked(evidence, self._view.check)):
+        for hit in map(self._hit, self._view.in_windows(numbers), evidence):
             size_bytes += hit.size_bytes
             if size_bytes > self._tunables.search_result_bytes_max:
                 break
@@ -296,6 +296,7 @@ class _Search:
         return hits
 
     def _hit(self, number: int, evidence: Evidence) -> Hit:
+        self._view.check()
         key = self._view.index.key_of(number)
         sort_value = self._sort_value(number)
         self._hit_bytes = len(key) + (len(sort_value) if isinstance(sort_value, bytes) else 0)
@@ -303,7 +304,6 @@ class _Search:
         distance = 0.0 if self._nearest is None else self._nearest[number]
         if not self._with_content:
             return Hit(key, sort_value, distance, evidence, _NO_FIELDS, self._hit_bytes)
-        self._view.check()
         fields = self._fields(number, key)
         nulls: tuple[tuple[int, bytes], ...] = ()
         if None in fields.values():
