@@ -135,6 +135,7 @@ def test_power_failures_during_the_repair_keep_the_cluster_map():
         sim.operate("ADD-SHARD 1")
         write_last(sim)
         sim.wait_caught_up()
+        sim.run(1.5)  # the guarantee begins when the write and the receipt are synced
         node, incarnation = sim["c"], identity.read(sim["c"].journal.directory).incarnation
         sim.kill("c")
         damage_last(sim, "c", Damage.TRUNCATED)

@@ -67,7 +67,7 @@ def test_a_frequency_may_exceed_a_byte() -> None:
 def keys_only() -> Index:
     index = new_index("SCHEMA n NUMERIC")
     for number in range(CHUNK_ITEMS + 5000):
-        index.put(b"%06d" % (number * 7919 % 1_000_003), [None])
+        index.put(b"%06d" % (number * 7919 % 1_000_003), {})
     return index
 
 
