@@ -6,6 +6,7 @@ import gc
 import random
 import tracemalloc
 from itertools import pairwise
+from types import FunctionType
 
 import pytest
 
@@ -52,13 +53,14 @@ def test_the_memory_estimate_is_close_and_falls_with_removals() -> None:
 
 @pytest.mark.slow
 def test_the_garbage_collector_does_not_visit_each_document(index: Index) -> None:
-    # `isinstance` would evaluate lazy proxies that other tests have left, such as Django's settings.
-    tracked = {id(each): each for each in gc.get_objects() if not issubclass(type(each), type)}
-    pending, visited = [index], 0
+    shared = (type, FunctionType)  # through their modules, they refer to the whole process
+    pending, seen, visited = [index], {id(index)}, 0
     while pending:
-        referents = gc.get_referents(pending.pop())
-        visited += len(referents)
-        pending += [tracked.pop(id(each)) for each in referents if id(each) in tracked]
+        for each in gc.get_referents(pending.pop()):
+            visited += 1
+            if gc.is_tracked(each) and not isinstance(each, shared) and id(each) not in seen:
+                seen.add(id(each))
+                pending.append(each)
     assert visited < COUNT // 5
 
 
