@@ -33,6 +33,7 @@ from tests.bench import (
     maintenance,
     queues,
     steps,
+    summary,
 )
 from tests.bench import large as large_values
 from tests.bench.applications import (
@@ -77,6 +78,7 @@ app = App(name="python -m tests.bench", help="Benchmarks of respkv.")
 @app.default
 def applications(
     *,
+    directory: ResolvedExistingDirectory | None = None,
     rounds: PositiveInt = 5,
     seconds: PositiveFloat = 0.8,
     keys: PositiveInt = 100_000,
@@ -88,6 +90,8 @@ def applications(
 
     Parameters
     ----------
+    directory
+        A directory on the volume to measure; by default `build`. The servers use a temporary directory in it.
     rounds
         Number of measurements per workload and system; the medians are printed.
     seconds
@@ -107,10 +111,9 @@ def applications(
     except ValueError as error:
         raise SystemExit(str(error)) from error
     began, load = time.monotonic(), Load("", pipeline=1, seconds=seconds, keyspace=keys)
-    with _prepared(load) as (base, facts):
+    with _prepared(load, directory or BUILD) as (base, facts):
         _require_compiled_driver(base)
-        if not json_file.parent.is_dir() or json_file.is_dir():
-            raise SystemExit(f"--json {json_file}: give the path of a file in an existing directory")
+        _require_file_path("--json", json_file)
         bench = ApplicationBench(base.driver, load, base.directory, base.progress, tools=tools)
         measured = []
         for results in bench.compare(workloads, rounds):
@@ -134,6 +137,40 @@ def tables(json_file: ResolvedExistingFile = BUILD / "bench.json", /) -> int:
         print(application_report.to_markdown(json.loads(json_file.read_text())))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SystemExit(f"{json_file} is not a report of `python -m tests.bench`: {error!r}") from error
+    return 0
+
+
+@app.command(name="summary")
+def summarize(
+    local: ResolvedExistingFile,
+    slow: ResolvedExistingFile,
+    uncached: ResolvedExistingFile,
+    /,
+    *,
+    chart: Path = BUILD / "throughput.svg",
+) -> int:
+    """Print the README's table and draw the performance page's chart, from three reports of one commit.
+
+    Parameters
+    ----------
+    local
+        The report of the application workloads on the local disk.
+    slow
+        The same on a slow volume.
+    uncached
+        The report of `cold` on that volume.
+    chart
+        The SVG file to write.
+    """
+    _require_file_path("--chart", chart)
+    try:
+        comparisons = summary.compare(*(json.loads(path.read_text()) for path in (local, slow, uncached)))
+        print(summary.headline_table(comparisons))
+    except KeyError as error:
+        raise SystemExit(f"a report lacks {error}; give complete reports, in the order that --help shows") from error
+    except (ValueError, TypeError) as error:
+        raise SystemExit(f"the reports cannot be combined: {error}") from error
+    summary.draw_chart(comparisons, chart)
     return 0
 
 
@@ -511,6 +548,7 @@ def measure_cold(
     lookups: PositiveInt = 3000,
     mget_keys: PositiveInt = 2000,
     sets: PositiveInt = 20_000,
+    json_file: Annotated[Path, Parameter(name="--json")] = BUILD / "cold.json",
 ) -> int:
     """Compare both engines with Kvrocks and Redis on data that is not in the page cache. Prints a Markdown table.
 
@@ -532,6 +570,8 @@ def measure_cold(
         Keys of the MGET.
     sets
         SETs of 4 kB in each run.
+    json_file
+        Write every sample to this file.
     """
     chosen = _choose("system", systems, cold.SYSTEMS), _choose("workload", only, cold.WORKLOADS)
     parent = directory or BUILD
@@ -540,8 +580,12 @@ def measure_cold(
         raise SystemExit(problem)
     with _prepared(Load("", pipeline=1), parent) as (base, facts):
         _require_compiled_driver(base)
+        _require_file_path("--json", json_file)
         bench = cold.ColdBench(base, cold.Sizes(strings, hashes, lookups, mget_keys, sets))
-        return _print_tables([bench.table(*chosen, rounds)], facts, bench.problems)
+        table = bench.table(*chosen, rounds)
+    report = {"machine": facts, "samples": bench.samples, "notes": sorted(bench.problems)}
+    json_file.write_text(json.dumps(report, indent=2) + "\n")
+    return _print_tables([table], facts, bench.problems)
 
 
 @app.command(name="background")
@@ -805,7 +849,7 @@ def measure_documents(*, scale: PositiveFloat = 1.0, only: str = ",".join(docume
     scale
         Factor for the numbers of documents and commands. At 1, an index has 100,000 documents, or a million.
     only
-        Parts, separated by commas: json, tags, queries, vectors, rebuild, writes.
+        Parts, separated by commas: json, tags, queries, small, vectors, rebuild, writes.
     """
     if unknown := set(only.split(",")) - documents.PARTS.keys():
         raise SystemExit(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(documents.PARTS)}")
@@ -823,7 +867,7 @@ def _prepared(load: Load, parent: Path = BUILD) -> Iterator[tuple[Bench, dict[st
     """Yields a `Bench` in its own directory, and a description of the machine."""
     with _scratch() as build, _scratch(parent) as directory, Console(stderr=True).status("preparing") as status:
         if machine.filesystem(directory) in machine.MEMORY_FILESYSTEMS:
-            raise SystemExit(f"{directory} is in memory, where fdatasync does nothing; use a checkout on a disk")
+            raise SystemExit(f"{directory} is in memory, where fdatasync does nothing; use a directory on a disk")
         try:
             driver = find_driver(build)  # a data volume may be mounted with noexec
         except DriverError as error:
@@ -865,6 +909,11 @@ def _choose(kind: str, text: str, known: Collection[str]) -> list[str]:
 def _require_compiled_driver(bench: Bench) -> None:
     if bench.driver.binary is None:
         raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+
+
+def _require_file_path(option: str, path: Path) -> None:
+    if not path.parent.is_dir() or path.is_dir():
+        raise SystemExit(f"{option} {path}: give the path of a file in an existing directory")
 
 
 def _choose_rows(only: str) -> list[Row]:

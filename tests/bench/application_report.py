@@ -90,7 +90,7 @@ def cpu_table(measured: Sequence[Results]) -> str:
                 row.append(NOT_MEASURED)
         rows.append(row)
     rows.append(["Geometric mean", "", *(_mean(medians[name], len(measured)) for name in others)])
-    return _table(["CPU per command, us; ratio (range)", baseline, *others], rows)
+    return format_table(["CPU per command, us; ratio (range)", baseline, *others], rows)
 
 
 def _conditions(report: Json) -> str:
@@ -107,13 +107,14 @@ def _conditions(report: Json) -> str:
                 versions[title] = f"{title} {version}"
     rows = [
         ["Date", machine["when"]],
+        ["Commit", machine.get("commit", "unknown")],
         ["Machine", f"{machine['cpu']}; {machine['filesystem']} with {machine['fdatasync_per_s']} fdatasync/s"],
         ["Versions", ", ".join([f"Python {machine['python']}", *versions.values()])],
         ["Load", f"{load['connections']} clients, {load['keyspace']:,} keys, {load['value_bytes']}-byte values"],
         ["Rounds", f"{report['rounds']} of {load['seconds']:g} s; jobs {load['seconds'] * JOB_DURATION_FACTOR:g} s"],
         ["Duration", f"{report['elapsed_s']} s; load average before the run: {machine['load_average_before']}"],
     ]
-    return _table(["Conditions", ""], rows)
+    return format_table(["Conditions", ""], rows)
 
 
 def _one_node_table(workloads: Sequence[Json]) -> str:
@@ -124,7 +125,7 @@ def _one_node_table(workloads: Sequence[Json]) -> str:
         systems = [workload["systems"].get(name) for name in ("respkv", "redis")]
         row = [workload["title"], *map(_throughput, systems), _ratio(workload, "redis"), *map(_latency, systems)]
         rows.append([*row, " / ".join(map(_client_cpu, systems))])
-    return _table(header, rows)
+    return format_table(header, rows)
 
 
 def _production_table(report: Json) -> str:
@@ -139,7 +140,7 @@ def _production_table(report: Json) -> str:
     if report["workloads"].keys() >= set(MEAN_WORKLOADS):
         means = (_mean(_medians(report["workloads"], peer), len(MEAN_WORKLOADS)) for peer in ("production", "redis"))
         rows.append(["Geometric mean of nine workloads", "", "", *means, "", ""])
-    return _table(header, rows)
+    return format_table(header, rows)
 
 
 def _floor_table(workloads: Sequence[Json]) -> str:
@@ -152,7 +153,7 @@ def _floor_table(workloads: Sequence[Json]) -> str:
             cpu = (_microseconds(systems.get(name, {}).get("server_cpu_us")) for name in ("respkv", "redis", "floor"))
             ratios = (_ratio(workload, name) for name in ("floor-to-redis", "floor"))
             rows.append([workload["title"], _throughput(systems.get("floor")), *ratios, " / ".join(cpu)])
-    return _table(header, rows)
+    return format_table(header, rows)
 
 
 def _three_node_table(workloads: Sequence[Json]) -> str:
@@ -163,11 +164,16 @@ def _three_node_table(workloads: Sequence[Json]) -> str:
             system = workload["systems"].get(name)
             first, ratio = (workload["title"], "") if name == "respkv" else ("", _ratio(workload, name))
             rows.append([first, title, _throughput(system), ratio, _latency(system), _client_cpu(system)])
-    return _table(header, rows)
+    return format_table(header, rows)
+
+
+def format_rate(per_s: float) -> str:
+    """Rounds to three significant digits."""
+    return f"{float(format(per_s, '.3g')):,.0f}"
 
 
 def _throughput(system: Json | None) -> str:
-    return f"{float(format(system['rps'], '.3g')):,.0f}" if system else NOT_MEASURED
+    return format_rate(system["rps"]) if system else NOT_MEASURED
 
 
 def _latency(system: Json | None) -> str:
@@ -197,7 +203,7 @@ def _microseconds(value: float | None) -> str:
     return NOT_MEASURED if value is None else f"{value:,.1f}"
 
 
-def _table(header: list[str], rows: list[list[str]]) -> str:
+def format_table(header: list[str], rows: list[list[str]]) -> str:
     """Returns a Markdown table whose columns are aligned for a terminal, or nothing if it has no rows."""
     if not rows:
         return ""

@@ -82,8 +82,8 @@ ONE_NODE = (
 MEAN_WORKLOADS = [workload.name for workload in ONE_NODE if not workload.is_job and workload.connections is None]
 
 THREE_NODES = (
-    Workload("Put", COMMANDS["set"], key="cluster-put", fill=_FILL_STRING),
-    Workload("Get", COMMANDS["get"], key="cluster-get", fill=_FILL_STRING),
+    Workload("`SET`", COMMANDS["set"], key="cluster-put", fill=_FILL_STRING),
+    Workload("`GET`", COMMANDS["get"], key="cluster-get", fill=_FILL_STRING),
     Workload("Lock and unlock", f"SET %c %v NX PX 30000 ; EVALSHA {SHAS['unlock']} 1 %c %v", key="cluster-lock"),
 )
 REPLICATED_WRITES = (THREE_NODES[0], THREE_NODES[2])

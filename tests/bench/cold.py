@@ -84,6 +84,7 @@ class ColdBench:
     bench: Bench
     sizes: Sizes
     problems: set[str] = field(default_factory=set)
+    samples: dict[str, dict[str, list[dict[str, float]]]] = field(default_factory=dict)  # by workload and system
 
     def table(self, systems: Collection[str], workloads: Collection[str], rounds: int) -> str:
         targets, rows = {}, []
@@ -92,7 +93,7 @@ class ColdBench:
                 with self._step(f"{system}, loading"):
                     targets[system] = servers.enter_context(self._loaded(system))
             for workload in filter(workloads.__contains__, WORKLOADS):
-                runs = self._alternate(workload, targets, rounds)
+                runs = self.samples[workload] = self._alternate(workload, targets, rounds)
                 name = workload if workload == "verify" else workload.upper()
                 for figure in WORKLOADS[workload]:
                     rows.append([f"`{name}`: {figure.title}", *(_cell(figure, runs[system]) for system in targets)])

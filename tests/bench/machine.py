@@ -1,8 +1,9 @@
-"""Describes the benchmark environment: the machine, the disk, and whether fdatasync really flushes."""
+"""Describes the benchmark environment: the commit, the machine, the disk, and whether fdatasync really flushes."""
 
 import math
 import os
 import platform
+import subprocess
 import time
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,6 +18,7 @@ def describe(directory: Path) -> dict[str, str]:
     """Returns the machine's properties for the report. Probing the disk takes PROBE_S."""
     return {
         "when": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
+        "commit": _commit(),
         "cpu": f"{os.cpu_count()} x {_cpu_model()}",
         "kernel": platform.release(),
         "python": platform.python_version(),
@@ -63,6 +65,14 @@ def fdatasync_rate(directory: Path) -> float:
             count += 1
     path.unlink()
     return count / (time.monotonic() - began)
+
+
+def _commit() -> str:
+    command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
+    try:
+        return subprocess.check_output(command, cwd=Path(__file__).parent, text=True, stderr=subprocess.DEVNULL).strip()
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
 
 
 def _cpu_model() -> str:

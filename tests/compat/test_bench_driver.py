@@ -12,6 +12,7 @@ import hiredis
 import pytest
 
 from tests.bench import background, cold, documents, etcd, steps
+from tests.bench.__main__ import applications
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
@@ -252,8 +253,14 @@ def test_the_cold_benchmark_fills_every_row(system: str, driver: Driver, tmp_pat
     bench = cold.ColdBench(Bench(driver, Load("", 1), tmp_path, lambda _: None), cold.Sizes(250, 150, 60, 20, 60))
     rows = [line for line in bench.table([system], cold.WORKLOADS, rounds=1).splitlines() if line.startswith("| `")]
     assert bench.problems == set()
+    assert [run["per_s"] > 0 for run in bench.samples["get"][system]] == [True]
     assert len(rows) == sum(map(len, cold.WORKLOADS.values()))
     assert all(row.endswith("|  |") == ("verify" in row and system not in cold.ENGINES) for row in rows)
+
+
+def test_the_application_workloads_use_the_given_directory_and_refuse_one_in_memory() -> None:
+    with pytest.raises(SystemExit, match="is in memory"):
+        applications(directory=Path("/dev/shm"), only="get", keys=10, rounds=1)
 
 
 def test_a_directory_in_memory_cannot_be_evicted() -> None:

@@ -9,10 +9,12 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from xml.etree import ElementTree
 
 import pytest
 
 from tests.bench import floor
+from tests.bench.__main__ import summarize
 from tests.bench.application_report import build_report, cpu_table, to_markdown
 from tests.bench.applications import choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.driver import Load, Sample
@@ -115,7 +117,9 @@ def test_the_table_shows_median_minimum_and_maximum() -> None:
     ]
 
 
-MACHINE = dict.fromkeys(("cpu", "python", "filesystem", "fdatasync_per_s", "when", "load_average_before"), "?")
+MACHINE = dict.fromkeys(
+    ("commit", "cpu", "python", "filesystem", "fdatasync_per_s", "when", "load_average_before"), "?"
+)
 
 
 def application_report(ratios: dict[str, float | None]) -> dict:
@@ -252,3 +256,55 @@ def test_the_sharding_benchmark_compares_versions_only_if_given_another() -> Non
     ):
         with pytest.raises(ValueError, match=message):
             choose_parts(only, against)
+
+
+# ---- the summary of both disks ----
+
+
+def cold_report(redis_rates: tuple[int, ...] = (1000, 2000, 8000), **machine: str) -> dict:
+    rates = {"bitcask": (100, 400, 200), "redis": redis_rates}
+    samples = {system: [{"per_s": rate} for rate in rounds] for system, rounds in rates.items()}
+    return {"machine": MACHINE | machine, "samples": dict.fromkeys(("get", "hgetall", "hincrby"), samples)}
+
+
+def run_summary(directory: Path, slow: dict, cold: dict) -> str:
+    """Returns the chart."""
+    paths = [directory / name for name in ("local", "slow", "cold")]
+    for path, report in zip(paths, (application_report({}), slow, cold), strict=True):
+        path.write_text(json.dumps(report))
+    summarize(*paths, chart=directory / "chart.svg")
+    return (directory / "chart.svg").read_text()
+
+
+@pytest.mark.slow
+def test_the_table_and_the_chart_follow_the_reports(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    pytest.importorskip("matplotlib")
+    slow = application_report({"incr": 1.5, "cluster-put": 2.0, "bullmq": None})
+    chart = run_summary(tmp_path, slow, cold_report())
+    assert [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()[2:]] == [
+        "| One node, cached data | Local disk | 500 | 0.50 | 500 `INCR` | 0.50 |",
+        "| One node, cached data | Slow volume | 500 | 0.50 | 1,500 `INCR` | 1.50 |",
+        "| One node, uncached data | Slow volume | 200 | 0.10 | 200 `HINCRBY` | 0.10 |",
+        "| Three nodes, cached data | Local disk | 500 | 0.50 | 500 `SET` | 0.50 |",
+        "| Three nodes, cached data | Slow volume | 500 | 0.50 | 2,000 `SET` | 2.00 |",
+    ]
+    assert {"Slow volume", "BullMQ jobs", "HINCRBY", "Lock and unlock"} <= set(ElementTree.XML(chart).itertext())
+    assert run_summary(tmp_path, slow, cold_report()) == chart
+    slow["workloads"]["zadd"]["ratios"]["redis"]["rounds"] = [0.6]
+    assert run_summary(tmp_path, slow, cold_report()) != chart
+
+
+@pytest.mark.parametrize(
+    ("ratios", "cold", "message"),
+    [
+        ({}, cold_report(commit="other"), "differ in their commit"),
+        ({}, cold_report(cpu="other"), "differ in their cpu"),
+        ({}, cold_report((1000, 2000)), "rounds of the uncached GET failed"),
+        ({}, {"machine": MACHINE}, "lacks 'samples'"),
+        ({"incr": None}, cold_report(), "give complete reports"),
+    ],
+)
+def test_mixed_or_incomplete_reports_get_no_chart(ratios: dict, cold: dict, message: str, tmp_path: Path) -> None:
+    with pytest.raises(SystemExit, match=message):
+        run_summary(tmp_path, application_report(ratios), cold)
+    assert not (tmp_path / "chart.svg").exists()
