@@ -79,6 +79,7 @@ app = App(name="python -m tests.bench", help="Benchmarks of respkv.")
 def applications(
     *,
     directory: ResolvedExistingDirectory | None = None,
+    replica_directories: tuple[ResolvedExistingDirectory, ResolvedExistingDirectory] | None = None,
     rounds: PositiveInt = 5,
     seconds: PositiveFloat = 0.8,
     keys: PositiveInt = 100_000,
@@ -92,6 +93,9 @@ def applications(
     ----------
     directory
         A directory on the volume to measure; by default `build`. The servers use a temporary directory in it.
+    replica_directories
+        Directories on two more volumes, for the second and third of three nodes. Nodes on one file system wait for
+        each other's syncs.
     rounds
         Number of measurements per workload and system; the medians are printed.
     seconds
@@ -114,7 +118,9 @@ def applications(
     with _prepared(load, directory or BUILD) as (base, facts):
         _require_compiled_driver(base)
         _require_file_path("--json", json_file)
-        bench = ApplicationBench(base.driver, load, base.directory, base.progress, tools=tools)
+        for volume in (volumes := replica_directories or ()):
+            _require_disk(volume)
+        bench = ApplicationBench(base.driver, load, base.directory, base.progress, tools=tools, replica_volumes=volumes)
         measured = []
         for results in bench.compare(workloads, rounds):
             measured.append(results)
@@ -866,8 +872,7 @@ def measure_documents(*, scale: PositiveFloat = 1.0, only: str = ",".join(docume
 def _prepared(load: Load, parent: Path = BUILD) -> Iterator[tuple[Bench, dict[str, str]]]:
     """Yields a `Bench` in its own directory, and a description of the machine."""
     with _scratch() as build, _scratch(parent) as directory, Console(stderr=True).status("preparing") as status:
-        if machine.filesystem(directory) in machine.MEMORY_FILESYSTEMS:
-            raise SystemExit(f"{directory} is in memory, where fdatasync does nothing; use a directory on a disk")
+        _require_disk(directory)
         try:
             driver = find_driver(build)  # a data volume may be mounted with noexec
         except DriverError as error:
@@ -909,6 +914,11 @@ def _choose(kind: str, text: str, known: Collection[str]) -> list[str]:
 def _require_compiled_driver(bench: Bench) -> None:
     if bench.driver.binary is None:
         raise SystemExit("this benchmark compiles its load generator; install a C compiler")
+
+
+def _require_disk(directory: Path) -> None:
+    if machine.filesystem(directory) in machine.MEMORY_FILESYSTEMS:
+        raise SystemExit(f"{directory} is in memory, where fdatasync does nothing; use a directory on a disk")
 
 
 def _require_file_path(option: str, path: Path) -> None:

@@ -106,7 +106,7 @@ def choose_workloads(only: str, keys: int) -> list[Workload]:
     return [replace(workload, title=workload.title.format(keys=keys)) for workload in chosen]
 
 
-def choose_rows(workload: Workload, tools: Path) -> list[Row]:
+def choose_rows(workload: Workload, tools: Path, replica_volumes: Sequence[Path] = ()) -> list[Row]:
     """Returns the systems that run a workload.
 
     With three nodes, respkv, etcd and Redis with WAITAOF acknowledge a write once two nodes have synced it. WAIT does
@@ -122,12 +122,13 @@ def choose_rows(workload: Workload, tools: Path) -> list[Row]:
         return rows
     redis = peers.start_redis_with_waitaof
     with_wait = [Row("redis-wait", "Redis, `WAIT 1`", redis, wait_replicas=1)] if workload in REPLICATED_WRITES else []
-    return [
+    rows = [
         Row("respkv", "respkv", partial(peers.start_respkv_cluster, shards=1, appendfsync="always")),
         Row("redis", "Redis, `WAITAOF 1 1`" if with_wait else "Redis", redis, wait_replicas=1, wait_aof=True),
         *with_wait,
         Row("etcd", "etcd", partial(etcd.start_cluster, tools=tools), etcd=True),
     ]
+    return [replace(row, start=partial(peers.start_on_volumes, row.start, replica_volumes)) for row in rows]
 
 
 def choose_cpu_rows(workloads: Sequence[Workload], profiles: str, against: Path | None) -> list[Row]:
@@ -155,6 +156,7 @@ class ApplicationBench(Bench):
     """Measures `Workload`s. `tools` is the directory into which .ci/bench has installed etcd and the libraries."""
 
     tools: Path
+    replica_volumes: Sequence[Path] = ()  # for the second and third of three nodes
     queues: dict[str, RunningProgram] = field(default_factory=dict)  # of the current workload, by row
 
     def compare(self, workloads: Sequence[Workload], rounds: int, systems: Sequence[Row] = ()) -> Iterator[Results]:
@@ -163,7 +165,7 @@ class ApplicationBench(Bench):
         `systems` replaces the rows of `choose_rows`.
         """
         for workload in workloads:
-            rows = systems or choose_rows(workload, self.tools)
+            rows = systems or choose_rows(workload, self.tools, self.replica_volumes)
             results = Results(rows, [workload], rounds, self.load, self.driver.name)
             try:
                 if workload.is_job:

@@ -35,13 +35,13 @@ def start_cluster(directory: Path, tools: Path) -> Iterator[Target]:
     if binary is None:
         raise PeerError(f"etcd was not found; install it with: .ci/bench python3 {tools}")
     first = free_ports(2 * NODES)
-    ports = {f"n{i + 1}": first + i for i in range(NODES)}
+    ports = {f"node-{i + 1}": first + i for i in range(NODES)}
     peer_urls = {name: f"http://{HOST}:{port + NODES}" for name, port in ports.items()}
     variables = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
     with ExitStack() as members:
         processes = {}
         for name, port in ports.items():
-            command = [binary, "--name", name, "--data-dir", name, "--logger", "zap", "--log-level", "error"]
+            command = [binary, "--name", name, "--data-dir", f"data/{name}", "--logger", "zap", "--log-level", "error"]
             command += [f"--{kind}-client-urls=http://{HOST}:{port}" for kind in ("listen", "advertise")]
             command += [f"--{kind}-peer-urls={peer_urls[name]}" for kind in ("listen", "initial-advertise")]
             command += ["--initial-cluster", ",".join(map("=".join, peer_urls.items()))]

@@ -1,18 +1,20 @@
 """The systems under comparison: redis-server and respkv, each alone and replicated, Kvrocks and the floor.
 
 Each `start_*` is a context manager that takes an empty directory, waits until the servers are ready and yields the
-`Target` for the load. Only the two `start_*` functions for respkv depend on its command line.
+`Target` for the load. Only the two `start_*` functions for respkv depend on its command line. The nodes of
+every replicated system store their files in `data/node-1`, `data/node-2` and `data/node-3`.
 """
 
 import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import ServerError, ask, ask_info, fields
@@ -44,6 +46,19 @@ def _tls_options(directory: Path, port: int) -> dict[str, str]:
     return Authority(directory).node_options() | {"TLS_PORT": str(port), "TLS_AUTH_CLIENTS": "no"}
 
 
+@contextmanager
+def start_on_volumes(
+    start: Callable[[Path], AbstractContextManager[Target]], replica_volumes: Sequence[Path], directory: Path
+) -> Iterator[Target]:
+    """Starts a replicated system whose second and further nodes each have a directory in one of `replica_volumes`."""
+    with ExitStack() as cleanup:
+        (directory / "data").mkdir()
+        for number, volume in enumerate(replica_volumes, start=2):
+            place = cleanup.enter_context(TemporaryDirectory(prefix="bench-", dir=volume))
+            (directory / f"data/node-{number}").symlink_to(place)
+        yield cleanup.enter_context(start(directory))
+
+
 # ---- redis-server ----
 
 
@@ -65,8 +80,8 @@ def start_redis_replicated(directory: Path) -> Iterator[Target]:
     """Starts a redis-server with two replicas, all with fdatasync enabled."""
     with ExitStack() as servers:
         start = partial(_start_redis_server, servers)
-        master = start(directory / "master")
-        replicas = [start(directory / f"replica{i}", master) for i in range(REDIS_REPLICAS)]
+        master = start(directory / "data/node-1")
+        replicas = [start(directory / f"data/node-{i + 2}", master) for i in range(REDIS_REPLICAS)]
 
         def problems() -> list[str]:
             online = _online_replicas(master)
@@ -97,7 +112,7 @@ def _find_redis() -> str:
 
 
 def _start_redis_server(servers: ExitStack, directory: Path, master: int | None = None) -> int:
-    directory.mkdir(exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     port = free_ports(1)
     command = [_find_redis(), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--daemonize", "no"]
     command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]

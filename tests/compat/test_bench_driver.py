@@ -13,9 +13,10 @@ import pytest
 
 from tests.bench import background, cold, documents, etcd, steps
 from tests.bench.__main__ import applications
-from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_workloads
+from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
+from tests.bench.processes import PeerError
 from tests.bench.runs import Bench
 from tests.bench.standby import WORKLOADS as STANDBY_WORKLOADS
 from tests.bench.standby import StandbyBench
@@ -209,6 +210,27 @@ def test_a_workload_is_measured_and_a_missing_library_is_reported(driver: Driver
     assert not rq.samples
 
 
+@pytest.mark.parametrize("options", [{"directory": Path("/dev/shm")}, {"replica_directories": (Path("/dev/shm"),) * 2}])
+def test_the_application_workloads_refuse_a_directory_in_memory(options: dict) -> None:
+    with pytest.raises(SystemExit, match=r"^/dev/shm.* is in memory"):
+        applications(only="get", keys=10, rounds=1, **options)
+
+
+@pytest.mark.parametrize("system", ["respkv", "redis", "etcd"])
+def test_each_of_three_nodes_can_have_its_own_volume(system: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+    first, *others = (tmp_path_factory.mktemp("volume") for _ in range(3))
+    (workload,) = choose_workloads("cluster-get", keys=10)
+    (row,) = (row for row in choose_rows(workload, ROOT / "build/bench-tools", others) if row.name == system)
+    try:
+        with row.start(first):
+            assert all(list(volume.glob("*/*")) for volume in others)
+    except PeerError as error:
+        if "install" not in str(error):
+            raise
+        pytest.skip(str(error))
+    assert not any(list(volume.iterdir()) for volume in others)
+
+
 def test_cpu_time_is_measured_for_another_version_and_a_client_profile(driver: Driver, tmp_path: Path) -> None:
     load = Load("", 1, keyspace=100, seconds=0, requests=200)
     bench = ApplicationBench(driver, load, tmp_path / "servers", lambda _: None, tools=tmp_path)
@@ -256,11 +278,6 @@ def test_the_cold_benchmark_fills_every_row(system: str, driver: Driver, tmp_pat
     assert [run["per_s"] > 0 for run in bench.samples["get"][system]] == [True]
     assert len(rows) == sum(map(len, cold.WORKLOADS.values()))
     assert all(row.endswith("|  |") == ("verify" in row and system not in cold.ENGINES) for row in rows)
-
-
-def test_the_application_workloads_use_the_given_directory_and_refuse_one_in_memory() -> None:
-    with pytest.raises(SystemExit, match="is in memory"):
-        applications(directory=Path("/dev/shm"), only="get", keys=10, rounds=1)
 
 
 def test_a_directory_in_memory_cannot_be_evicted() -> None:
