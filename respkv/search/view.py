@@ -23,7 +23,7 @@ class View(msgspec.Struct, frozen=True):
         content: returns the content of the visible document with the given key. Do not modify it.
         check: suspends a slow command, and raises once it has exceeded its time limit.
         is_only_shard: whether the reply is built from this shard's result alone.
-        may_repeat: whether the client's node can send the request again, which it cannot for a query in place.
+        may_repeat: whether the client's node can send the request again, which it cannot for a blocking query.
         version: two views have the same only if no document, definition or slot has changed between them.
         in_windows: iterates over document numbers, so that `content` fetches their documents together.
         before_slow_work: moves a query to the background at once, if it would get there after a brief attempt.

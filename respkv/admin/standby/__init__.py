@@ -1,10 +1,10 @@
 """Keeps a server current with an archive (`respkv restore --follow`). `docs/internals/backup.md` has the design.
 
 The archive follower is a client that reads an archive and writes to a standby: a respkv cluster, or a standalone Redis
-or Valkey. `respkv.admin.backup` defines the terms of archives. In this package, "follower" never means a replica.
+or Valkey. `respkv.admin.backup` defines the terms of archives.
 
-- The *mirror* is the follower's temporary copy of all shards. The log holds records and not commands, so the follower
-  applies them there, and reads the resulting values.
+- The *mirror* is the archive follower's temporary copy of all shards. The log holds records and not commands, so the
+  archive follower applies them there, and reads the resulting values.
 - An *update* takes the standby from one restorable point to a later one, normally in one transaction.
 - An *edit* is the commands that turn a large value at the start of an update into the value at its end. Other values
   are written whole.

@@ -1,7 +1,7 @@
 """Sends transactions to the standby, each exactly once.
 
-A transaction watches the position, and runs only if that is the one which this follower has last read or written. This
-stops a follower that another has replaced, and of two attempts at one transaction it lets at most one through.
+A transaction watches the position, and runs only if that is the one which this process has last read or written. This
+stops an archive follower that another has replaced, and lets at most one of two attempts at a transaction through.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class SendAgain(Exception):
 
 
 class Displaced(StandbyError):
-    """The position is not the one that this follower knows. Nothing was written."""
+    """The position is not the one that this archive follower knows. Nothing was written."""
 
 
 class PartlyApplied(StandbyError):

@@ -50,7 +50,7 @@ _GAP_REMEDY: Final = (
     "the target keeps its data; wait until `respkv backup list` shows a base copy after that time, and then "
     + _RESYNC_REMEDY
 )
-_HEARTBEAT_S: Final = 1.0  # the position is written at least this often, which shows a second follower that one runs
+_HEARTBEAT_S: Final = 1.0  # the position is written at least this often, to keep a second archive follower away
 _SILENCE_S: Final = 5.0
 _RETRY_S: Final = 1.0
 _STOP_S: Final = 20.0
@@ -145,7 +145,7 @@ class ArchiveFollower:
     # -- the start
 
     def _read_position(self) -> StandbyPosition:
-        """Returns the position to start from. Raises if this follower may not write to the target."""
+        """Returns the position to start from. Raises if this archive follower may not write to the target."""
         own_id, found = archive_id(self._catalog.archive), self._standby.read_position()
         if found is None:
             return self._first_position(own_id)
@@ -228,7 +228,7 @@ class ArchiveFollower:
     def _open_archive(self) -> tuple[Point, Tail]:
         """Returns the point at which to build the mirror, and the log from there on."""
         catalog, position = self._catalog, self._position
-        catalog.refresh()  # the previous follower may have advanced since the listing
+        catalog.refresh()  # the previous archive follower may have advanced since the listing
         own_us = position.time_us or position.partial_us
         if self._resyncs:
             point = newest_point(catalog, self._timeline, _warn)

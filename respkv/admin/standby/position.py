@@ -18,21 +18,21 @@ RESYNC_CONSENT: Final = b"resync"
 
 
 class StandbyError(Exception):
-    """The follower cannot write to its standby. The message says why, and names the remedy."""
+    """The archive follower cannot write to its standby. The message says why, and names the remedy."""
 
 
 class StandbyPosition(msgspec.Struct, frozen=True, kw_only=True):
     """Which point a standby has. `encode` derives the fields that have no effect, and are only for operators.
 
     Attributes:
-        state: whether its follower was last running, has stopped at the end of the archive, or has met `problem`.
+        state: whether its archive follower was last running, has stopped at the archive's end, or has met `problem`.
         time_us: the standby has all writes before this time; 0 until the first copy is complete.
         partial_us: if it is later than `time_us`, the standby also has some of the writes before it.
         difference: the first one that was found. Only a resynchronization clears it, because a later edit can recreate
             a part of a missing value, which no check notices.
         is_checked: see `StandbyConnection`.
-        is_resyncing: a resynchronization has begun, and the next follower must complete it.
-        nonce: makes each stored position unique, so that a follower can tell whether its transaction was applied.
+        is_resyncing: a resynchronization has begun, and the next archive follower must complete it.
+        nonce: makes each stored position unique, so that its writer can tell whether its transaction was applied.
     """
 
     state: Literal["following", "stopped", "failed"] = "following"

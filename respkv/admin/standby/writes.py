@@ -207,7 +207,7 @@ class _ShardWriter:
             needs = name if earlier.expire_ms else None  # a hash that has lost all its fields can still be edited
             if expire_ms or earlier.expire_ms:  # even if it is unchanged, because an edit can empty a list for a moment
                 commands = chain(commands, [("PEXPIREAT", name, expire_ms) if expire_ms else ("PERSIST", name)])
-        elif earlier and 0 < expire_ms <= self._now_ms:  # sending it in each update would keep the follower behind
+        elif earlier and 0 < expire_ms <= self._now_ms:  # sending it in each update would keep the standby behind
             commands = [("UNLINK", name)]
         else:
             commands = self._whole(name, key, expire_ms)

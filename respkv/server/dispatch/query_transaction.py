@@ -5,7 +5,7 @@ commands and checks the watched keys, and then runs each query, which a shard re
 none does, every query has seen its index as it was when the other commands executed, so the transaction is atomic.
 Writes that follow the start of the last query do not matter.
 
-A transaction that writes, or that has been refused `ATTEMPTS` times, runs its queries in place.
+A transaction that writes, or that has been refused `ATTEMPTS` times, runs *blocking queries*, which delay writes.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ class QueryTransaction:
             result: Reply = (yield from self._add_queries(replies, versions)) if type(replies) is list else replies
             if not errors.is_index_not_ready(result):
                 return result
-        return (yield from self._run_in_place(execute))
+        return (yield from self._run_blocking(execute))
 
-    def _run_in_place(self, execute: Callable[[ShardWork], Steps[Any]]) -> Steps[Reply]:
+    def _run_blocking(self, execute: Callable[[ShardWork], Steps[Any]]) -> Steps[Reply]:
         work, encoded = self._work, self._queries if self._protocol else {}
         for index, query in encoded.items():
             command = work.commands[index]

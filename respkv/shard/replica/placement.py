@@ -7,7 +7,7 @@ for the first replica. Each move costs them a new slot map, so the more are conn
 
 Only the leader sees all commands, so each new leader starts without history. A node that has just transferred
 leadership does not get it back immediately, because it may be about to stop. A transfer *bounces* if its target soon
-hands leadership back. The cause may be unknown here, such as a link that keeps failing or a node of an earlier release,
+returns leadership. The cause may be unknown here, such as a link that keeps failing or a node of an earlier release,
 so each consecutive bounce doubles the backoff.
 """
 
