@@ -153,7 +153,7 @@ def summarize(
     uncached: ResolvedExistingFile,
     /,
     *,
-    chart: Path = BUILD / "throughput.svg",
+    chart: Path,
 ) -> int:
     """Print the README's table and draw the performance page's chart, from three reports of one commit.
 
@@ -170,13 +170,17 @@ def summarize(
     """
     _require_file_path("--chart", chart)
     try:
-        comparisons = summary.compare(*(json.loads(path.read_text()) for path in (local, slow, uncached)))
+        reports = [json.loads(path.read_text()) for path in (local, slow, uncached)]
+        comparisons = summary.compare(*reports)
         print(summary.headline_table(comparisons))
     except KeyError as error:
         raise SystemExit(f"a report lacks {error}; give complete reports, in the order that --help shows") from error
     except (ValueError, TypeError) as error:
         raise SystemExit(f"the reports cannot be combined: {error}") from error
     summary.draw_chart(comparisons, chart)
+    for report in reports:
+        for note in report["notes"]:
+            print(f"Note: {note}")
     return 0
 
 

@@ -50,7 +50,7 @@ def _tls_options(directory: Path, port: int) -> dict[str, str]:
 def start_on_volumes(
     start: Callable[[Path], AbstractContextManager[Target]], replica_volumes: Sequence[Path], directory: Path
 ) -> Iterator[Target]:
-    """Starts a replicated system whose second and further nodes each have a directory in one of `replica_volumes`."""
+    """Starts a replicated system with its second node on the first of `replica_volumes`, and so on."""
     with ExitStack() as cleanup:
         (directory / "data").mkdir()
         for number, volume in enumerate(replica_volumes, start=2):

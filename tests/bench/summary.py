@@ -37,6 +37,8 @@ def compare(local: Json, slow: Json, cold: Json) -> Comparisons:
     for fact in ("commit", "cpu"):
         if len(found := {report["machine"][fact] for report in (local, slow, cold)}) > 1:
             raise ValueError(f"the reports differ in their {fact}: {', '.join(sorted(found))}")
+    if float(local["machine"]["fdatasync_per_s"]) < float(slow["machine"]["fdatasync_per_s"]):
+        raise ValueError("the first report has slower syncs than the second; give that of the local disk first")
     comparisons: Comparisons = {CACHED: {}, UNCACHED: {}, REPLICATED: {}}
     for disk, report in ((LOCAL, local), (SLOW, slow)):
         for name, workload in report["workloads"].items():
@@ -44,19 +46,23 @@ def compare(local: Json, slow: Json, cold: Json) -> Comparisons:
                 setup = REPLICATED if any(each.name == name for each in THREE_NODES) else CACHED
                 comparison = Comparison(workload["title"], workload["systems"]["respkv"]["rps"], ratio["rounds"])
                 comparisons[setup].setdefault(name, {})[disk] = comparison
+    systems = ("bitcask", "redis")
+    for failure in cold["notes"]:
+        if failure.startswith(systems):  # their remaining rounds would not pair up
+            raise ValueError(f"a measurement of cold data failed: {failure}")
     for name in ("get", "hgetall", "hincrby"):
-        ours, theirs = ([run["per_s"] for run in cold["samples"][name][system]] for system in ("bitcask", "redis"))
-        if len(ours) != len(theirs) or not ours:
-            raise ValueError(f"some rounds of the uncached {name.upper()} failed")
+        ours, theirs = ([run["per_s"] for run in cold["samples"][name][system]] for system in systems)
         ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
         comparisons[UNCACHED][name] = {SLOW: Comparison(f"`{name.upper()}`", median(ours), ratios)}
     return comparisons
 
 
 def headline_table(comparisons: Comparisons) -> str:
-    """Raises KeyError if one of its workloads was not measured."""
+    """Raises ValueError if one of its workloads was not measured."""
     rows = []
     for setup, disk, *names in HEADLINES:
+        if missing := [name for name in names if disk not in comparisons[setup].get(name, {})]:
+            raise ValueError(f"{missing[0]} was not measured on the {disk.lower()}")
         read, write = (comparisons[setup][name][disk] for name in names)
         reads = [format_rate(read.rate), f"{median(read.ratios):.2f}"]
         rows.append([setup, disk, *reads, f"{format_rate(write.rate)} {write.title}", f"{median(write.ratios):.2f}"])

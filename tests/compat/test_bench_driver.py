@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import socketserver
 import struct
@@ -12,7 +13,7 @@ import hiredis
 import pytest
 
 from tests.bench import background, cold, documents, etcd, steps
-from tests.bench.__main__ import applications
+from tests.bench.__main__ import applications, measure_cold
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
@@ -231,6 +232,13 @@ def test_each_of_three_nodes_can_have_its_own_volume(system: str, tmp_path_facto
     assert not any(list(volume.iterdir()) for volume in others)
 
 
+def test_the_replica_directories_are_used(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    volumes = tuple(tmp_path_factory.mktemp("volume") for _ in range(2))
+    created = [volume.stat().st_mtime_ns for volume in volumes]
+    applications(replica_directories=volumes, only="cluster-get", keys=1000, rounds=1, json_file=tmp_path / "report")
+    assert all(volume.stat().st_mtime_ns not in created for volume in volumes)
+
+
 def test_cpu_time_is_measured_for_another_version_and_a_client_profile(driver: Driver, tmp_path: Path) -> None:
     load = Load("", 1, keyspace=100, seconds=0, requests=200)
     bench = ApplicationBench(driver, load, tmp_path / "servers", lambda _: None, tools=tmp_path)
@@ -275,9 +283,16 @@ def test_the_cold_benchmark_fills_every_row(system: str, driver: Driver, tmp_pat
     bench = cold.ColdBench(Bench(driver, Load("", 1), tmp_path, lambda _: None), cold.Sizes(250, 150, 60, 20, 60))
     rows = [line for line in bench.table([system], cold.WORKLOADS, rounds=1).splitlines() if line.startswith("| `")]
     assert bench.problems == set()
-    assert [run["per_s"] > 0 for run in bench.samples["get"][system]] == [True]
     assert len(rows) == sum(map(len, cold.WORKLOADS.values()))
     assert all(row.endswith("|  |") == ("verify" in row and system not in cold.ENGINES) for row in rows)
+
+
+def test_the_cold_report_has_each_round_and_the_commit(tmp_path: Path) -> None:
+    path = tmp_path / "report"
+    measure_cold(tmp_path, systems="bitcask", only="get", rounds=2, strings=250, hashes=150, lookups=60, json_file=path)
+    report = json.loads(path.read_text())
+    assert [run["per_s"] > 0 for run in report["samples"]["get"]["bitcask"]] == [True, True]
+    assert (report["machine"]["commit"] != "unknown") == (ROOT / ".git").exists()
 
 
 def test_a_directory_in_memory_cannot_be_evicted() -> None:

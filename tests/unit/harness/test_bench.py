@@ -118,7 +118,7 @@ def test_the_table_shows_median_minimum_and_maximum() -> None:
 
 
 MACHINE = dict.fromkeys(
-    ("commit", "cpu", "python", "filesystem", "fdatasync_per_s", "when", "load_average_before"), "?"
+    ("commit", "cpu", "python", "filesystem", "fdatasync_per_s", "when", "load_average_before"), "1"
 )
 
 
@@ -261,10 +261,15 @@ def test_the_sharding_benchmark_compares_versions_only_if_given_another() -> Non
 # ---- the summary of both disks ----
 
 
-def cold_report(redis_rates: tuple[int, ...] = (1000, 2000, 8000), **machine: str) -> dict:
-    rates = {"bitcask": (100, 400, 200), "redis": redis_rates}
-    samples = {system: [{"per_s": rate} for rate in rounds] for system, rounds in rates.items()}
-    return {"machine": MACHINE | machine, "samples": dict.fromkeys(("get", "hgetall", "hincrby"), samples)}
+def cold_report(*notes: str, **machine: str) -> dict:
+    def rounds(*rates: int) -> list[dict]:
+        return [{"per_s": rate} for rate in rates]
+
+    samples = {
+        name: {"bitcask": rounds(rate, 4 * rate, 2 * rate), "redis": rounds(1000, 2000, 8000)}
+        for name, rate in {"get": 100, "hgetall": 200, "hincrby": 300}.items()
+    }
+    return {"machine": MACHINE | machine, "samples": samples, "notes": notes}
 
 
 def run_summary(directory: Path, slow: dict, cold: dict) -> str:
@@ -280,13 +285,15 @@ def run_summary(directory: Path, slow: dict, cold: dict) -> str:
 def test_the_table_and_the_chart_follow_the_reports(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("matplotlib")
     slow = application_report({"incr": 1.5, "cluster-put": 2.0, "bullmq": None})
-    chart = run_summary(tmp_path, slow, cold_report())
+    slow["workloads"]["cluster-put"]["ratios"]["redis"]["rounds"] = [1.0, 9.0, 3.0]
+    chart = run_summary(tmp_path, slow, cold_report("kvrocks, loading: not found"))
     assert [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()[2:]] == [
         "| One node, cached data | Local disk | 500 | 0.50 | 500 `INCR` | 0.50 |",
         "| One node, cached data | Slow volume | 500 | 0.50 | 1,500 `INCR` | 1.50 |",
-        "| One node, uncached data | Slow volume | 200 | 0.10 | 200 `HINCRBY` | 0.10 |",
+        "| One node, uncached data | Slow volume | 200 | 0.10 | 600 `HINCRBY` | 0.30 |",
         "| Three nodes, cached data | Local disk | 500 | 0.50 | 500 `SET` | 0.50 |",
-        "| Three nodes, cached data | Slow volume | 500 | 0.50 | 2,000 `SET` | 2.00 |",
+        "| Three nodes, cached data | Slow volume | 500 | 0.50 | 2,000 `SET` | 3.00 |",
+        "Note: kvrocks, loading: not found",
     ]
     assert {"Slow volume", "BullMQ jobs", "HINCRBY", "Lock and unlock"} <= set(ElementTree.XML(chart).itertext())
     assert run_summary(tmp_path, slow, cold_report()) == chart
@@ -295,16 +302,17 @@ def test_the_table_and_the_chart_follow_the_reports(tmp_path: Path, capsys: pyte
 
 
 @pytest.mark.parametrize(
-    ("ratios", "cold", "message"),
+    ("slow", "cold", "message"),
     [
         ({}, cold_report(commit="other"), "differ in their commit"),
         ({}, cold_report(cpu="other"), "differ in their cpu"),
-        ({}, cold_report((1000, 2000)), "rounds of the uncached GET failed"),
-        ({}, {"machine": MACHINE}, "lacks 'samples'"),
-        ({"incr": None}, cold_report(), "give complete reports"),
+        ({}, cold_report("redis, get, round 2: refused"), "cold data failed: redis, get"),
+        ({}, {"machine": MACHINE, "notes": []}, "lacks 'samples'"),
+        ({"workloads": {}}, cold_report(), "get was not measured on the slow volume"),
+        ({"machine": MACHINE | {"fdatasync_per_s": "5000"}}, cold_report(), "local disk first"),
     ],
 )
-def test_mixed_or_incomplete_reports_get_no_chart(ratios: dict, cold: dict, message: str, tmp_path: Path) -> None:
+def test_mixed_or_incomplete_reports_get_no_chart(slow: dict, cold: dict, message: str, tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match=message):
-        run_summary(tmp_path, application_report(ratios), cold)
+        run_summary(tmp_path, application_report({}) | slow, cold)
     assert not (tmp_path / "chart.svg").exists()
