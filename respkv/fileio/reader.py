@@ -16,6 +16,7 @@ from respkv.system import platform
 
 AHEAD_BYTES = 256 << 10
 BLOCK_BYTES: Final = 4096  # the unit in which a disk loses data
+_READ_ONCE_BYTES_MIN: Final = 128 << 10  # smaller reads often share pages, which would be read from the disk again
 
 Read = Callable[[int, int, int], bytes]
 """The signature of `os.pread`: descriptor, number of bytes, offset."""
@@ -27,9 +28,15 @@ def is_unreadable(error: OSError) -> bool:
 
 
 def read_once(fd: int, size_bytes: int, offset: int, read: Read | None = None) -> bytes:
-    """Works like `read`, by default `os.pread`, for data that is not worth keeping in the page cache."""
-    with platform.without_caching(fd, offset, size_bytes):
-        return (read or os.pread)(fd, size_bytes, offset)
+    """Works like `read`, by default `os.pread`, for data that is not worth keeping in the page cache.
+
+    A `read` that is not this module's or the system's, such as that of a simulated disk, is never bypassed.
+    """
+    if size_bytes >= _READ_ONCE_BYTES_MIN and read in (None, os.pread, read_or_zeros):
+        data = platform.read_without_caching(fd, size_bytes, offset)
+        if data is not None:
+            return data
+    return (read or os.pread)(fd, size_bytes, offset)
 
 
 def read_or_zeros(fd: int, size_bytes: int, offset: int) -> bytes:

@@ -2,6 +2,9 @@
 
 Other modules use portable POSIX calls only. A fallback keeps results correct and writes durable; it may lose an
 optimization or a statistic. Each docstring states its fallback.
+
+Use only system calls of systemd's `@system-service` set. Under the units of earlier releases, which an upgrade keeps,
+any other call kills the process.
 """
 
 from __future__ import annotations
@@ -9,9 +12,8 @@ from __future__ import annotations
 import ctypes
 import errno
 import fcntl
-import mmap
+import io
 import os
-import re
 import resource
 import socket
 import struct
@@ -28,8 +30,7 @@ PROC: Final = Path("/proc")
 _PR_SET_THP_DISABLE: Final = 41
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _COPIED_BYTES_MAX: Final = 256 << 10
-_PREFETCH_BYTES: Final = 128 << 10  # the kernel may cut a larger request down to this size
-_UNCACHED_PAGES: Final = re.compile(b"\0{8,}")  # fewer are not worth a system call
+_RWF_DONTCACHE: Final = 0x80
 _AT_FDCWD: Final = -100
 _RENAME_NOREPLACE: Final = 1
 _TCP_INFO_BYTES: Final = 136
@@ -46,12 +47,6 @@ _CAP_DAC_READ_SEARCH: Final = 1 << 2
 @cache
 def _libc() -> ctypes.CDLL:
     return ctypes.CDLL(None)
-
-
-@cache
-def _libc_with_gil() -> ctypes.PyDLL:
-    """For a thread's short calls: taking the GIL back from a busy event loop can take milliseconds."""
-    return ctypes.PyDLL(None)
 
 
 # -- time
@@ -168,38 +163,22 @@ def evict(fd: int) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-@contextmanager
-def without_caching(fd: int, offset: int, size_bytes: int) -> Iterator[None]:
-    """Wraps a large read, and then drops the pages that it has added to the page cache. The fallback does nothing.
+def read_without_caching(fd: int, size_bytes: int, offset: int) -> bytes | None:
+    """Works like `os.pread`, but the kernel then drops the pages that this read has added to the page cache.
 
-    Pages that were cached before stay, so a scan neither displaces the working set nor drops it.
+    Pages that were cached before stay, so a scan neither displaces the working set nor drops it. It returns None after
+    an error, and without RWF_DONTCACHE, which needs Linux 6.14 and a file system that supports it.
     """
-    gaps: list[tuple[int, int]] = []
-    with suppress(OSError, AttributeError):
-        gaps = _uncached_ranges(fd, offset, size_bytes) if size_bytes >= _PREFETCH_BYTES else []
-        # The kernel's own read-ahead would go beyond the range, and the next read would take those pages for used.
-        for at in range(offset, offset + size_bytes, _PREFETCH_BYTES - mmap.PAGESIZE) if gaps else ():
-            prefetch(fd, at, min(_PREFETCH_BYTES - mmap.PAGESIZE, offset + size_bytes - at))
-    yield
-    with suppress(OSError, AttributeError):
-        for start, end in gaps:
-            os.posix_fadvise(fd, start, end - start, os.POSIX_FADV_DONTNEED)
-
-
-def _uncached_ranges(fd: int, offset: int, size_bytes: int) -> list[tuple[int, int]]:
-    """Asks mincore, which unlike a read with RWF_NOWAIT starts no I/O. The mapping is never accessed."""
-    libc, page_bytes = _libc_with_gil(), mmap.PAGESIZE
-    start = offset - offset % page_bytes
-    length = ctypes.c_size_t(offset + size_bytes - start)
-    pages = ctypes.create_string_buffer(-(-length.value // page_bytes))
-    libc.mmap.restype = ctypes.c_ssize_t
-    address = libc.mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, fd, ctypes.c_long(start))
-    if address == -1:
-        return []
-    has_failed = libc.mincore(ctypes.c_void_p(address), length, pages)
-    libc.munmap(ctypes.c_void_p(address), length)
-    found = () if has_failed else _UNCACHED_PAGES.finditer(pages.raw)
-    return [(start + each.start() * page_bytes, start + each.end() * page_bytes) for each in found]
+    if sys.platform != "linux":
+        return None
+    buffer = io.BytesIO(bytes(size_bytes))  # unlike a bytearray, it becomes bytes without a copy
+    try:
+        with buffer.getbuffer() as view:
+            count = os.preadv(fd, (view,), offset, _RWF_DONTCACHE)
+    except (OSError, NotImplementedError):
+        return None
+    buffer.truncate(count)
+    return buffer.getvalue()
 
 
 def start_writeback(fd: int, offset: int, size_bytes: int) -> None:

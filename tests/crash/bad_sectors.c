@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
 #define BLOCK_BYTES 4096
@@ -30,6 +31,11 @@ ssize_t pread(int fd, void *data, size_t size, off_t at)
 }
 
 ssize_t pread64(int fd, void *data, size_t size, off64_t at) { return pread(fd, data, size, at); }
+
+ssize_t preadv64v2(int fd, const struct iovec *parts, int count, off64_t at, int flags)
+{
+    return is_unreadable(fd, parts[0].iov_len, at) ? -1 : syscall(SYS_preadv2, fd, parts, count, at, 0L, flags);
+}
 
 #undef fread_unlocked
 size_t fread_unlocked(void *data, size_t size, size_t count, FILE *file)

@@ -22,6 +22,7 @@ from unittest.mock import patch
 
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import Contents
+from respkv.system import platform
 
 BLOCK_BYTES = 4096
 FLIPPED_BIT = 4
@@ -82,6 +83,7 @@ def read_errors() -> Iterator[None]:
         patch.object(os, "pread", _checked_pread),
         patch.object(Disk, "read", staticmethod(_checked_pread)),
         patch.dict(Contents.__init__.__kwdefaults__, read=_checked_pread),
+        patch.object(platform, "read_without_caching", lambda *_: None),
         patch.object(Path, "open", _checked_open),
     ):
         yield

@@ -63,6 +63,7 @@ def _install(faults: Faults) -> None:
     replace("fdatasync", "sync_errno")
     replace("fsync", "sync_errno")
     replace("pread", "read_errno")
+    replace("preadv", "read_errno")
     replace("pwrite", "write_errno")
     replace("posix_fallocate", "write_errno")
     replace("replace", "rename_errno", 1)

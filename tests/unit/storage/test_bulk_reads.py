@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
+from unittest.mock import Mock
 
 import pytest
 
@@ -105,12 +107,26 @@ def test_a_bulk_read_leaves_the_page_cache_as_it_was(tmp_path):
     with (tmp_path / "file").open("w+b", buffering=0) as file:
         file.write(data)
         os.fsync(fd := file.fileno())
+
+        def bytes_from_disk(offset, size_bytes):
+            before = platform.blocks_read()
+            assert read_once(fd, size_bytes, offset) == data[offset : offset + size_bytes]
+            return (platform.blocks_read() - before) * 512
+
         platform.evict(fd)
-        if not platform._uncached_ranges(fd, 0, len(data)):
-            pytest.skip("this file system keeps its files in memory")
+        if platform.read_without_caching(fd, 1, 0) is None or not bytes_from_disk(0, len(data)):
+            pytest.skip("this file system has no RWF_DONTCACHE, or no disk")
         platform.prefetch(fd, 64 << 10, 64 << 10)
         os.pread(fd, 64 << 10, 64 << 10)
-        assert b"".join(read_once(fd, BULK_BYTES, at) for at in range(0, len(data), BULK_BYTES)) == data
-        uncached = platform._uncached_ranges(fd, 0, len(data))
-        assert sum(end - start for start, end in uncached) > len(data) / 2  # the kernel may keep a page that is busy
-        assert not any(start <= 64 << 10 < end for start, end in uncached)
+        for _ in range(2):  # the kernel may keep a page that is busy
+            assert sum(bytes_from_disk(at, BULK_BYTES) for at in range(0, len(data), BULK_BYTES)) > len(data) / 2
+        assert bytes_from_disk(64 << 10, 32 << 10) == 0
+
+
+@pytest.mark.parametrize("has_flag", [True, False])
+def test_a_bulk_read_ends_with_the_file_on_any_kernel(tmp_path, monkeypatch, has_flag):
+    (tmp_path / "file").write_bytes(data := os.urandom(BULK_BYTES))
+    if not has_flag:
+        monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(errno.EOPNOTSUPP, "")))
+    with (tmp_path / "file").open("rb") as file:
+        assert read_once(file.fileno(), BULK_BYTES, 5) == data[5:]
