@@ -28,7 +28,7 @@ QUERIES = [
     "FT.TAGVALS docs kind",
 ]
 RESCORED = ["@title:red", "red|~@kind:{tea}", "@kind:{tea|red}", "red|tea SCORER BM25"]
-"""A release scores these differently, so their order is exact only once all nodes are upgraded."""
+"""Releases up to 0.4.0 score these differently, so their order is exact only once all nodes are upgraded."""
 NEW_COMMANDS = [
     "FT.DROP docs",
     "FT.EXPLAIN docs red",

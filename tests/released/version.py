@@ -34,7 +34,7 @@ from respkv import cli
 from tests.support.cluster import DEFAULT_OPTIONS, ROOT, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 HERE = Path(__file__).parent
-_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3, "47b943e": 4}  # oldest first
+_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3, "47b943e": 4, "0bceddb": 4}  # oldest first
 
 
 @dataclass(frozen=True)
@@ -74,6 +74,11 @@ class Version:
     def has_standby(self) -> bool:
         """Whether the version has the archive follower and the change feed."""
         return self.cluster_version >= 4
+
+    @property
+    def has_receipt(self) -> bool:
+        """Whether the version maintains the journal's receipt."""
+        return VERSIONS.index(self) >= VERSIONS.index(Version("0bceddb"))
 
     def json(self, name: str) -> dict[str, Any]:
         found: dict[str, Any] = json.loads((self.folder / f"{name}.json").read_text())
