@@ -58,7 +58,6 @@ class SecureSite(Site):
         hosts.write_text("".join(f"{NET}.{number} n{number}.{DOMAIN}\n" for number in range(1, _MACHINES_MAX + 1)))
         subprocess.run(["mount", "--bind", hosts, "/etc/hosts"], check=True)  # in the private mount namespace
         configuration = sections("tutorial.md")["4. Configure the nodes"][0]
-        configuration = configuration.replace("strict-standalone = true\n", "")  # the nodes begin with release 0.4.0
         configuration = configuration.replace("APP_PASSWORD ~*", "APP_PASSWORD ~app:*")  # key patterns must survive too
         [self.settings] = re.findall(r"<<END\n(.*?)^\[cluster\]", configuration, re.M | re.S)
         self.authority = self._new_authority()
