@@ -146,7 +146,7 @@ def test_clients_with_cached_data_do_not_wait(engine, through, commands):
         assert not waiting.has_reply
         assert not sim.events("node_degraded")
         cold.release(sim)
-        assert rounds(sim, [waiting], len(commands)) < 9
+        assert rounds(sim, [waiting], len(commands)) < (9 if engine == "rocksdb" else 5)  # its fetches read three keys
 
 
 @engines
@@ -210,7 +210,7 @@ def test_writes_overtake_the_first_execution_that_finds_the_engine_cold():
 def test_a_follower_serves_cold_readonly_reads_unless_its_disk_hangs(engine):
     with cold_cluster(engine, 3) as sim:
         wire = sim.send("b", "READONLY", *(f"GET {key}" for key in KEYS[:50]), cluster_view=True)
-        assert 1 <= rounds(sim, [wire], 51) < 5
+        assert 1 <= rounds(sim, [wire], 51) < (5 if engine == "rocksdb" else 3)
         assert (cold.counts(sim, "a").requests, cold.counts(sim, "b").requests) == (0, 50)
         cold.hang(sim, "b")
         assert wire("GET k99") == b"99"
