@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, TypeVar
 
+from respkv.keyspace.suspension import SLICE_S
 from respkv.keyspace.values import ColdRead, raise_cold_read
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
@@ -38,29 +39,36 @@ def without_waiting(fetcher: Fetcher, read: Callable[..., T], *args: object) -> 
 class Prefetch(Fetch):
     """Calls `lookups`, in time slices. It is done at once if there are few and none is cold.
 
-    Their errors are ignored, because the code that needs the data meets them again.
+    Their errors are ignored, because the code that needs the data meets them again. A slice has `SLICE_LOOKUPS`, and
+    ends after `SLICE_S` by the clock `now`. Pass a clock if the lookups decode pages, which takes far longer.
     """
 
-    __slots__ = ("_fetcher", "_is_deferred", "_sources", "_waiting")
+    __slots__ = ("_fetched", "_fetcher", "_is_deferred", "_now", "_sources", "_waiting")
 
-    def __init__(self, fetcher: Fetcher, lookups: Iterable[Lookup]) -> None:
+    def __init__(self, fetcher: Fetcher, lookups: Iterable[Lookup], now: Callable[[], float] = lambda: 0.0) -> None:
         super().__init__()
         self._fetcher = fetcher
+        self._now = now
         self._sources = deque([iter(lookups)])
+        self._fetched: list[tuple[Lookup, int]] = []  # to be called again, each with the fetches that it has left
         self._waiting = 0
         self._is_deferred = False
         self._advance()
 
     def _advance(self) -> None:
-        sources, budget, self._is_deferred = self._sources, SLICE_LOOKUPS, False
+        sources, fetched, self._is_deferred = self._sources, self._fetched, False
+        budget, until = SLICE_LOOKUPS, self._now() + SLICE_S
         if not self._fetcher.is_started:
             sources.clear()
-        while sources and self._waiting < WINDOW:
-            if not budget:
+            fetched.clear()
+        while fetched or (sources and self._waiting < WINDOW):
+            if not budget or (budget < SLICE_LOOKUPS and self._now() > until):
                 self._defer()
                 return
             budget -= 1
-            if (lookup := next(sources[0], None)) is None:
+            if fetched:
+                self._call(*fetched.pop(0))
+            elif (lookup := next(sources[0], None)) is None:
                 sources.popleft()
             else:
                 self._call(lookup, FETCHES_MAX)
@@ -79,20 +87,32 @@ class Prefetch(Fetch):
             further = cold.fetch
         except Exception:  # noqa: BLE001 - see the class
             return
-        if isinstance(further, Fetch):
+        if not isinstance(further, Fetch):
+            if further:
+                self._sources.appendleft(iter(further))
+        elif not further.is_done:
             self._waiting += 1
             further.then(partial(self._repeat, lookup, fetches_left - 1))
-        elif further:
-            self._sources.appendleft(iter(further))
+        elif fetches_left > 1:
+            self._fetched.append((lookup, fetches_left - 1))
 
     def _repeat(self, lookup: Lookup, fetches_left: int) -> None:
         self._waiting -= 1
-        if fetches_left and self._fetcher.is_started:
-            self._call(lookup, fetches_left)
-        if self._sources:
+        if fetches_left:
+            self._fetched.append((lookup, fetches_left))
+        if self._waiting or self._is_deferred:  # many fetches may end in one loop iteration
             self._defer()
-        elif not self._waiting:
-            self.finish()
+        else:
+            self._advance()
+
+
+def all_of(fetcher: Fetcher, fetches: Iterable[Fetch]) -> Fetch:
+    """Returns a fetch that is done when all of `fetches` are."""
+    return Prefetch(fetcher, (partial(_unless_done, fetch) for fetch in fetches))
+
+
+def _unless_done(fetch: Fetch) -> Fetch | None:
+    return None if fetch.is_done else fetch
 
 
 def prefetch_keys(engine: Reader, keys: Iterable[bytes]) -> Prefetch:

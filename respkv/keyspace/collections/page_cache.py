@@ -21,10 +21,10 @@ from typing import Final
 from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.generations import Generations
 from respkv.keyspace.collections.pages import DELTA_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
-from respkv.keyspace.collections.read_ahead import pages_ahead
+from respkv.keyspace.collections.read_ahead import lookups_ahead
 from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items, items_in
-from respkv.keyspace.prefetch import prefetch_keys, read_together
+from respkv.keyspace.prefetch import Prefetch, prefetch_keys
 from respkv.keyspace.suspension import CHUNK_ITEMS, Check, CheckedList
 from respkv.keyspace.system import COLLECTION_ID_BYTES, TYPE, page_key, timer_key
 from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
@@ -75,6 +75,7 @@ class PageCache(Generations):
         self._created: deque[bytes] = deque()  # the keys of the newest small hashes, sets and sorted sets
         self.lookups = 0
         """The number of tree lookups so far, used to call `check` only occasionally."""
+        self._visits = 0  # the calls of `child` since the last write transaction began
         self.finishing = b""  # the key that `finish` has reached, which identifies the command if it fails
         self._open: dict[bytes, Page] = {}  # roots changed by the last transaction, until it is applied
         self._expiry_changed: dict[bytes, Page] = {}  # roots of which the transaction changes only the expiry
@@ -142,6 +143,7 @@ class PageCache(Generations):
         Raises `Damaged` if its record is corrupt.
         """
         self.check()
+        self._visits += 1
         number = node.numbers[at]
         child = root.newer.get(number)
         if child is not None and (type(child) is not ListPage or child.in_use):
@@ -161,9 +163,12 @@ class PageCache(Generations):
 
     def _read_ahead(self, root: Root, node: TreeNode, at: int) -> None:
         """If child `at` of `node` is on the disk, fetches it together with the pages that a scan would need next."""
-        engine = self._engine
-        if not prefetch_keys(engine, [page_key(root.collection_id, node.numbers[at])]).is_done:
-            read_together(engine, pages_ahead(root, node, at))
+        engine, on_cold = self._engine, self._engine.fetcher.on_cold
+        if on_cold is None or prefetch_keys(engine, [page_key(root.collection_id, node.numbers[at])]).is_done:
+            return
+        lookups = lookups_ahead(engine, root, node, at, self._visits if self._in_transaction else 0)
+        if not (ahead := Prefetch(engine.fetcher, lookups)).is_done:
+            on_cold(ahead)
 
     def _unpack(self, root: Root, number: int, page: ListPage) -> None:
         """Unpacks a page of a large list before it is read or changed. If `_IN_USE_MAX` such pages are unpacked
@@ -217,7 +222,7 @@ class PageCache(Generations):
         """Starts a write transaction, and discards the changes of an earlier one that was not applied."""
         self.forget()
         self._make_room()
-        self._in_transaction, self._pinned_bytes = True, 0
+        self._in_transaction, self._pinned_bytes, self._visits = True, 0, 0
 
     def open(self, key: bytes, root: Page) -> None:
         """Registers `root` as the value of `key`, before the write transaction changes it."""

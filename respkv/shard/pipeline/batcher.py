@@ -58,6 +58,7 @@ class ClientBatch:
     has_retried_scripts: bool = False  # after a leader's process ended, which is allowed once
     fetch: Fetch | None = None  # of the data that it needs (`respkv.shard.pipeline.cold_batches`)
     fetch_began_at: float = 0.0
+    preempted_s: float = 0.0  # the estimated CPU time of its preempted executions
     may_overtake: frozenset[int] = frozenset()  # request numbers of the node that forwards it
 
     @property

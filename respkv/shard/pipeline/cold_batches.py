@@ -4,14 +4,29 @@ This happens only while the engine is cold. The batcher then gives each caller a
 
 The leader cannot tell the clients of another node apart. It reports a forwarded batch that waits, and that node
 responds with the batches that it may overtake.
+
+Not every read can be predicted. An execution in which a read-only command waits for the disk is *preempted* when
+another batch is ready: it is abandoned, and the read's batch waits in the queue too. Its next execution finds the data
+cached that the earlier ones have read.
 """
 
 from __future__ import annotations
 
+from typing import Final
+
+from respkv.keyspace.suspension import SLICE_S
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.reads import LONG_WAIT_S, Reads
+from respkv.shard.protocol.operations import can_read
+from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.prefetching import Prefetcher
+from respkv.storage.fetching import Fetch
+
+PREEMPTED_S_MAX: Final = 1.0
+"""A batch that has lost this much work is not preempted again. Otherwise a read might never end, if its data does not
+fit into memory or is chosen at random."""
+_ATTEMPT_S: Final = 0.001  # what an execution costs besides its full time slices
 
 
 def _may_overtake(batch: ClientBatch, waiting: list[ClientBatch]) -> bool:
@@ -20,6 +35,16 @@ def _may_overtake(batch: ClientBatch, waiting: list[ClientBatch]) -> bool:
         return False
     origins = filter(None, (each.origin for each in waiting))
     return all(origin.request in batch.may_overtake for origin in origins if origin.node == batch.origin.node)
+
+
+def _batch_reading_at(batches: list[ClientBatch], position: int) -> ClientBatch | None:
+    """Returns the batch of the command at `position` of `batches`, if that command is read-only."""
+    for batch in batches:
+        if 0 <= position < len(batch.sinks):
+            commands = [args for run in batch.runs if type(run) is Ops for args in run.commands]
+            return batch if can_read(commands[position]) else None
+        position -= len(batch.sinks)
+    return None
 
 
 class ColdBatches:
@@ -54,6 +79,21 @@ class ColdBatches:
             else:
                 ready.append(batch)
         return ready, waiting
+
+    def to_preempt(self, running: list[ClientBatch], position: int) -> ClientBatch | None:
+        """Returns the batch that must make way for others, if any. The execution of `running` waits for the disk in
+        its command at `position`."""
+        if len(running) == 1 and not self.split()[0]:
+            return None
+        batch = _batch_reading_at(running, position)
+        return batch if batch is not None and batch.preempted_s < PREEMPTED_S_MAX else None
+
+    def on_preempted(self, batch: ClientBatch, fetch: Fetch, slices: int) -> None:
+        """Makes `batch`, whose execution has used up `slices` time slices, wait for `fetch`."""
+        if batch.fetch is None:
+            batch.fetch_began_at = self._batcher.now()
+        batch.fetch = fetch
+        batch.preempted_s += _ATTEMPT_S + slices * SLICE_S
 
     def report(self, waiting: list[ClientBatch]) -> None:
         """Tells a node of its batch that has waited for `LONG_WAIT_S`, and of its later batches in `waiting`."""

@@ -19,6 +19,7 @@ from functools import partial
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.keyspace.changes import Changes
+from respkv.keyspace.prefetch import all_of
 from respkv.raft.chunking import Body
 from respkv.raft.group import Group
 from respkv.reply import RespError
@@ -110,6 +111,7 @@ class LeaderRole:
         self._cold_batches = ColdBatches(batcher, inflight, reads, self._prefetcher)
         self._lookahead: Fetch | None = None  # for the suspended execution
         self._look_ahead_at = 0.0
+        self._slices = 0  # the time slices that it has used up
         self.upcoming: list[list[bytes]] = []
         """The next commands of an execution that has no batches, for prefetching."""
         self._hooks = hooks
@@ -168,11 +170,19 @@ class LeaderRole:
         return True
 
     def _prefetch(self) -> None:
-        """Prefetches for the queued batches, and lets them overtake a long execution that was not prefetched."""
-        is_unprepared = any(batch.fetch is None for batch in self._running)
-        if is_unprepared and self.waits_for_disk and self._batcher.now() > self._suspended_at + LONG_WAIT_S:
-            self.abandon_execution()
+        """Prefetches for the queued batches, and lets them overtake a cold read or a long unprefetched execution."""
         self._cold_batches.prefetch()
+        machine = self._machine
+        if (fetch := machine.suspender.fetch) is None or not self._running:
+            return
+        is_unprepared = any(batch.fetch is None for batch in self._running)
+        if not fetch.is_done and (batch := self._cold_batches.to_preempt(self._running, machine.position())):
+            fetch = all_of(machine.fetcher, [fetch, self._lookahead or fetch])
+            self._cold_batches.on_preempted(batch, fetch, self._slices)
+            self._requeue_running()
+        elif is_unprepared and self._batcher.now() > self._suspended_at + LONG_WAIT_S:
+            self.abandon_execution()
+            self._cold_batches.prefetch()
 
     @property
     def is_executing(self) -> bool:
@@ -404,12 +414,15 @@ class LeaderRole:
             return
         if self.waits_for_disk:
             self._look_ahead()
+            if self._cold_batches.to_preempt(self._running, self._machine.position()) is not None:
+                self._wake()
             return
         if self._machine.suspender.expects_stall:
             self._hooks.announce_stall()
         elif not self.is_slow:
             self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
         self.is_slow = True
+        self._slices += 1
         self._wake()
 
     def _look_ahead(self) -> None:
@@ -573,7 +586,7 @@ class LeaderRole:
     def _end_execution(self) -> None:
         """Ends a suspended execution: lifts BUSY, and switches reads back to the state machine that performed it."""
         self.is_suspended = self.is_slow = False
-        self._running, self._lookahead, self._look_ahead_at = [], None, 0.0
+        self._running, self._lookahead, self._look_ahead_at, self._slices = [], None, 0.0, 0
         self._state.read_from(self._machine)
         self._set_busy(None)
 
@@ -583,14 +596,16 @@ class LeaderRole:
         That includes forwarded batches, which are returned to their nodes only once the term has ended. If they were
         returned while this node stays the leader, later batches of the same clients could overtake them.
         """
-        if not self.is_suspended:
-            return
+        if self.is_suspended:
+            for batch in self._running:
+                batch.leaders_lost += 1
+            self._requeue_running()
+
+    def _requeue_running(self) -> None:
         batches = self._running
         self._machine.suspender.abandon()
         self._machine.discard_execution()  # it may have been suspended after its last command, while encoding replies
         self._end_execution()
-        for batch in batches:
-            batch.leaders_lost += 1
         self._inflight.put_back(batches)
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
         self._wake()

@@ -233,6 +233,10 @@ class Executor:
         result.misses += result.changes.misses
         return result
 
+    def position(self) -> int:
+        """Returns how many commands the suspended `run` has completed, or -1 if there is none."""
+        return len(self._counts.replies) if isinstance(self._counts, Result) else -1
+
     def run_alone(self, now_ms: int, body: Callable[[LocalShard], None]) -> Result:
         """Works like `run` for an entry that holds only the writes of `body`. If `body` raises, they are discarded."""
         db, result = self._db, Result()

@@ -106,7 +106,7 @@ class Machine:
         self._read_at = _NEVER  # the `now` for which `db.now_ms` was last set
         self._executor = executor = Executor(self.db, shared, self.settings, self.lookups, clock)
         self._context, self.scripts = executor.context, executor.scripts
-        self.run, self.count_lookups = executor.run, executor.count_lookups
+        self.run, self.position, self.count_lookups = executor.run, executor.position, executor.count_lookups
         self.run_alone, self.discard_execution = executor.run_alone, executor.discard_execution
         self.migration = executor.migration
         self.slot_epoch = self.db.slot_record.epoch

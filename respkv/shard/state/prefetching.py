@@ -57,6 +57,8 @@ _FIELDS: Final = {
     for names, fields in (
         ("hget hexists hstrlen hsetnx hincrby hincrbyfloat sismember zscore zrank zrevrank", slice(2, 3)),
         ("hmget hdel sadd srem smismember zmscore zrem geopos geohash", slice(2, None)),
+        ("httl hpttl hexpiretime hpexpiretime hpersist hgetdel", slice(4, None)),
+        ("hexpire hpexpire hexpireat hpexpireat", slice(5, None)),
         ("hset hmset", slice(2, None, 2)),
         ("zadd zincrby smove", slice(None, 2, -2)),
     )
@@ -78,11 +80,15 @@ class Prefetcher:
 
     def commands(self, commands: Iterable[list[bytes]]) -> Prefetch:
         """Starts to prefetch for commands and internal operations."""
-        return Prefetch(self._db.engine.fetcher, self._of_commands(commands))
+        return self._start(self._of_commands(commands))
 
     def runs(self, runs: Iterable[Run]) -> Prefetch:
         """Starts to prefetch for executing and applying `runs`."""
-        return Prefetch(self._db.engine.fetcher, (lookup for run in runs for lookup in self._of_run(run)))
+        return self._start(lookup for run in runs for lookup in self._of_run(run))
+
+    def _start(self, lookups: Iterable[Lookup]) -> Prefetch:
+        assert self._state.reader is not None
+        return Prefetch(self._state.reader.fetcher, lookups, self._state.reader.clock.now)
 
     def _of_run(self, run: Run) -> Iterable[Lookup]:
         if isinstance(run, Ops):
