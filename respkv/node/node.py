@@ -481,6 +481,8 @@ def _with_remedy(error: BaseException) -> str:
             return f"{error}. Stop that process, or give this node its own directory."
         case PermissionError(filename=str() | Path()):
             return f"{error}. Give the node's files to the user that runs it, with `chown -R`."
+        case OSError() if is_out_of_space(error):
+            return f"{error}. Enlarge the disk, or delete other files from it, but none in journal or shard-N."
     return str(error)
 
 

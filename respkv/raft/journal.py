@@ -33,6 +33,7 @@ from pathlib import Path
 
 import structlog
 
+from respkv.fileio.btrfs import disable_copy_on_write
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.fileio.reader import BLOCK_BYTES
 from respkv.raft.journal_files import Segment, SegmentFiles
@@ -151,6 +152,7 @@ class Journal:
         journal._files.lock()
         try:
             locked()
+            disable_copy_on_write(directory)  # on a full disk, the journal relies on its preallocated space
             journal._recover(None if shards is None else list(shards), status_if_new, keep_corrupt, read)
         except BaseException:
             journal.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
 from pathlib import Path
 from types import SimpleNamespace
@@ -104,6 +105,7 @@ def test_a_failure_while_handling_a_link_event_is_fatal() -> None:
         (ForeignJournal(Path("journal"), 0, "records of shard 5"), "its own directory and configuration"),
         (JournalInUse("journal: in use by another process"), "Stop that process"),
         (Locked(Path("shard-0")), "Stop that process"),
+        (OSError(errno.ENOSPC, "No space left on device", "f"), "Enlarge the disk"),
     ],
 )
 def test_a_storage_error_at_startup_is_logged_with_a_remedy(error: Exception, remedy: str) -> None:
