@@ -4,7 +4,7 @@
 #   make lint       run ruff, the format check, mypy and the import contracts
 #   make test       lint, and the quick unit, contract, scenario and integration tests; installs only into .venv
 #   make test-ci    `make test`, then the slow tests, released versions, comparisons with Redis, the seeded simulation,
-#                   RocksDB, real crashes and `make lowest`; as root, installs Redis with apt
+#                   RocksDB, real crashes and `make lowest`; as root, installs Redis and systemd-analyze with apt
 #   make test-all   `make test-ci`, then further variants, the long campaigns and third-party tools; as root, installs
 #                   the tools with apt
 #   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
@@ -79,6 +79,7 @@ test: .venv/.stamp-dev
 test-ci:
 	@$(MAKE) --no-print-directory -j2 .venv/.stamp-dev .venv-lowest/.stamp
 	@.ci/redis
+	@.ci/systemd
 	@.ci/suites test test-slow test-rocksdb lowest
 
 test-all: tools .venv-lowest/.stamp .venv-image/.stamp
@@ -93,6 +94,7 @@ $(SUITES): test-%: .venv/.stamp-dev
 
 tools:
 	@.ci/redis
+	@.ci/systemd
 	@.ci/node
 	@.ci/browser
 	@.ci/go

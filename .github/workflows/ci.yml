@@ -28,7 +28,7 @@ jobs:
           sudo apt-get update
           sudo apt-get install -y --no-install-recommends redis-server redis-tools prometheus-redis-exporter
           sudo systemctl stop redis-server prometheus-redis-exporter
-      - name: Allow the user namespaces in which the fault tests run
+      - name: Allow the user namespaces in which the fault tests and the tests of the systemd units run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
 
