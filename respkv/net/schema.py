@@ -22,6 +22,9 @@ Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 """A timestamp in seconds from a node's clock; never infinite or NaN."""
 
+PROTOCOL_REVISION: Final = 1
+"""The protocol revision of this release. Releases up to 0.5.0 announce none, and count as revision 0."""
+
 _BYTES: Final = (bytes,)
 _T = TypeVar("_T")
 
@@ -34,10 +37,14 @@ class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, gc=Fa
     """The base of messages that travel as the array `[kind, shard, field...]`. The tag of each subclass is its kind.
 
     Nodes of an earlier version close the link on an unknown kind or an extra field, so the encoding of a released
-    message must never change. `since_version` is the first cluster version whose nodes know the kind. `shard` is 0 in a
-    message that concerns no shard.
+    message must never change. `shard` is 0 in a message that concerns no shard.
+
+    Attributes:
+        since_protocol: the first protocol revision that has the kind. Every new kind sets it.
+        since_version: for a kind of revision 0, the first cluster version whose nodes know it.
     """
 
+    since_protocol: ClassVar[int] = 0
     since_version: ClassVar[int] = 1
 
     shard: Count

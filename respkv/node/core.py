@@ -294,6 +294,7 @@ class NodeCore:
                 send=peers.send,
                 wake=partial(self.scheduler.wake, shard.id),
                 peer_version=peers.version_of,
+                peer_knows=peers.knows,
                 backlog=NodeBacklog(peers, is_draining=lambda: self.server.gate.is_closed),
                 restore=self._restore,
                 clock=self._environment.clock,

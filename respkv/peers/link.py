@@ -22,7 +22,7 @@ from typing import Any, Protocol, cast
 import msgspec
 
 from respkv.cluster.map import NEWEST_VERSION
-from respkv.net.schema import BadMessage
+from respkv.net.schema import PROTOCOL_REVISION, BadMessage
 from respkv.peers.codec import encode
 from respkv.peers.frames import (
     FRAME_BYTES_MAX,
@@ -108,7 +108,7 @@ class Link(asyncio.Protocol):
     Attributes:
         name: the peer's node id; None until its `HELLO` has been accepted.
         dialed: the id of the node that this end meant to reach; None if it accepted the connection.
-        greeting: the peer's protocol version and the random id of its process, sent with `HELLO`, its first message.
+        greeting: describes the peer's release and process. It is sent with `HELLO`, the peer's first message.
         handshake_done: set when the peer's `HELLO` has been handled or the connection is closed.
         failure: why the connection has ended before the peer's `HELLO`, if it has.
         is_tls: whether the connection uses TLS.
@@ -209,7 +209,7 @@ class Link(asyncio.Protocol):
         if not self._handshake.done:
             return b""
         rest, self._handshake = self._handshake.rest, None
-        greeting = msgspec.msgpack.encode(Greeting(NEWEST_VERSION, self._owner.process, self.dialed))
+        greeting = msgspec.msgpack.encode(Greeting(NEWEST_VERSION, self._owner.process, self.dialed, PROTOCOL_REVISION))
         self.send_now([self._owner.hello, (PING, self._owner.clock.unix_ms(), None, greeting)])
         self._owner.counts.sent_pings += 1
         return rest

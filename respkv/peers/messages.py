@@ -7,7 +7,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 import msgspec
 
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
-from respkv.net.schema import BadMessage, decode_field
+from respkv.net.schema import BadMessage, Message, decode_field
 
 T = TypeVar("T")
 
@@ -56,17 +56,24 @@ class PingWithClaim(NamedTuple):
 class Greeting(msgspec.Struct, frozen=True):
     """Describes the sender's process.
 
-    A link's first frame holds `HELLO` and a ping, whose fourth field is this greeting.
+    A link's first frame holds `HELLO` and a ping, whose fourth field is this greeting. A receiver ignores the fields
+    that it does not know.
 
     Attributes:
         version: the highest cluster version that the sender supports.
         process: a random token that tells two processes with the same node id apart.
         dialed: the id of the node that the sender meant to reach; None if the sender accepted the connection.
+        protocol: the sender's protocol revision.
     """
 
     version: int = FIRST_VERSION
     process: str = ""
     dialed: str | None = None
+    protocol: int = 0
+
+    def knows(self, message_type: type[Message]) -> bool:
+        """Whether the sender's release accepts messages of this type."""
+        return self.protocol >= message_type.since_protocol and self.version >= message_type.since_version
 
 
 class Status(msgspec.Struct, frozen=True):

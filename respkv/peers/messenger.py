@@ -32,7 +32,7 @@ class Messenger(Service):
 
     def can_send(self, node: str, message_type: type[Message]) -> bool:
         """Returns whether `node` is this one, or is connected and knows messages of this type."""
-        return node == self.node or self.version_of(node) >= message_type.since_version
+        return node == self.node or self._peers.knows(node, message_type)
 
     def send(self, node: str, message: Message) -> bool:
         """Queues a message for a peer, or handles it before returning if `node` is this one.

@@ -30,6 +30,7 @@ import structlog
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.cluster.topology import Node, Topology, precedes
 from respkv.config import Config, ConfigError
+from respkv.net import schema
 from respkv.net.pending import PENDING_MAX, PendingConnections
 from respkv.net.tls import PeerTls
 from respkv.peers.admission import rejection_reason
@@ -52,7 +53,7 @@ class LinkVetter(Protocol):
         """The members that have lost their directories and were last seen in a second cluster."""
 
     def link_up(self, name: str, version: int, /) -> None:
-        """Handles a new link to node `name`, which supports the peer protocol (cluster version) up to `version`.
+        """Handles a new link to node `name`, which supports the cluster versions up to `version`.
 
         Only a peer of version 1 has already been checked against the cluster map. The vetter must check the others.
         """
@@ -223,9 +224,14 @@ class Peers:
         return True
 
     def version_of(self, name: str) -> int:
-        """Returns the highest cluster (protocol) version that node `name` supports, or 0 if it is not connected."""
+        """Returns the highest cluster version that node `name` supports, or 0 if it is not connected."""
         link = self.links.get(name)
         return 0 if link is None else link.greeting.version
+
+    def knows(self, name: str, message_type: type[schema.Message]) -> bool:
+        """Returns whether node `name` is connected and accepts messages of this type."""
+        link = self.links.get(name)
+        return link is not None and link.greeting.knows(message_type)
 
     def waiting_bytes(self, name: str) -> int:
         """Returns how many bytes from earlier loop iterations are still buffered for node `name`."""

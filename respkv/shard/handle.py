@@ -67,6 +67,7 @@ from respkv.shard.protocol.messages import (
     MayOvertake,
     OutcomeQuery,
     OutcomeReport,
+    PeerKnows,
     ReadRequest,
     ReadResponse,
     Send,
@@ -108,6 +109,7 @@ class ShardHandle:
         send: Send,
         wake: Callable[[], None],
         peer_version: Callable[[str], int],
+        peer_knows: PeerKnows,
         backlog: Backlog,
         restore: Callable[[list[bytes]], None],
         clock: Clock,
@@ -138,7 +140,7 @@ class ShardHandle:
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
         self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake, screen=self._screen)
-        self.throttle = IndexThrottle(batcher, inflight, leadership, state, send=send, peer_version=peer_version)
+        self.throttle = IndexThrottle(batcher, inflight, leadership, state, send=send, peer_knows=peer_knows)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
         self.reads = reads = Reads(
             batcher, inflight, leadership, state, backlog, send=send, wake=wake, has_intact_copy=self.has_intact_copy

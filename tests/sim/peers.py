@@ -53,6 +53,10 @@ class SimPeers:
     def version_of(self, peer: str) -> int:
         return NEWEST_VERSION if peer in self.links else 0
 
+    def knows(self, peer: str, message_type: Any) -> bool:
+        nodes = self._node.world.nodes
+        return peer in self.links and peer in nodes and nodes[peer].greeting.knows(message_type)
+
     def use(self, cluster_map: ClusterMap) -> None:
         if cluster_map.has_changed:
             world = self._node.world

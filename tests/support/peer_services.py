@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from respkv.cluster.map import NEWEST_VERSION
+from respkv.net.schema import PROTOCOL_REVISION
 from respkv.peers.codec import decode, encode
 from respkv.peers.handlers import HandlerRegistry
+from respkv.peers.messages import Greeting
 from respkv.peers.messenger import Messenger
 
 
@@ -19,6 +21,7 @@ class FakePeers:
 
     def __init__(self, node, *peers, shards=1):
         self.links = dict.fromkeys(peers, NEWEST_VERSION)
+        self.protocols = {}  # of the peers that have an earlier protocol revision
         self.sent = []
         self.waiting = 0
         self.handlers = HandlerRegistry(range(shards))
@@ -38,6 +41,9 @@ class FakePeers:
 
     def version_of(self, peer):
         return self.links.get(peer, 0)
+
+    def knows(self, peer, message_type):
+        return Greeting(self.version_of(peer), protocol=self.protocols.get(peer, PROTOCOL_REVISION)).knows(message_type)
 
     def waiting_bytes(self, peer):
         return self.waiting

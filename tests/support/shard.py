@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from respkv.cluster.map import FIRST_VERSION
+from respkv.peers.messages import Greeting
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.hooks import ServerHooks
@@ -45,6 +46,7 @@ def lone_handle(shard, node, *, send, clock, wake=_ignore, tunables=DEFAULT_TUNA
         send=send,
         wake=wake,
         peer_version=lambda _peer: FIRST_VERSION,
+        peer_knows=lambda _peer, message_type: Greeting().knows(message_type),
         backlog=Backlog(),
         restore=lambda command: handle.blocked.push_back(command),  # noqa: PLW0108 - `handle` is not assigned yet
         clock=clock,

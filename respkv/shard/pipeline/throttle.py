@@ -11,7 +11,7 @@ nodes that do not understand the report. A held batch times out only if indexing
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from math import inf
 from typing import Final
 
@@ -21,7 +21,7 @@ from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.epochs import NEVER_HELD
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
-from respkv.shard.protocol.messages import IndexBacklog, IndexesBehind, Send
+from respkv.shard.protocol.messages import IndexBacklog, IndexesBehind, PeerKnows, Send
 from respkv.shard.protocol.operations import TRANSACTIONS, can_read, keys_of
 from respkv.shard.protocol.runs import AS_OP, Ops, command_of
 from respkv.shard.protocol.transaction import transaction_of
@@ -61,14 +61,14 @@ class IndexThrottle:
         state: LocalState,
         *,
         send: Send,
-        peer_version: Callable[[str], int],
+        peer_knows: PeerKnows,
     ) -> None:
         self._batcher = batcher
         self._inflight = inflight
         self._leadership = leadership
         self._state = state
         self._send = send
-        self._peer_version = peer_version
+        self._peer_knows = peer_knows
         self._released: ClientBatch | None = None  # the last one
         self._released_at = self._notify_at = 0.0
         self._least_backlog = inf  # since then
@@ -90,7 +90,7 @@ class IndexThrottle:
         return [each for each in self._own_backlogs(limit) + self._reported if each.size > 1]
 
     def _understands_reports(self, node: str) -> bool:
-        return self._peer_version(node) >= IndexesBehind.since_version
+        return self._peer_knows(node, IndexesBehind)
 
     def screen(self, batch: ClientBatch) -> set[bytes] | None:
         """Returns None if a new batch may be queued, or else the names of the indexes that it writes to."""

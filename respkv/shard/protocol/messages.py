@@ -51,6 +51,8 @@ NO_EVIDENCE: Final = 2  # log entries that may have executed the request are gon
 
 Send = Callable[[str, Any], bool]
 """Sends a message in wire form to the named node. Returns False if it is not connected."""
+PeerKnows = Callable[[str, type[Message]], bool]
+"""Returns whether the named node is connected and accepts messages of a type."""
 
 _Term = Annotated[int, msgspec.Meta(ge=-1, lt=1 << 62)]
 _Args = Annotated[list[bytes], msgspec.Meta(min_length=1)]

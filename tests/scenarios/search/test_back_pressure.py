@@ -75,7 +75,7 @@ def test_only_indexed_writes_wait_for_the_index_of_a_remote_leader(sim: Sim) -> 
 
 
 def test_the_leader_holds_the_writes_of_an_older_node_itself(sim: Sim) -> None:
-    sim.handle("a").throttle._peer_version = lambda _node: 3
+    sim.handle("a").throttle._peer_knows = lambda _node, _type: False
     reports, resume = sim.record(INDEXES_BEHIND), overload_leader(sim)
     waiting = sim.send("b", "HSET doc:x color red")
     sim.run_until(lambda: sim.handle("a").inflight.held)

@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 
 from respkv.cluster.map import FIRST_VERSION, NEWEST_VERSION
 from respkv.config import ConfigError
+from respkv.net.schema import PROTOCOL_REVISION, Message
 from respkv.peers.messages import HELLO, PING, Greeting
 from tests.support.clock import LONG_S
 from tests.support.loop import in_a_loop, until
@@ -134,3 +135,21 @@ async def test_a_node_with_two_secrets_connects_to_one_that_has_only_its_alterna
     peers.secret, peers.alternate_secret = b"new", peers.secret
     async with started(*ends.values()):
         await until(lambda: all(end.peers.links for end in ends.values()))
+
+
+class Current(Message):
+    since_protocol = PROTOCOL_REVISION
+
+
+@in_a_loop
+async def test_the_greeting_tells_a_peer_the_protocol_revision() -> None:
+    nodes = topology(peer_ports(3))
+    one, two = End(nodes, "n1"), End(nodes, "n2")
+    async with started(one, two):
+        released = await RawPeer().dial(one.port)
+        greeting = msgspec.msgpack.encode({"version": NEWEST_VERSION, "process": "p", "dialed": "n1"})
+        released.writer.write(frame([[HELLO, "n3", *one.peers.hello[2:]], [PING, 0, None, greeting]]))
+        await until(lambda: len(one.peers.links) == 2)
+        assert [one.peers.knows(name, Current) for name in ("n2", "n3", "n4")] == [True, False, False]
+        assert [one.peers.knows(name, Message) for name in ("n2", "n3", "n4")] == [True, True, False]
+        released.close()

@@ -72,6 +72,18 @@ def test_a_faulty_service_is_refused_when_it_is_defined(members, error):
         type("Faulty", (Service,), members)
 
 
+class Revised(Message, tag=3):
+    since_protocol = 1
+
+
+def test_a_kind_is_sent_only_to_peers_with_its_protocol_revision():
+    peers = FakePeers("me", "old", "new")
+    peers.protocols["old"] = 0
+    peers.messenger.broadcast(Revised(0))
+    peers.messenger.broadcast(New(0, 7))
+    assert peers.sent == [("new", (3, 0)), ("old", (2, 0, 7)), ("new", (2, 0, 7))]
+
+
 def test_a_message_to_the_own_node_is_handled_at_once(peers):
     peers.add(service := Recorder())
     assert peers.messenger.send("me", New(0, 7))
