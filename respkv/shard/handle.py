@@ -65,6 +65,7 @@ from respkv.shard.protocol.messages import (
     ForwardResponse,
     IndexesBehind,
     MayOvertake,
+    OldestInFlight,
     OutcomeQuery,
     OutcomeReport,
     PeerKnows,
@@ -157,7 +158,9 @@ class ShardHandle:
             query_locally=lambda query: self._outcome_server.report(node, query, self.group),
             clock=clock,
         )
-        self.forwarding = ForwardClient(shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send)
+        self.forwarding = ForwardClient(
+            shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send, peer_knows=peer_knows
+        )
         responder = Responder(leadership, backlog, send, tunables)
         self.requests = ForwardServer(
             batcher, inflight, reads, state, responder, self.restrictions, self._outcome_server
@@ -475,6 +478,8 @@ class ShardHandle:
             case MayOvertake():
                 self.requests.on_may_overtake(peer, message)
                 self.wake()
+            case OldestInFlight() if self.leader_role is not None:
+                self.leader_role.unlogged_replies.forget_before(peer, message.request)
             case IndexesBehind():
                 self.throttle.on_report(message)
             case OutcomeQuery():

@@ -147,9 +147,22 @@ def _isolated_follower(world: World, rng: random.Random) -> None:
 
 
 def _flaky_link(world: World, rng: random.Random) -> None:
-    one, other = sorted(rng.sample(world.names, 2))
+    _reset(world, *sorted(rng.sample(world.names, 2)))
+
+
+def _reset(world: World, one: str, other: str) -> None:
+    if world.faults_ended:
+        return
     world.network.unlink(one, other)
     world.network.redial()
+
+
+def _slow_link(world: World, rng: random.Random) -> None:
+    """Slows down a leader's large responses to one node, and often resets that link while one is on its way."""
+    if pair := _leader_and_follower(world, rng):
+        seconds = world.network.slow[pair] = rng.choice((0.1, 1.5, 4.0))
+        if rng.random() < 0.7:
+            world.at(world.now + seconds * rng.random(), None, partial(_reset, world, *pair))
 
 
 def _heal(world: World, rng: random.Random) -> None:
@@ -251,6 +264,7 @@ _NETWORK_FAULTS: dict[str, Fault] = {
     "one-way cut": _one_way_cut,
     "bridge": _bridge,
     "flaky link": _flaky_link,
+    "slow link": _slow_link,
     "isolated leader": _isolated_leader,
     "leader in a minority": _leader_in_a_minority,
     "half-deaf leader": _half_deaf_leader,

@@ -2,6 +2,9 @@
 
 Raft messages can also be dropped, duplicated, reordered, or replayed however old they are.
 
+On a *slow link*, a large response takes seconds. As on a real link, it holds back the later messages of its shard,
+except for Raft's.
+
 A cut is either noticed by both ends immediately (`notice`, like a connection reset) or only after a timeout, and it can
 affect one direction only. Messages in flight on a link that breaks are lost.
 """
@@ -14,7 +17,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from respkv.peers.codec import decode, encode
+from respkv.peers.frames import is_large, shard_of
+from respkv.peers.link import URGENT_KIND_MAX
+from respkv.peers.messages import CONTROL_KINDS
 from respkv.raft.messages import REPLICA_KIND_MAX
+from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S
+from respkv.shard.protocol.messages import FORWARDED, LATER, READ_DONE
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -27,6 +35,17 @@ REPLAY_MAX = 100  # how many past messages of a link can be replayed
 def raft(message: Any) -> bool:
     """Selects Raft's messages. Only these may be lost on a link that stays up."""
     return message[0] <= REPLICA_KIND_MAX
+
+
+def _is_large_response(message: Any) -> bool:
+    return message[0] in (FORWARDED, READ_DONE) and is_large(message)
+
+
+def _as_if_larger(messages: list[Any], seconds: float) -> list[Any]:
+    """Makes the notice before each large response announce a size that takes `seconds` to transfer."""
+    large = {each[1:3] for each in messages if _is_large_response(each)}
+    size_bytes = int(seconds * TRANSFER_BYTES_PER_S)
+    return [(*each[:3], size_bytes) if each[0] == LATER and each[1:3] in large else each for each in messages]
 
 
 class Hold:
@@ -72,6 +91,8 @@ class Network:
         self.cut: set[tuple[str, str]] = set()  # (from, to)
         self.up: dict[tuple[str, str], int] = {}  # the link's number, stored for both directions
         self.holds: list[Hold] = []
+        self.slow: dict[tuple[str, str], float] = {}  # (from, to): the seconds that a large response takes
+        self._backlogs: dict[tuple[str, int, int | None], float] = {}  # by receiver, link and shard: when it ends
         self._links = 0
         self._noticed: dict[tuple[str, str], int] = {}  # by node and peer, the newest link that the node has seen
         self._last_arrival: dict[tuple[str, str], float] = {}
@@ -89,10 +110,14 @@ class Network:
             return
         world, rng = self._world, self._world.rng
         lossy = bool(self.drop or self.duplicate or self.reorder or self.again)
-        arrival = max(world.now + rng.uniform(*self.latency_s), self._last_arrival.get((source, target), 0.0))
-        self._last_arrival[source, target] = arrival
+        earliest = max(world.now + rng.uniform(*self.latency_s), self._last_arrival.get((source, target), 0.0))
+        self._last_arrival[source, target] = earliest
+        if slow_s := self.slow.get((source, target), 0.0):
+            messages = _as_if_larger(messages, slow_s)
         for message in messages:
-            payload = encode(message)
+            payload, arrival = encode(message), earliest
+            if (slow_s or self._backlogs) and URGENT_KIND_MAX < message[0] < CONTROL_KINDS.start:
+                arrival = self._after_backlog(target, link, message, earliest, slow_s)
             if not lossy or not raft(message):  # only Raft must tolerate faults that TCP does not have
                 self._send(arrival, source, target, link, payload)
                 continue
@@ -105,6 +130,15 @@ class Network:
             history.append(payload)
             for _ in range(int(self.again + rng.random())):
                 self._send(arrival, source, target, link, rng.choice(history))
+
+    def _after_backlog(self, target: str, link: int, message: Any, earliest: float, slow_s: float) -> float:
+        """Returns when a message arrives that cannot overtake the large responses of its shard."""
+        backlog = target, link, shard_of(message)
+        arrival = max(earliest, self._backlogs.get(backlog, 0.0))
+        if slow_s and _is_large_response(message):
+            self._world.event_log.counts["large response on a slow link"] += 1
+            arrival = self._backlogs[backlog] = arrival + slow_s
+        return arrival
 
     def _send(self, arrival: float, source: str, target: str, link: int, payload: bytes) -> None:
         node = self._world.nodes[target]
@@ -153,8 +187,8 @@ class Network:
                     self.cut_off(first, second, notice=notice, both=both)
 
     def heal(self) -> None:
-        """Ends all cuts. An affected link is reconnected, because the messages that it lost will never arrive."""
-        cut, self.cut = self.cut, set()
+        """Ends all cuts and slow links. A cut link is reconnected, because its lost messages will never arrive."""
+        cut, self.cut, self.slow = self.cut, set(), {}
         for one, other in sorted(cut):
             if (one, other) in self.up:
                 self.unlink(one, other)

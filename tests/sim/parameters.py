@@ -75,6 +75,7 @@ LOST_BLOCKS_FROM = 789_000_000  # the first seed with RocksDB in which a block m
 LOST_COPIES_FROM = 790_000_000  # the first of those seeds in which a record may be corrupt on a majority
 COMBINED_FROM = 800_000_000  # the first seed that may combine any of these families, on either engine
 COLD_FROM = 900_000_000  # the first of those seeds with cold reads
+SLOW_LINKS_FROM = 1_000_000_000  # the first of those seeds with large responses on slow links
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -143,6 +144,7 @@ class Parameters:
     corrupts: bool = False  # the files of all nodes are corrupted, but each record stays intact on a majority
     loses_copies: bool = False  # with `corrupts`: some records do not
     has_cold_reads: bool = False  # see `tests.sim.cold_faults`
+    slow_response_bytes: int = Tunables().slow_response_bytes
     rocksdb_nodes: str = ""  # the names of the nodes that run RocksDB
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
@@ -167,6 +169,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         value_chunk_bytes=mib,
         log_chunk_bytes=mib,
         large_value_bytes=mib,
+        slow_response_bytes=parameters.slow_response_bytes,
         entry_replies_bytes_max=min(mib, Tunables().entry_replies_bytes_max),
         page_items_max=parameters.page_items,
         replication_message_bytes=parameters.message_bytes,
@@ -282,6 +285,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
     if not bias:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})
         parameters = _with_cold_reads(_with_rocksdb(_with_families(parameters, seed), seed), seed)
+        parameters = _with_slow_links(parameters, seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -518,6 +522,19 @@ def _with_cold_reads(parameters: Parameters, seed: int) -> Parameters:
         return parameters
     pairs = ("pair",) * random.Random(f"cold reads {seed}").choice((0, 1, len(parameters.kinds)))
     return replace(parameters, has_cold_reads=True, kinds=parameters.kinds + pairs, pipeline_max=3)
+
+
+def _with_slow_links(parameters: Parameters, seed: int) -> Parameters:
+    """Adds slow links to the 100 million seeds from `SLOW_LINKS_FROM` on, and to 12 in 47 higher ones."""
+    if seed < SLOW_LINKS_FROM or (seed >= SLOW_LINKS_FROM + CHANGES_FROM and seed % 47 >= 12):
+        return parameters
+    return replace(
+        parameters,
+        slow_response_bytes=1000,
+        kinds=(*parameters.kinds, "string"),
+        value_bytes=(*parameters.value_bytes, 1500),
+        faults=parameters.faults | {"slow link": 0.3 * sum(parameters.faults.values())},
+    )
 
 
 def _with_large_cluster(parameters: Parameters) -> Parameters:

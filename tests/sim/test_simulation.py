@@ -33,6 +33,7 @@ from tests.sim.parameters import (
     LOST_COPIES_FROM,
     MIGRATIONS_FROM,
     ROCKSDB_FROM,
+    SLOW_LINKS_FROM,
     choose,
 )
 
@@ -81,6 +82,7 @@ FAMILIES = {
     ),
     "lost blocks": (LOST_BLOCKS_FROM + 3, 30, ("corrupt copies", "damaged_files_kept")),
     "cold reads": (COLD_FROM + 52, 6, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
+    "slow links": (SLOW_LINKS_FROM, 6, ("large response on a slow link",)),
 }
 
 

@@ -25,13 +25,11 @@ class Caller:
         size: the size of its commands in bytes, for back-pressure.
         on_overdue: if set, it gets the `-TIMEOUT` of a write that is in flight at its deadline, and the caller keeps
             waiting. The write itself fails with `-TIMEOUT` only if its outcome cannot be found out any more.
-        has_reported_delay: whether it has told the node that forwarded its commands that the replies will be late.
     """
 
     __slots__ = ("handles", "pending", "size")
 
     on_overdue: OnError | None = None
-    has_reported_delay = False
 
     def __init__(self, size: int = 0) -> None:
         self.pending = 0

@@ -30,6 +30,8 @@ from respkv.shard.protocol.messages import (
     ForwardLarge,
     ForwardResponse,
     MayOvertake,
+    OldestInFlight,
+    PeerKnows,
     Send,
     require_count,
 )
@@ -38,6 +40,7 @@ from respkv.shard.protocol.runs import encode_runs
 from respkv.shard.state.scripts import runs_scripts
 
 SCRIPTS_MAX = 50  # per message
+BATCHES_PER_REPORT = 4  # of the oldest batch in flight (`respkv.shard.pipeline.unlogged`)
 
 
 class ForwardClient:
@@ -53,6 +56,7 @@ class ForwardClient:
         outcomes: OutcomeClient,
         *,
         send: Send,
+        peer_knows: PeerKnows,
     ) -> None:
         self._shard = shard
         self._batcher = batcher
@@ -61,6 +65,8 @@ class ForwardClient:
         self._leadership = leadership
         self._outcomes = outcomes
         self._send = send
+        self._peer_knows = peer_knows
+        self._batches_sent = 0
         self._request = random.getrandbits(48)  # random, to differ from the numbers used before a restart
         self._leader_is_full = False  # it refused a write for lack of space and has accepted no data since
 
@@ -122,6 +128,9 @@ class ForwardClient:
             self._leadership.no_leader_at(name)
             return False
         inflight.forwarded(self._request, name, term, sent_after)
+        self._batches_sent += 1
+        if self._batches_sent % BATCHES_PER_REPORT == 0 and self._peer_knows(name, OldestInFlight):
+            self._send(name, OldestInFlight(self._shard, min(inflight.forwards)).wire())
         return True
 
     def _limit_scripts(self, batch: ClientBatch) -> None:
@@ -189,14 +198,14 @@ class ForwardClient:
         """Handles a batch that the leader rejected as a whole.
 
         If the leader's disk is full, the batch is retried without the commands that need the most space, unless a later
-        batch is in flight.
+        batch is in flight or has overtaken it.
         """
         if error == outdated_routing() and not forward.is_overdue:
             self._inflight.fail_outdated(forward.batch)
             return
         if errors.is_misconf(error):
             self._leader_is_full = True
-            if not self._inflight.forwards and reduce(forward.batch, error):
+            if not (self._inflight.forwards or forward.is_overtaken) and reduce(forward.batch, error):
                 self._inflight.retry([forward])
                 return
         self._inflight.fail(forward.batch, error)

@@ -68,7 +68,6 @@ class Forwarded(Caller):
         "_values",
         "commands",
         "failed",
-        "has_reported_delay",
         "value_bytes",
     )
 
@@ -76,7 +75,7 @@ class Forwarded(Caller):
         super().__init__()
         self._responder = responder
         self._peer = peer
-        self._has_reported_wait = self.has_reported_delay = False
+        self._has_reported_wait = False
         self._kind = kind
         self._request = request
         self._values: list[Any] = [None] * count
@@ -141,7 +140,6 @@ class Forwarded(Caller):
 
     def _send_delay(self, value_bytes: int) -> None:
         leadership, _, send, _ = self._responder
-        self.has_reported_delay = True
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:

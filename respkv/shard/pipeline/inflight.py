@@ -377,7 +377,7 @@ class InFlightBatches:
         """Keeps a batch whose outcome its leader does not know as overdue, if possible. Returns whether it did."""
         if not self._keep_forwarded(forward):
             return False
-        self._overtake_lost(forward)
+        self._overtake_earlier(forward)
         forward.awaiting = Awaiting.QUERY  # as after a broken link, no other response will come
         return True
 
@@ -389,7 +389,7 @@ class InFlightBatches:
         forward = self.forwards[request]
         replies = decode_replies(encoded, len(forward.batch.sinks))
         if replies is None:
-            self._overtake_lost(forward)
+            self._overtake_earlier(forward)
             self._advance([forward], _ON_LOG_LOST)
         else:
             self.complete(self.remove_forwarded(request).batch, replies)
@@ -422,14 +422,16 @@ class InFlightBatches:
     def remove_forwarded(self, request: int) -> ForwardedBatch:
         """Removes and returns a batch that may have been applied. The caller completes, fails or retries it."""
         forward = self.forwards.pop(request)
-        self._overtake_lost(forward)
+        self._overtake_earlier(forward)
         return forward
 
-    def _overtake_lost(self, forward: ForwardedBatch) -> None:
-        """Notes that `forward` may have been applied, and so have overtaken earlier batches whose link has broken."""
+    def _overtake_earlier(self, forward: ForwardedBatch) -> None:
+        """Notes that `forward` may have been applied, so the earlier batches that it had to follow cannot be retried.
+
+        That includes those whose link is up, because log entries overtake a large response.
+        """
         for number, earlier in self.forwards.items():
-            is_lost = earlier.awaiting not in _WITH_RESPONSE
-            if is_lost and earlier.batch.sequence < forward.batch.sequence and number not in forward.batch.may_overtake:
+            if earlier.batch.sequence < forward.batch.sequence and number not in forward.batch.may_overtake:
                 earlier.is_overtaken = True
 
     def _advance(self, forwards: Iterable[ForwardedBatch], transitions: Mapping[Awaiting, Awaiting]) -> None:
@@ -508,7 +510,7 @@ class InFlightBatches:
             self.fail(batch, not_applied())
         for request in [r for r, forward in self.forwards.items() if forward.batch.deadline <= now]:
             forward = self.forwards[request]
-            self._overtake_lost(forward)
+            self._overtake_earlier(forward)
             if forward.is_overdue or not self._keep_forwarded(forward):
                 self.fail(self.forwards.pop(request).batch, errors.timeout())
         for proposal in self.proposals.values():

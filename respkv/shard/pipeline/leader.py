@@ -35,7 +35,7 @@ from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderHint
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import LONG_WAIT_S, Reads
-from respkv.shard.pipeline.unlogged import UnloggedReplies, confirm_leadership, may_be_unlogged
+from respkv.shard.pipeline.unlogged import UnloggedReplies, confirm_leadership
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
 from respkv.shard.protocol.large_values import in_chunks
 from respkv.shard.protocol.operations import REFUSED_OP
@@ -132,7 +132,7 @@ class LeaderRole:
         """Whether the execution was suspended for taking too long, and not only to wait for another shard."""
         self._running: list[ClientBatch] = []  # the batches of the suspended execution
         self._unlogged: list[ClientBatch] = []  # answered as soon as their execution has ended
-        self._unlogged_replies = UnloggedReplies()
+        self.unlogged_replies = UnloggedReplies()
         self._is_confirming = False
         self._suspended_at = 0.0
         self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
@@ -230,7 +230,7 @@ class LeaderRole:
     def _change_role(self, leads_in: int) -> None:
         """Discards the earlier leader state. `leads_in` is the term in which this node leads, or -1."""
         has_led, self._led_in, self._needs_corrupt_record = self._led_in >= 0, leads_in, False
-        self._rewrite, self._batcher.is_cold, self._unlogged_replies = None, False, UnloggedReplies()
+        self._rewrite, self._batcher.is_cold, self.unlogged_replies = None, False, UnloggedReplies()
         self.abandon_execution()
         if has_led:
             self._stepped_down()
@@ -381,7 +381,7 @@ class LeaderRole:
         if not needs_execution:
             writes = [run for batch in batches for run in batch.runs]
             columns = columns_of(writes)
-            origins = self._unlogged_replies.take_with(self._origins(batches))
+            origins = self.unlogged_replies.take_with(self._origins(batches))
             index = group.propose(encode_entry(now_ms, origins, writes))
             self._proposed(index, now_ms, batches, columns, None)
         else:
@@ -449,7 +449,7 @@ class LeaderRole:
             self._proposed(index, now_ms, [], None if is_large else columns, result)
 
     def _encode(self, now_ms: int, origins: list[Origin], columns: Columns) -> bytes:
-        return encode_entry(now_ms, self._unlogged_replies.take_with(origins), [written(columns)])
+        return encode_entry(now_ms, self.unlogged_replies.take_with(origins), [written(columns)])
 
     def rewrite(self, read_records: Callable[[], Columns | None]) -> None:
         """Proposes stored records again, to repair other replicas. That entry goes ahead of the waiting batches.
@@ -504,17 +504,15 @@ class LeaderRole:
         machine = self._machine
         if self._is_in_round:  # a round that waits for its turn begins after the next entry
             return False
-        if not all(map(may_be_unlogged, batches)) or machine.needs_entry(result):
+        if not all(map(self.unlogged_replies.may_be_unlogged, batches)) or machine.needs_entry(result):
             return False
         self._is_confirming = True
         try:
             confirm_leadership(self._group, machine.suspender)
         finally:
             self._is_confirming = False
-        if self.is_suspended and not all(map(may_be_unlogged, batches)):  # a delay was reported meanwhile
-            return False
         machine.keep_effects(result)
-        self._unlogged_replies.add(origins)
+        self.unlogged_replies.add(origins)
         self._unlogged = batches
         return True
 

@@ -8,31 +8,24 @@ A node that loses the response to a forwarded batch looks for the batch in the l
 there. That is harmless as long as no entry follows the batch. Otherwise it could be executed after a later write of its
 client, or queue a blocked client that has been served. The next entry therefore carries the replies of the unlogged
 batches whose responses may not have arrived.
+
+A response can be on its way for any length of time, so the leader keeps the replies until their node reports that it
+will not repeat the batch (`OldestInFlight`). A node of protocol revision 0 never does. Once `KEPT_PER_NODE_MAX` replies
+are kept for a node, its next batch gets an entry, which carries them.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Final
 
 from respkv.keyspace.suspension import Suspender
 from respkv.raft.group import Group
 from respkv.shard.pipeline.batcher import ClientBatch
-from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol.entry import Origin
 from respkv.shard.protocol.operations import LOGGED_OPS
 from respkv.shard.protocol.runs import Ops
 
-KEPT_PER_NODE: Final = IN_FLIGHT_MAX + 1
-"""A node that has sent this many batches has received a response to one of them, and so all earlier responses. Or
-the earlier batches have timed out, and are never repeated."""
-
-
-def may_be_unlogged(batch: ClientBatch) -> bool:
-    """A batch that was reported as delayed needs an entry, because it does not count towards `IN_FLIGHT_MAX`."""
-    if batch.origin is not None and batch.callers[0].has_reported_delay:
-        return False
-    return all(type(run) is Ops and LOGGED_OPS.isdisjoint([args[0] for args in run.commands]) for run in batch.runs)
+KEPT_PER_NODE_MAX: Final = 32
 
 
 def confirm_leadership(group: Group, suspender: Suspender) -> None:
@@ -48,14 +41,25 @@ def confirm_leadership(group: Group, suspender: Suspender) -> None:
 
 
 class UnloggedReplies:
-    """The replies to the last forwarded batches of each node that were answered since the last entry."""
+    """The replies to the forwarded batches that were answered since the last entry, and may yet be repeated."""
 
     def __init__(self) -> None:
-        self._by_node: dict[str, deque[Origin]] = {}
+        self._by_node: dict[str, list[Origin]] = {}
+
+    def may_be_unlogged(self, batch: ClientBatch) -> bool:
+        """Whether the commands of `batch` can do without an entry, and there is room to keep its replies."""
+        if batch.origin is not None and len(self._by_node.get(batch.origin.node, ())) >= KEPT_PER_NODE_MAX:
+            return False
+        return all(type(run) is Ops and LOGGED_OPS.isdisjoint([args[0] for args in run.commands]) for run in batch.runs)
 
     def add(self, origins: list[Origin]) -> None:
         for origin in origins:
-            self._by_node.setdefault(origin.node, deque(maxlen=KEPT_PER_NODE)).append(origin)
+            self._by_node.setdefault(origin.node, []).append(origin)
+
+    def forget_before(self, node: str, request: int) -> None:
+        """Drops the replies to the batches of `node` whose numbers are below `request`."""
+        if kept := self._by_node.get(node):
+            self._by_node[node] = [origin for origin in kept if origin.request >= request]
 
     def take_with(self, origins: list[Origin]) -> list[Origin]:
         """Removes the replies, and returns them followed by `origins`, those of the entry that is being proposed."""

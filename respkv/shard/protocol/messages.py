@@ -35,6 +35,7 @@ READ_DONE: Final = 23
 FORWARD_LARGE: Final = 24
 LATER: Final = 25
 SERVED: Final = 26
+OLDEST_IN_FLIGHT: Final = 27
 STEPPED_DOWN: Final = 85  # cluster version 2
 OUTCOME_QUERY: Final = 86  # cluster version 2
 OUTCOME_REPORT: Final = 87  # cluster version 2
@@ -151,6 +152,14 @@ class MayOvertake(Message, tag=MAY_OVERTAKE):
     others: list[Count]
 
 
+class OldestInFlight(Message, tag=OLDEST_IN_FLIGHT):
+    """The sender will never repeat a batch whose request number is below `request`."""
+
+    since_protocol = 1
+
+    request: Count
+
+
 class ClientServed(Message, tag=SERVED):
     """The reply to a blocking command such as BLPOP. `number` is the ID that the receiver gave the blocked client."""
 
@@ -222,6 +231,7 @@ SHAPES: Final[dict[int, type[Message]]] = {
     FORWARD_LARGE: ForwardLarge,
     LATER: Delayed,
     MAY_OVERTAKE: MayOvertake,
+    OLDEST_IN_FLIGHT: OldestInFlight,
     SERVED: ClientServed,
     STEPPED_DOWN: SteppedDown,
     OUTCOME_QUERY: OutcomeQuery,

@@ -20,6 +20,7 @@ KINDS = {
         *range(100, 110),
         *(120, 121, 122, 180, 181, 237, 238, 239),
     },
+    1: {27},
 }
 
 
@@ -31,4 +32,4 @@ def test_every_kind_that_a_node_handles_declares_its_revision():
         for kind in handlers._handlers:
             declared[types.get(kind, Message).since_protocol].add(kind)
     assert declared == KINDS
-    assert max(KINDS) <= PROTOCOL_REVISION
+    assert max(KINDS) == PROTOCOL_REVISION

@@ -6,10 +6,15 @@ from unittest.mock import patch
 
 import pytest
 
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.peers.messages import Greeting
+from respkv.shard.pipeline.unlogged import KEPT_PER_NODE_MAX
 from respkv.shard.protocol.messages import FORWARDED
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 from tests.sim.degraded import degrade
-from tests.sim.mutations import finds
+from tests.sim.mutations import MUTATIONS, finds
+from tests.support.replies import error
 
 DATA = ["SET lock owner EX 900", "HSET hash f v", "SADD set m", "ZADD zset 5 m", "RPUSH list e", "XADD stream 5 f v"]
 UNCHANGING = {
@@ -34,6 +39,7 @@ UNCHANGING = {
     "XTRIM stream MAXLEN 5": 0,
     "XREAD BLOCK 50 STREAMS stream $": None,
 }
+BIG = b"x" * 1000
 UNLOCK = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
 
 
@@ -128,6 +134,53 @@ def test_a_client_that_is_served_before_its_node_knows_that_it_waits_takes_one_j
             assert worker.reply() == [b"jobs", b"first"]
             sim.run(1)
             assert sim.call("c", "LRANGE jobs 0 -1") == [b"second"]
+
+
+def write_behind_a_slow_response(sim: Sim) -> list:
+    """Sends `DEL k`, `GET big` and, after other batches have timed out behind them, `SET k v`. Then resets the link."""
+    sim.call("a", ["SET", "big", BIG])
+    sim.call("b", "DEL k")
+    sim.world.network.slow["a", "b"] = 60
+    client = sim.send("b", "DEL k", "GET big")
+    for number in range(6):
+        sim.run(0.6)
+        sim.send("b", f"RPOP {'jobs' * 10}{number}")
+    sim.run(2)
+    client.send("SET k v")
+    sim.run_until(lambda: sim.call("a", "GET k"))
+    sim.run(0.1)
+    sim.world.network.slow.clear()
+    sim.reconnect("a", "b")
+    return client.replies(3)
+
+
+def slow_link_cluster() -> Sim:
+    return Sim(cluster_timeout_ms=1000, tunables=Tunables(slow_response_bytes=len(BIG)))
+
+
+@finds("unlogged_replies_assumed_late", "report_drops_all_replies")
+def test_a_batch_with_a_slow_response_keeps_its_replies_while_later_ones_time_out():
+    with slow_link_cluster() as sim:
+        assert write_behind_a_slow_response(sim) == [0, BIG, b"OK"]
+        assert sim.call("a", "GET k") == b"v"
+
+
+@finds("retried_after_later_batch")
+def test_a_batch_is_not_repeated_after_a_later_write_if_a_leader_of_0_5_0_has_dropped_its_replies():
+    with MUTATIONS["unlogged_replies_assumed_late"].planted(), slow_link_cluster() as sim:
+        deleted, _, stored = write_behind_a_slow_response(sim)
+        assert (stored, sim.call("a", "GET k")) == (b"OK", b"v")
+        assert error(deleted).startswith("CLUSTERDOWN")
+
+
+def test_idle_polling_writes_entries_only_for_a_leader_that_gets_no_reports():
+    for protocol, entries in ((1, 0), (0, 2)):
+        with Sim() as sim, sim.connect("b") as client:
+            sim["a"].greeting = Greeting(NEWEST_VERSION, protocol=protocol)
+            before = last_index(sim)
+            for _ in range(2 * (KEPT_PER_NODE_MAX + 1)):
+                assert client("RPOP jobs") is None
+            assert last_index(sim) - before == entries
 
 
 @pytest.mark.parametrize("through", ["b", "d"])
