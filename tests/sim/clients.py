@@ -201,7 +201,7 @@ class Client:
             return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
         # Halted followers cannot take over from a leader with a corrupt record.
         may_halt = parameters.fills_disks or parameters.degrades
-        may_be_corrupt = parameters.corrupts or (may_halt and parameters.faults.get("corruption"))
+        may_be_corrupt = parameters.corrupts or (may_halt and self.world.lacked_successor_at >= operation.invoked)
         if error and may_be_corrupt and str(reply).startswith(CORRUPT_VALUE):
             self.world.event_log.counts["refused as corrupt"] += 1
             operation.complete(self.world.now, Failure("CORRUPT"))

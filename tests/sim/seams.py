@@ -25,6 +25,7 @@ from respkv.raft import journal as journal_module
 from respkv.raft.configuration import CONFIGURATION, Configuration
 from respkv.raft.log import ShardLog
 from respkv.reply import LargeBulk, RespError
+from respkv.shard.handle import ShardHandle
 from respkv.shard.migration.sender import Sender
 from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
@@ -33,11 +34,13 @@ from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches, Late
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
+from respkv.shard.replica.replacement import able_successors
 from respkv.shard.state import machine as machine_module
 from respkv.shard.state.script_calls import Script
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
+from respkv.storage.errors import Damaged
 from tests.sim import rocksdb_engine
 from tests.support.damage import read_errors
 
@@ -180,6 +183,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (Reads, "_answer", answer),
         (LeaderRole, "_skip_entry", _checking_unlogged(world, LeaderRole._skip_entry)),
         *_failed_batch_seams(world),
+        *_corruption_seams(world),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
         *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),
@@ -219,6 +223,18 @@ def _read_order_seams(world: World) -> list[tuple[Any, str, Any]]:
     answered: dict[tuple[Reads, Any], int] = {}
     make_read, answer_read, numbers = Reads._read, Read.answer, itertools.count()
     return [(Reads, "_read", make), (Read, "answer", answer)]
+
+
+def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
+    """Returns the patch that notes when a command meets corruption while no replica could take over."""
+
+    def has_intact_copy(self: ShardHandle, corruption: Damaged) -> bool:
+        if self.leads and not able_successors(self.group):
+            world.lacked_successor_at = world.now
+        return ask(self, corruption)
+
+    ask = ShardHandle.has_intact_copy
+    return [(ShardHandle, "has_intact_copy", has_intact_copy)]
 
 
 def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:

@@ -99,6 +99,7 @@ class World:
             (BlockCorruption, LostBlocks) if parameters.rocksdb_nodes else (Corruption, LostCopies)
         )
         self.corruption = on_a_majority(self) if parameters.loses_copies else on_a_minority(self)
+        self.lacked_successor_at = -1.0  # when a command last met corruption while no replica could take over
         self.history = History()
         self.watched_execs: list[WatchedExec] = []
         self.abandoned_pops: list[
