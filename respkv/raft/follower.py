@@ -127,6 +127,11 @@ class Follower:
         elif self._reject is None and self.verified >= leader_commit:
             self.is_behind = False
 
+    @property
+    def is_halted_or_resuming(self) -> bool:
+        """Whether it is halted, or has yet to tell its leader where its log ends, and so that it needs no snapshot."""
+        return self.is_behind and self._must_rewind
+
     def halt(self) -> None:
         """Stops storing entries."""
         self.is_halted = self.is_behind = self._must_rewind = True

@@ -155,7 +155,7 @@ class VoterRecovery:
     @property
     def _is_unfit_voter(self) -> bool:
         group = self._group
-        return group.votes and (group.is_halted or group.lacks_data)
+        return group.votes and (group.follower.is_halted_or_resuming or group.lacks_data)
 
     def link_down(self, peer: str) -> None:
         self.reports.pop(peer, None)

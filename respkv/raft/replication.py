@@ -244,6 +244,8 @@ class Replicator:
             if name in core.learners:  # it has lost entries that it acknowledged
                 core.forget_match(name)
             core.next[node] = max(next_index, core.matched(name) + 1)
+            if core.next[node] > core.log.base_index:
+                self.needs_snapshot.discard(name)
 
 
 def _take(shard_log: ShardLog, position: int, stop: int, message_bytes: int) -> tuple[list[Entry], int]:

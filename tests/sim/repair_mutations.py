@@ -9,6 +9,7 @@ from msgspec.structs import replace as replace_fields
 
 from respkv.control.verification.leader import ComparisonLeader
 from respkv.fileio.removal import remove_tree
+from respkv.raft.follower import Follower
 from respkv.raft.rejoin import VoterRecovery
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.replica import repair, replacement, store
@@ -169,6 +170,47 @@ def rewrites_stale_records(replace: Replace) -> None:
 @mutation("commands wait for a key that no replica has")
 def waits_for_lost_key(replace: Replace) -> None:
     replace(KeyRepair, "has_intact_copy", lambda _self, _key: True)
+
+
+@mutation(
+    "commands fail on a corrupt record although a replica could take over",
+    seed=1,
+    degrades=True,
+    cache_bytes=0,
+    faults={"corruption": 50.0},
+)
+def fails_despite_successor(replace: Replace) -> None:
+    replace(KeyRepair, "is_worth_waiting_for", lambda _self, _key: False)
+
+
+@mutation("a corrupt leader waits for a stopped voter, but not for a halted one")
+def halted_voter_not_awaited(replace: Replace) -> None:
+    @wrap(replace, Replacement, "possible_successors")
+    def possible_successors(original: Any, self: Replacement) -> set[str]:
+        return original(self) - self._group.learners
+
+
+@mutation("a corrupt leader believes a halted voter that it needs a snapshot")
+def halted_voter_taken_for_lagging(replace: Replace) -> None:
+    @wrap(replace, Replacement, "_depends_on_snapshot")
+    def depends_on_snapshot(original: Any, self: Replacement, name: str) -> bool:
+        return original(self, name) or (name in self._group.needs_snapshot and self._group.is_connected(name))
+
+
+@mutation("a replica reports that it has resumed before it withdraws its request for a snapshot")
+def resumed_voter_taken_for_lagging(replace: Replace) -> None:
+    replace(Follower, "is_halted_or_resuming", property(lambda self: self.is_halted))
+
+
+@mutation("a replica saves its last space although the leader waits for its data")
+def repair_source_stays_halted(replace: Replace) -> None:
+    replace(Repair, "may_repair_leader", property(lambda _self: False))
+
+
+@mutation("a leader waits for a voter only until its keys have markers")
+def marked_keys_not_awaited(replace: Replace) -> None:
+    original = KeyRepair.awaits_successor
+    replace(KeyRepair, "awaits_successor", lambda self: bool(self._engine().corrupt_files) and original(self))
 
 
 @mutation("a data file without a hint has no key log")

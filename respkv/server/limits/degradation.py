@@ -12,7 +12,8 @@ reports. Each rule applies per shard:
 
 A follower stores every committed write, so it would gain nothing by refusing those of its own clients. Its disk
 therefore keeps filling until it halts (`respkv.shard.replica.space`). The third rule lets this happen only to a
-minority. A follower that its shard needs uses up its last free space instead, so that deletes and elections still work.
+minority. A follower that its shard needs, for a majority or to repair the leader, uses up its last free space instead,
+so that deletes, elections and repairs still work.
 
 Replicas with equal limits reach them at almost the same time. A shortage therefore has only its local effect for the
 first `CONFIRM_S`, in which the reports of the other nodes arrive.
@@ -121,7 +122,9 @@ class Degradation:
             group, handle = replica.group, replica.handle
             group.degraded = degraded
             is_exhausted = self._disk.is_exhausted
-            is_needed = (is_exhausted or group.is_halted) and _is_needed(group, view)
+            is_needed = (is_exhausted or group.is_halted) and (
+                replica.repair.may_repair_leader or _is_needed(group, view)
+            )
             replica.space.poll(is_exhausted=is_exhausted, is_needed=is_needed)
             has_substitute = self._node in degraded and _has_healthy_voter(group, view)
             group.elections.campaigns_last = has_substitute

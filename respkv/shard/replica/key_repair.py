@@ -33,7 +33,7 @@ from respkv.raft.group import Group
 from respkv.raft.timing import NEVER
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.entry import records_in_log
-from respkv.shard.replica.replacement import Replacement, able_successors, absent_voters
+from respkv.shard.replica.replacement import Replacement, able_successors
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
 from respkv.storage.record import Columns, Record
@@ -136,17 +136,22 @@ class KeyRepair:
         return not known.is_searched or known.is_rewriting or key in self._from_log
 
     def may_be_repaired(self, key: bytes) -> bool:
-        """On the leader, returns whether another replica or the log may supply `key` without a snapshot from here.
+        """On the leader, returns whether the log, or a replica that could take over now, may supply `key`."""
+        known = self.unreadable[key]
+        return (
+            self._may_transfer_for(known) or not known.is_searched or (key in self._from_log and self._group.readable)
+        )
 
-        A voter that needs a snapshot keeps its copy only if the key's marker proves it to be current. It is therefore
-        worth waiting for an absent voter: the key may be intact on a majority.
+    def awaits_successor(self) -> bool:
+        """On the leader, returns whether snapshots must wait for a voter that may have a key and could take over later.
+
+        A voter that installs a snapshot keeps its copy only if the key's marker proves it to be current. If that voter
+        may have the key too, the key may be intact on a majority.
         """
-        known, group = self.unreadable[key], self._group
-        if self._may_transfer_for(known) or not known.is_searched or (key in self._from_log and group.readable):
-            return True
-        lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - known.lacking
-        absent = absent_voters(self._group)
-        return bool(lagging - absent and absent - known.lacking)
+        endangered, successors = self._replacement.endangered_voters(), self._replacement.possible_successors()
+        return bool(endangered and successors) and any(
+            endangered - known.lacking and successors - known.lacking for known in self.unreadable.values()
+        )
 
     @property
     def askers(self) -> set[str]:

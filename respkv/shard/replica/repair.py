@@ -162,6 +162,12 @@ class Repair:
         has_files = replacement.peers.get(name) is not Condition.EMPTY
         return has_files and ((replacement.is_required and may_replace) or self.keys.may_be_on(name))
 
+    @property
+    def may_repair_leader(self) -> bool:
+        """On a follower, whether its leader lacks data that this replica may have intact."""
+        leader, replacement = self._group.leader_id or "", self.replacement
+        return leader in self.keys.askers or replacement.peers.get(leader, Condition.INTACT) > replacement.condition
+
     def on_replaced(self, unreadable: list[bytes]) -> None:
         """Handles new data, in which the keys `unreadable` have markers."""
         if self.replacement.is_required:
@@ -201,12 +207,14 @@ class Repair:
     # -- copying the data
 
     def prepare_copy(self) -> bool:
-        """On a leader that has to send a snapshot or slots, returns whether none of its files is known to be corrupt.
+        """On a leader that has to send a snapshot or slots, returns whether its files may be copied now.
 
         A corrupt file is not rewritten while it holds unreadable keys. Those that no replica can supply now are
         therefore given markers, and the file is kept in a quarantine.
         """
         engine, keys = self._engine(), list(self.keys.unreadable)
+        if keys and self.keys.awaits_successor():  # even if they have markers already
+            return False
         if not engine.corrupt_files:
             self._is_blocking_copy = False
             return True

@@ -46,15 +46,6 @@ def able_successors(group: Group) -> list[str]:
     return sorted(name for name in available if name not in group.needs_snapshot)
 
 
-def absent_voters(group: Group) -> set[str]:
-    """On a leader, returns the voters that are disconnected, are stopping or do not respond.
-
-    A voter still counts as responsive for an election timeout after its node has stopped.
-    """
-    present = {name for name in group.other_voters if group.is_connected(name) and group.is_responsive(name)}
-    return set(group.other_voters) - (present - group.elections.stopping_peers)
-
-
 class Replacement:
     """The conditions of a shard's replicas, as one of them knows them.
 
@@ -138,10 +129,10 @@ class Replacement:
 
     def take_attempt_alone(self) -> bool:
         """On a corrupt leader that has nothing to offer, returns whether it should rebuild its data from itself."""
-        if self.may_be_helped or self._awaits_absent_voter() or self._group.clock.now() < self._retry_at:
+        if self.may_be_helped or self._awaits_successor() or self._group.clock.now() < self._retry_at:
             return False
         if self.condition is Condition.EMPTY:
-            if absent_voters(self._group) or self.other_logs() or self._group.transferring is not None:
+            if self.possible_successors() or self.other_logs() or self._group.transferring is not None:
                 return False
         elif not self._has_tried_alone:
             self._has_tried_alone = True
@@ -162,8 +153,32 @@ class Replacement:
             return set()
         return {name for name, its in self.peers.items() if its < Condition.EMPTY and self._offers[name] < ATTEMPTS_MAX}
 
-    def _awaits_absent_voter(self) -> bool:
-        """Whether a snapshot with markers would replace an intact voter's files, although an absent one could lead."""
-        group, absent = self._group, absent_voters(self._group)
-        lagging = group.needs_snapshot.intersection(group.other_voters) - group.learners - self.peers.keys()
-        return bool(absent and lagging - absent)
+    # -- the voters that a snapshot with markers has to wait for
+
+    def possible_successors(self) -> set[str]:
+        """On a leader, returns the voters that cannot take over now, but may do so later without a snapshot from it.
+
+        Those are all voters about which nothing else is known, whatever keeps them from leading.
+        """
+        voters = set(self._group.other_voters).difference(able_successors(self._group))
+        return {name for name in voters if not self._depends_on_snapshot(name)}
+
+    def endangered_voters(self) -> set[str]:
+        """On a leader, returns the voters whose data may be intact, and is about to be replaced by a snapshot."""
+        group = self._group
+        waiting = filter(group.is_connected, group.needs_snapshot.intersection(group.other_voters))
+        return {name for name in waiting if not (name in group.learners and self._depends_on_snapshot(name))}
+
+    def _depends_on_snapshot(self, name: str) -> bool:
+        """Whether the voter `name` has shown that it cannot lead before it has installed a snapshot."""
+        group = self._group
+        # A voter still counts as responsive for an election timeout after its node has stopped.
+        if not (group.is_connected(name) and group.is_responsive(name)) or name in group.elections.stopping_peers:
+            return False
+        # A halted replica reports itself as a learner, and asks for a snapshot even if the log would do.
+        may_be_halted = name in group.learners and name in group.degraded
+        return self.peers.get(name) is Condition.EMPTY or (name in group.needs_snapshot and not may_be_halted)
+
+    def _awaits_successor(self) -> bool:
+        """Whether a snapshot with markers would replace an intact voter's files, although a voter may yet take over."""
+        return bool(self.possible_successors() and self.endangered_voters() - self.peers.keys())

@@ -111,7 +111,7 @@ class SpaceGuard:
     def poll(self, *, is_exhausted: bool, is_needed: bool) -> None:
         """Halts or resumes the replica. Call it about ten times per second.
 
-        `is_exhausted` says that the disk is nearly full, and `is_needed` that the other voters are no majority.
+        `is_exhausted` says that the disk is nearly full, and `is_needed` that the shard cannot do without it.
         """
         group, is_journal_full = self._group, self._journal.is_full
         self._has_refused_snapshot &= group.follower.is_behind

@@ -3,29 +3,47 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
+from respkv.tunables import Tunables
 from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
-from tests.sim.corruption import corrupt_value, has_intact_copy, store, value_of, wait_intact
-from tests.sim.storage import SMALL_FILES, edited, trim_logs
+from tests.sim.corruption import (
+    corrupt_value,
+    corrupt_value_and_checksum,
+    has_intact_copy,
+    store,
+    value_of,
+    wait_intact,
+)
+from tests.sim.degraded import degrade
+from tests.sim.mutations import finds
+from tests.sim.storage import SMALL_FILES, edited, replace_directory, trim_logs
 from tests.support.replies import error
 
 pytestmark = pytest.mark.slow
 KEYS = [f"key:{number}" for number in range(5)]
 
 
-@pytest.fixture
-def sim(request):
+@contextmanager
+def lagging_cluster(engine: str) -> Iterator[Sim]:
     """A cluster in which c is down, and has `KEYS` but will need a snapshot."""
-    with Sim(3, read_cache_bytes=0, engine=getattr(request, "param", "bitcask"), **SMALL_FILES) as sim:
+    with Sim(3, read_cache_bytes=0, engine=engine, **SMALL_FILES) as sim:
         store(sim, KEYS)
         sim.connect("a").pipeline("APPEND key:3 tail", "EXPIRE key:3 9000")
         sim.wait_caught_up()
         sim.kill("c")
         sim.call("a", "SET missed 1")
         trim_logs(sim)
+        yield sim
+
+
+@pytest.fixture
+def sim(request):
+    with lagging_cluster(getattr(request, "param", "bitcask")) as sim:
         yield sim
 
 
@@ -112,16 +130,92 @@ def test_a_key_that_is_intact_on_an_absent_and_a_lagging_replica_is_not_lost(sim
     assert sim.call("c", "GET key:2") == value_of("key:2")
 
 
-@pytest.mark.parametrize("sim", ["bitcask", "rocksdb"], indirect=True)
-@pytest.mark.campaign
-def test_a_key_that_is_intact_on_a_halted_and_a_lagging_replica_is_not_lost(sim):
-    Capacity(sim["b"].disk, 0, is_contended=True)
+def halt(sim: Sim, name: str) -> None:
+    Capacity(sim[name].disk, 0, is_contended=True)
     sim.send("a", ["SET", "large", bytes(100_000)])
-    sim.run_until("replica_halted", on="b")
+    sim.run_until("replica_halted", on=name)
     sim.run(1)
+
+
+def lose_no_key_beside_a_halted_and_a_lagging_replica(engine: str) -> None:
+    with lagging_cluster(engine) as sim:
+        halt(sim, "b")
+        corrupt_value_and_checksum(sim, "a", "key:2")
+        sim.start("c")
+        sim.run_until("replica_damaged", on="a")
+        sim.run(3)
+        assert not sim.events("damaged_files_kept")
+        remove_limit(sim["b"].disk)
+        sim.run_until("snapshot_installed", on="c")
+        wait_intact(sim)
+        assert sim.call("c", "GET key:2") == value_of("key:2")
+
+
+@finds("halted_voter_not_awaited")
+def test_a_key_that_is_intact_on_a_halted_and_a_lagging_replica_is_not_lost():
+    lose_no_key_beside_a_halted_and_a_lagging_replica("bitcask")
+
+
+@finds("halted_voter_not_awaited")
+def test_a_block_that_is_intact_on_a_halted_and_a_lagging_replica_is_not_lost():
+    lose_no_key_beside_a_halted_and_a_lagging_replica("rocksdb")
+
+
+@finds("halted_voter_taken_for_lagging", "resumed_voter_taken_for_lagging")
+def test_a_halted_replica_that_asks_for_a_snapshot_gets_none_with_a_marker_for_its_key():
+    with Sim(
+        3, read_cache_bytes=0, engine="bitcask", tunables=Tunables(halted_snapshot_after_s=3), **SMALL_FILES
+    ) as sim:
+        store(sim, KEYS)
+        halt(sim, "b")
+        sim.kill("c")
+        corrupt_value_and_checksum(sim, "a", "key:2")
+        leader = sim.replica("a")
+        sim.run_until(lambda: "b" in leader.group.needs_snapshot and leader.repair.keys.unreadable)
+        sim.run(3)
+        assert not sim.events("damaged_files_kept")
+        remove_limit(sim["b"].disk)
+        sim.run_until(lambda: "b" not in leader.group.learners)
+        assert not leader.group.needs_snapshot
+        wait_intact(sim)
+        assert sim.call("b", "GET key:2") == value_of("key:2")
+
+
+@finds("repair_source_stays_halted")
+def test_a_replica_that_saves_its_last_space_resumes_to_repair_the_leader():
+    for engine in ("bitcask", "rocksdb"):
+        with lagging_cluster(engine) as sim:
+            corrupt_value_and_checksum(sim, "a", "key:2")
+            degrade(sim["b"], 0.1)
+            sim.run(2)
+            sim.start("c")
+            sim.run_until("replica_halted", on="b")
+            sim.run_until("snapshot_installed", seconds=20, on="c")
+            assert sim.call("c", "GET key:2") == value_of("key:2")
+
+
+def test_a_leader_does_not_wait_for_a_replica_that_has_lost_its_disk(sim):
+    replace_directory(sim, "b", {})
     corrupt_value(sim, "a", "key:2")
-    sim.start("c")
-    sim.run(40)
-    remove_limit(sim["b"].disk)
+    sim.start("bc")
+    sim.run_until("snapshot_installed", on="c")
     wait_intact(sim)
-    assert sim.call("c", "GET key:2") == value_of("key:2")
+    assert sim.call("b", "GET key:2") == value_of("key:2")
+
+
+@finds("marked_keys_not_awaited")
+def test_a_marker_from_an_earlier_copy_does_not_replace_the_key_of_a_lagging_replica():
+    with lagging_cluster("bitcask") as sim:
+        halt(sim, "b")
+        corrupt_value_and_checksum(sim, "a", "key:2")
+        sim.call("a", "GET key:2")
+        sim.run(1)
+        sim.act("a", sim.replica("a").repair.prepare_copy)  # as a migration does, or a snapshot for a new replica
+        sim.run_until("data_file_repaired", on="a")
+        sim.start("c")
+        sim.run(5)
+        assert not sim.events("snapshot_sending")
+        remove_limit(sim["b"].disk)
+        sim.run_until("snapshot_installed", on="c")
+        wait_intact(sim)
+        assert sim.call("c", "GET key:2") == value_of("key:2")
