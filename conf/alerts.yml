@@ -85,10 +85,11 @@ groups:
           summary: "{{ $labels.instance }} is degraded, because it has reached its limit on {{ $labels.resource }}."
           runbook_url: docs/operations.md#degraded-nodes
 
-      # A node that has given up leading reads little, so the gauge may be 1 only briefly.
+      # The counter has the reads that have ended, also between two scrapes. The gauge has those that still hang.
       - alert: RespkvDiskReadsHang
-        expr: max_over_time(respkv_degraded{resource="reads"}[10m]) == 1
-        labels: {severity: warning}
+        expr: increase(respkv_hung_reads_total[10m]) > 0
+          or ignoring (resource) max_over_time(respkv_degraded{resource="reads"}[10m]) == 1
+        labels: {severity: warning, resource: reads}
         annotations:
           summary: The disk of {{ $labels.instance }} has left a read unanswered for two seconds or more.
           runbook_url: docs/monitoring.md#reads-that-hang

@@ -18,9 +18,10 @@ import os
 import resource
 import shutil
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Final, TypeVar, cast
 
 from respkv.fileio.reader import AHEAD_BYTES, read_or_zeros
@@ -70,7 +71,10 @@ def _names_file(call: _Call) -> _Call:
 
 
 class Disk:
-    """The real disk. Stateless; one instance may serve any number of files and threads."""
+    """The real disk. One instance may serve any number of files and threads."""
+
+    sampled_free_bytes: Mapping[Path, int] = MappingProxyType({})
+    """What `free_bytes` returns for the directories that a thread watches, because the call could block."""
 
     def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
         """Creates `path`, which must not exist, with a size of `size_bytes`. Returns a read-write descriptor."""
@@ -86,7 +90,8 @@ class Disk:
 
     def free_bytes(self, directory: Path) -> int:
         """Returns the free space of the file system that holds `directory`."""
-        return shutil.disk_usage(directory).free
+        sampled = self.sampled_free_bytes.get(directory)
+        return shutil.disk_usage(directory).free if sampled is None else sampled
 
     read = staticmethod(os.pread)
     """`read(fd, size_bytes, offset)` reads up to `size_bytes`; it may return fewer bytes than are available."""

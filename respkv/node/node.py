@@ -35,6 +35,7 @@ from respkv.net import tls
 from respkv.node import engines, journal_sync, redis_files, standalone, startup
 from respkv.node.alerts import CredentialsLog
 from respkv.node.core import MAINTENANCE_S, SLOW_TICK_EVERY, DataDirectory, Environment, NodeCore
+from respkv.node.directory_watch import DirectoryWatch
 from respkv.node.heap import free_closed_engines, free_unused_documents
 from respkv.node.identity import manifest
 from respkv.node.identity.claims import State
@@ -103,7 +104,9 @@ class Node:
         self._tunables = tunables
         self._loop = asyncio.get_running_loop()
         self._disk = FdReserveDisk(self._on_reserve_used)
-        self._fetch_pool = FetchPool(self._loop, clock)
+        self._is_on_fuse = platform.is_on_fuse(config.dir)
+        self._fetch_pool = FetchPool(self._loop, clock, is_on_fuse=self._is_on_fuse)
+        self._directory = DirectoryWatch(config.dir, self._disk, self._fetch_pool)
         self._stopping = asyncio.Event()
         self._is_reachable = False  # peers or clients may have connected
         self._fsync_seconds = Histogram()
@@ -148,6 +151,8 @@ class Node:
         await core.peers.start(config.bind_addresses, config.peer_port, core.gossip)
         await self._join_or_refuse()
         _tune_garbage_collector()
+        if self._is_on_fuse:
+            self._keep_running(self._directory.run())
         self._keep_running(self._tick())
         self._keep_running(self._maintain())
         self._keep_running(self._watch_users())
@@ -305,6 +310,7 @@ class Node:
                 self._worker.submit(platform.trim_heap, lambda _error: None)
                 trimmed = count
             await asyncio.sleep(MAINTENANCE_S)
+            await self._directory.responds()
             self.core.maintain()
             secrets.poll()
 
@@ -314,6 +320,7 @@ class Node:
         resets = ResetRequests(self.config.dir, server.access, server.shared_users, self._clock)
         while True:
             credentials.poll()
+            await self._directory.responds()
             resets.poll()
             await asyncio.sleep(MAINTENANCE_S)
 

@@ -200,6 +200,7 @@ class ServerComponents:
             config=self.config,
             cross_shard=self.cross_shard.stats,
             cursors=self.cursors,
+            disk=node.disk,
             evictor=self.evictor,
             fetch_pool=node.fetch_pool,
             journal=self.journal,

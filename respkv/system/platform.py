@@ -31,6 +31,8 @@ _PR_SET_THP_DISABLE: Final = 41
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _COPIED_BYTES_MAX: Final = 256 << 10
 _RWF_DONTCACHE: Final = 0x80
+_STATFS_BYTES: Final = 256  # more than `struct statfs` has, which starts with the type
+_FUSE_TYPES: Final = (0x65735546, 0x01021997)  # FUSE, which includes virtiofs, and 9p
 _AT_FDCWD: Final = -100
 _RENAME_NOREPLACE: Final = 1
 _TCP_INFO_BYTES: Final = 136
@@ -132,6 +134,8 @@ def can_read_cached(fd: int) -> bool:
 def read_cached(fd: int, size_bytes: int, offset: int) -> bytes | None:
     """Works like `os.pread` if the kernel has all of the data in memory, and returns None otherwise.
 
+    A miss may start the disk read, and then sleeps while the device's queue is full.
+
     A short read or an error says nothing about the file: some kernels report a miss as the end of the file, or as EIO.
     """
     if size_bytes > _COPIED_BYTES_MAX:  # the copy below would double the memory of a large value
@@ -141,14 +145,28 @@ def read_cached(fd: int, size_bytes: int, offset: int) -> bytes | None:
         return os.pread(fd, size_bytes, offset) if is_cached else None
     buffer = bytearray(size_bytes)
     try:
-        return bytes(buffer) if os.preadv(fd, (buffer,), offset, os.RWF_NOWAIT) == size_bytes else None
+        count = os.preadv(fd, (buffer,), offset, os.RWF_NOWAIT)
     except OSError:
         return None
+    return b"" + buffer if count == size_bytes else None  # faster than `bytes(buffer)`
 
 
 def blocks_read() -> int:
     """The number of blocks that this thread, else the process, has read from disks."""
     return thread_usage().ru_inblock
+
+
+def is_on_fuse(path: Path) -> bool:
+    """Whether `path`, which need not exist, is on FUSE or a similar file system. The fallback returns False.
+
+    Another process serves such files, so `blocks_read` does not count their reads.
+    """
+    if sys.platform == "linux":
+        fields = ctypes.create_string_buffer(_STATFS_BYTES)
+        for each in (path, *path.parents):
+            if _libc().statfs(bytes(each), fields) == 0:
+                return ctypes.c_ulong.from_buffer(fields).value in _FUSE_TYPES
+    return False
 
 
 def prefetch(fd: int, offset: int, size_bytes: int) -> None:

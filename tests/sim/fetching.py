@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from respkv.storage.fetching import CACHED_S_MAX
-from respkv.system.fetch_pool import FetchPool
+from respkv.system.fetch_pool import HUNG_AFTER_S, FetchPool
 from tests.sim import blocking_reads
 from tests.sim.caches import KernelCache, inode_of
 
@@ -146,12 +146,17 @@ class SimFetchPool(FetchPool):
     def blocks_read(self):
         return self._reads.blocked
 
-    def submit(self, job, done):
+    def submit_probes(self, job, done):
+        """The simulated device's queue is never full, so probes end even while reads hang."""
+        self._step_began_at[job] = self.now()
+        self._loop.call_soon(self._run, job, done)
+
+    def _start(self, job, done):
         self._step_began_at[job] = self.now()
         self._reads.after(self._reads.latency_s(), partial(self._run, job, done))
 
     def _run(self, job, done):
-        del self._step_began_at[job]
+        self.hung_reads += self.now() - self._step_began_at.pop(job) >= HUNG_AFTER_S
         has_failed = False
         with self._reads.in_thread() as waits:
             try:

@@ -35,3 +35,9 @@ def register_cold_read_metrics(metrics: Metrics, pool: FetchPool) -> None:
         lambda: pool.blocking_reads,
         kind="counter",
     )
+    metrics.register(
+        "hung_reads_total",
+        "Data reads that the disk answered after two seconds or more.",
+        lambda: pool.hung_reads,
+        kind="counter",
+    )

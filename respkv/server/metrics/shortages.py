@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shutil
 from typing import TYPE_CHECKING, Any
 
 from respkv.cluster.reports import Report
@@ -53,6 +52,6 @@ def _own_report(sources: MetricSources) -> Report:
 
 def _free_bytes(sources: MetricSources) -> float:
     try:
-        return shutil.disk_usage(sources.config.config.dir).free
+        return sources.disk.free_bytes(sources.config.config.dir)
     except OSError:  # the other values must still be served
         return math.nan

@@ -9,6 +9,7 @@ from respkv.config.live import Live
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.verification.verifier import Verifier
+from respkv.fileio.disk import Disk
 from respkv.peers.peers import Peers
 from respkv.raft.journal import Journal
 from respkv.server.auth.access import Access
@@ -46,6 +47,7 @@ class MetricSources:
     config: Live
     cross_shard: CrossShardStats
     cursors: Cursors
+    disk: Disk
     evictor: Evictor
     fetch_pool: FetchPool
     journal: Journal

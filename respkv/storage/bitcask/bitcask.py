@@ -227,9 +227,9 @@ class Bitcask(KeydirQueries):
     def start_fetching(self, pool: Pool, wake: Callable[[], None]) -> None:
         """Lets cold reads use the threads of `pool` (`respkv.storage.fetching`)."""
         can_probe = self.disk.can_read_cached(self._active.fd)
-        self._read_cached = self.disk.read_cached if can_probe else lambda _fd, _size_bytes, _offset: None
+        self._read_cached = self.fetcher.probe if can_probe else lambda _token, _fd, _size_bytes, _offset: None
         self._pool = pool
-        self.fetcher.start(pool, wake, can_probe=can_probe)
+        self.fetcher.start(pool, wake, self.disk.read_cached if can_probe else None)
 
     def limit_caches(self, cache_bytes: int) -> None:
         """Changes the size of the read cache."""

@@ -22,7 +22,7 @@ from respkv.storage import record
 from respkv.storage.bitcask import chain
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.datafile import DataFile
-from respkv.storage.bitcask.fetch_jobs import STEP_BYTES, read_extents
+from respkv.storage.bitcask.fetch_jobs import STEP_BYTES, are_cached, read_extents
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK, Keydir, offset_of
 from respkv.storage.bitcask.running_crcs import RunningCrcs, read_running_crcs
 from respkv.storage.cache import ReadCache
@@ -68,8 +68,7 @@ def _fetching(method: _Method) -> _Method:
             try:
                 return method(self, key, *args, **options)
             except _PartsNotCached as cold:
-                job = read_extents(self.disk, cold.extents)
-                wait = partial(self.fetcher.wait, cold.token, job, is_trusted=not self.fetcher.can_probe)
+                wait = partial(self._wait_for, cold.token, cold.extents)
             except NotCached:
                 wait = partial(self._wait, key)
             wait()
@@ -95,7 +94,7 @@ class BitcaskReader:
         self.disk = disk
         self.fetcher = Fetcher()
         self._read = disk.read
-        self._read_cached: Callable[[int, int, int], bytes | None] = disk.read
+        self._read_cached: Callable[[Hashable, int, int, int], bytes | None] = lambda _token, *at: disk.read(*at)
         self._keydir = keydir
         self.hidden = keydir.hidden
         self.buckets = keydir.buckets
@@ -231,7 +230,7 @@ class BitcaskReader:
         """Returns the encoded record of `key` at `location`, which is shorter than `SIZE_MASK`."""
         try:
             fd = self.numbered[location >> NUMBER_SHIFT].fd  # type: ignore[union-attr]
-            data = self._read_cached(fd, location & SIZE_MASK, location >> OFFSET_SHIFT & OFFSET_MASK)
+            data = self._read_cached(key, fd, location & SIZE_MASK, location >> OFFSET_SHIFT & OFFSET_MASK)
             if data is None:
                 data = self._read_cold(key, fd, location & SIZE_MASK, offset_of(location))
         except OSError as error:
@@ -502,12 +501,13 @@ class BitcaskReader:
         if size == SIZE_MASK or not fetcher.can_probe or self._cached(key) is not None or self.closed:
             return None
         fd, offset = self._file_of(location).fd, location >> OFFSET_SHIFT & OFFSET_MASK
-        try:
-            if self._read_cached(fd, size, offset) is not None or not fetcher.needs_fetch(key):
+        if not fetcher.must_defer_probe(key):
+            try:
+                if self._read_cached(key, fd, size, offset) is not None or not fetcher.needs_fetch(key):
+                    return None
+            except OSError:  # a read of the key reports it
                 return None
-        except OSError:  # a read of the key reports it
-            return None
-        return fetcher.begin_after_probe(key, read_extents(self.disk, [(fd, offset, size)]))
+        return self._begin(key, [(fd, offset, size)])
 
     def _probe(self, location: int, key: bytes) -> None:
         """Raises `NotCached` for a record that has to be fetched. Of a large one, it checks only samples."""
@@ -526,7 +526,7 @@ class BitcaskReader:
         """
 
         def read(fd: int, size_bytes: int, offset: int) -> bytes:
-            data = self._read_cached(fd, size_bytes, offset)
+            data = self._read_cached(key, fd, size_bytes, offset)
             return self._read_cold(key, fd, size_bytes, offset) if data is None else data
 
         file = self._file_of(location)
@@ -542,11 +542,12 @@ class BitcaskReader:
 
     def _read_part(self, key: bytes, extents: list[tuple[int, int, int]], fd: int, size: int, offset: int) -> bytes:
         """Reads like `os.pread`. A cold read fetches `extents`, or its own bytes if there are none."""
-        if (data := self._read_cached(fd, size, offset)) is not None:
-            return data
         extents = extents or [(fd, offset, size)]
         token = key, extents[0], extents[-1]  # many fetches in a row for one token would make its reads block
-        if self.fetcher.may_wait(key) and self.fetcher.may_wait(token):
+        may_wait = self.fetcher.may_wait(key)
+        if (data := self._read_cached(token if may_wait else key, fd, size, offset)) is not None:
+            return data
+        if may_wait and self.fetcher.may_wait(token):
             raise _PartsNotCached(token, extents)
         return self.fetcher.block(self._read, fd, size, offset)
 
@@ -562,10 +563,22 @@ class BitcaskReader:
             file = self._file_of(location)
             size = file.sizes.bound(location)
             extents.append((file.fd, offset_of(location), size if is_whole else min(size, _ONE_READ_BYTES)))
+        self._wait_for(key, extents)
+
+    def _wait_for(self, token: Hashable, extents: list[tuple[int, int, int]]) -> None:
+        assert self.fetcher.on_cold is not None
+        self.fetcher.on_cold(self._begin(token, extents))
+
+    def _begin(self, token: Hashable, extents: list[tuple[int, int, int]]) -> Fetch:
+        """Starts to fetch `extents`, whose probe has missed or was deferred."""
         fetcher, job = self.fetcher, read_extents(self.disk, extents)
-        if fetcher.can_probe and len(extents) == 1 and extents[0][2] < SIZE_MASK:
-            fetcher.begin_after_probe(key, job)
-        fetcher.wait(key, job, is_trusted=not fetcher.can_probe)
+        if not fetcher.can_probe:
+            return fetcher.begin(token, job, is_trusted=True)
+        is_short = type(token) is bytes and len(extents) == 1 and extents[0][2] < SIZE_MASK
+        begin = partial(fetcher.begin_after_probe if is_short else fetcher.begin, token, job)
+        if fetcher.must_defer_probe(token):
+            return fetcher.begin_with_probe(token, partial(are_cached, self.disk, extents), begin)
+        return begin()
 
     # --- files and corruption
 

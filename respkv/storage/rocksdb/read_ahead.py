@@ -64,7 +64,7 @@ def read_ahead(database: Database, heads: Iterable[Item]) -> Iterator[Item]:
             job.size_bytes += chain.base_bytes + chain.delta_bytes
             if len(job.row_keys) < _JOB_ROWS and job.size_bytes < _JOB_BYTES:
                 continue
-            if platform.blocks_read() != blocks:
+            if platform.blocks_read() != blocks or database.fetcher.is_cold_on_fuse:
                 with suppress(RuntimeError):  # the process may start no more threads
                     job.future = threads.submit(list, database.fetch_job(job.row_keys, fill_cache=False))
             started.append(job)

@@ -175,7 +175,7 @@ class RocksDB(RocksDBReader):
         self.on_damage(corruption)
 
     def start_fetching(self, pool: Pool, wake: Callable[[], None]) -> None:
-        self.fetcher.start(pool, wake, can_probe=False)
+        self.fetcher.start(pool, wake)
 
     def limit_caches(self, cache_bytes: int) -> None:
         self._database.limit_cache(self.tunables.block_cache_bytes_min + cache_bytes // 3)

@@ -25,3 +25,5 @@ def test_a_node_is_degraded_while_a_read_hangs_and_then_reports_its_duration() -
         info = sim.info("a", "respkv")
         assert (info["degraded"], info["cold_read_share"], info["cold_reads_blocking"]) == ("", "1.0000", "0")
         assert int(info["cold_read_usec"]) >= HUNG_AFTER_S * 1e6
+        metrics = {each.name: each for each in node_metrics(sim["a"].server.metric_sources, Histogram()).collect()}
+        assert metrics["respkv_hung_reads"].samples[0].value == 1, "a later scrape must still show the hang"

@@ -110,7 +110,7 @@ def test_long_keys_that_are_missing_raw_or_watched(shard: Any) -> None:
 def test_long_keys_that_were_fetched() -> None:
     fetcher = Fetcher()
     pool: Any = SimpleNamespace(now=float, blocks_read=int, latency=Histogram(), submit=lambda _, done: done(0, 1))
-    fetcher.start(pool, lambda: None, can_probe=False)
+    fetcher.start(pool, lambda: None)
     with keeping_at_most(5 << 20):
         for key in long_keys(200):
             fetcher.begin(key, iter(()), is_trusted=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 import threading
 from collections.abc import Callable, Iterator
@@ -31,6 +32,7 @@ class ManualPool:
     """Runs fetches on request. The next `misses` blocking reads count as disk reads."""
 
     is_hung = False
+    disk_read_s = math.inf
 
     def __init__(self) -> None:
         self.now = partial(next, count(0, 0.001))
@@ -43,6 +45,9 @@ class ManualPool:
         if self.misses:
             self.misses, self._blocks = self.misses - 1, self._blocks + 1
         return self._blocks
+
+    def note_blocking_read(self, _seconds: float) -> None:
+        self.blocking_reads += 1
 
     def submit(self, job: Any, done: Any) -> None:
         self.fetches += 1
