@@ -52,8 +52,13 @@ def _become_unprivileged_user() -> None:
 # -- files
 
 
-def _mount(source: str, target: str, kind: bytes | None = None, flags: int = 0) -> None:
-    _check(_libc.mount(os.fsencode(source), os.fsencode(target), kind, ctypes.c_ulong(flags), None), f"mount {target}")
+def _mount(source: str, target: str, flags: int) -> None:
+    _check(_libc.mount(os.fsencode(source), os.fsencode(target), None, ctypes.c_ulong(flags), None), f"mount {target}")
+
+
+def _hide(path: str) -> None:
+    """The default mode is sticky, which would keep a user from opening root's /dev/null with O_CREAT."""
+    _check(_libc.mount(b"tmpfs", os.fsencode(path), b"tmpfs", ctypes.c_ulong(0), b"mode=755"), f"mount {path}")
 
 
 def _bind(fd: int, target: str) -> None:
@@ -78,7 +83,7 @@ def _restrict_files(settings: dict[str, Any]) -> None:
         sources |= {path: path for path in _DEVICES}
     opened = {target: os.open(source, os.O_PATH) for target, source in sources.items()}  # before a mount covers them
     for path in hidden:
-        _mount("tmpfs", path, b"tmpfs")
+        _hide(path)
     for target in sorted(opened):  # parents first
         _bind(opened[target], target)
     if "/dev" in hidden:
@@ -94,7 +99,7 @@ def _restrict_files(settings: dict[str, Any]) -> None:
 def _hide_proc(spare_directory: str) -> None:
     """Leaves only the process's own directory. A real mount with `subset=pid` would need a new PID namespace."""
     _mount("/proc", spare_directory, flags=_MS_BIND | _MS_REC)
-    _mount("tmpfs", "/proc", b"tmpfs")
+    _hide("/proc")
     for name in ("self", "thread-self"):
         Path("/proc", name).symlink_to(Path(spare_directory, name))
 
