@@ -11,6 +11,7 @@ class Routing:
 
     # -- when it runs
     may_block: bool = False  # it may wait indefinitely for other clients, for replicas or for an export
+    follows_writes: bool = False  # a server command that must not overtake its connection's writes
     is_never_queued: bool = False  # it runs at once inside MULTI
     runs_while_subscribed: bool = False  # a RESP2 subscriber may send it
     waits_for_gate: bool = False  # a server command that uses shards from its first step on

@@ -112,6 +112,7 @@ class Connection(asyncio.Protocol):
     `announce_stall` is called before it is executed.
 
     Attributes:
+        after_writes: the commands that wait for earlier writes (`respkv.server.dispatch.order`), with their batches.
         batchable: the client's commands may take the batched route.
         chunk: received bytes that will be executed in this loop iteration.
         closing: no further command is executed.
@@ -146,6 +147,7 @@ class Connection(asyncio.Protocol):
         self._limits = limits
         self.parser = Parser(limits, authenticated=self.session.authenticated)
         self.reply_queue = ReplyQueue()
+        self.after_writes: list[tuple[object, Callable[[], None]]] = []
         self.flow = FlowControl()
         self.transport: asyncio.Transport | None = None
         self.direct_fd = -1
@@ -186,7 +188,7 @@ class Connection(asyncio.Protocol):
         self.transport = self.flow.transport = None
         if self.blocked is not None:
             self.blocked.cancel()
-        if self.is_held and self.reply_queue:
+        if self.is_held and self.reply_queue and not self.after_writes:
             self.reply_queue.clear()  # a cancelled command never completes, and its batch refers to this connection
 
     def data_received(self, data: bytes) -> None:
@@ -341,7 +343,8 @@ class Connection(asyncio.Protocol):
     def batch_completed(self, batch: QueuedReplies) -> None:
         """Handles a batch that now has all its replies: writes them if nothing else waits, or schedules a flush."""
         queue = self.reply_queue
-        if len(queue) == 1 and queue[0] is batch and not (self.flow.reasons or self.closing or self.half_closed):
+        is_next = len(queue) == 1 and queue[0] is batch
+        if is_next and not (self.flow.reasons or self.closing or self.half_closed or self.after_writes):
             queue.clear()
             queue.command_bytes = 0
             self.write(batch.encoded_for(self))
@@ -351,6 +354,8 @@ class Connection(asyncio.Protocol):
     def flush(self) -> None:
         """Writes the complete batches at the head of the reply queue, then resumes or closes the connection."""
         self.flush_scheduled = False
+        if self.after_writes:
+            self._run_after_writes()
         data = self.reply_queue.pop_complete(self)
         if data is not None:
             self.write(data)
@@ -360,6 +365,17 @@ class Connection(asyncio.Protocol):
             self._close()
         elif self.flow.reasons:
             self.resume()
+
+    def _run_after_writes(self) -> None:
+        """Runs what waits in `after_writes`, for the batches that precede the first one with writes in flight."""
+        for entry in list(self.reply_queue):
+            if entry.pending and entry.handles:
+                return
+            if due := [run for batch, run in self.after_writes if batch is entry]:
+                del self.after_writes[: len(due)]
+                entry.handles = []  # it may become pending again, but not for a write
+                for run in due:
+                    run()
 
     def write(self, data: bytes | list[bytes]) -> None:
         """Writes bytes at the end of the loop iteration, or the chunks of a large reply immediately."""
@@ -392,10 +408,11 @@ class Connection(asyncio.Protocol):
 
     def push_ahead_of_blocked(self, data: bytes) -> None:
         """Writes a push message as `push` does, but does not wait for a blocking command, which may never end."""
-        if self._blocked is None or self.closing:
+        if not self.session.blocked or self.closing:
             self.push(data)
             return
-        self._blocked.is_overtaken = True
+        if self._blocked is not None:  # otherwise it is WAIT or WAITAOF
+            self._blocked.is_overtaken = True
         blocked_batch = self.reply_queue.pop()  # a blocking command is alone in the last batch
         self.push(data)
         self.reply_queue.append(blocked_batch)

@@ -17,6 +17,7 @@ from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later, ScriptCall
+from respkv.server.dispatch.order import is_behind_writes
 from respkv.server.events.channels import Channels
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.pubsub import Messaging
@@ -34,7 +35,9 @@ _SHARD_CHANNELS: Final = (KeySpec(1, -1, 1, ("not_key",)),)
 _subscription = partial(
     command, kind="server", flags="pubsub noscript loading stale", group="pubsub", routing="runs_while_subscribed"
 )
-_publication = partial(command, kind="server", flags="pubsub loading stale fast", group="pubsub")
+_publication = partial(
+    command, kind="server", flags="pubsub loading stale fast", group="pubsub", routing="follows_writes"
+)
 _pubsub = partial(command, kind="server", flags="pubsub loading stale", group="pubsub")
 
 
@@ -190,10 +193,16 @@ def _own_messages(call: Call, outbox: Outbox) -> bytes:
     syntax="shardchannel message",
 )
 def publish(call: Call, router: SlotRouter, channels: Channels, messaging: Messaging, outbox: Outbox) -> Reply | Later:
-    _, channel, message = call.args
     sharded = call.spec.name == "spublish"
     if sharded:
-        _check_slot(call, router, [channel])
+        _check_slot(call, router, call.args[1:2])
+    if call.in_transaction or not is_behind_writes(call):
+        return _publish(call, channels, messaging, outbox, sharded=sharded)
+    return call.after_writes(partial(_publish, call, channels, messaging, outbox, sharded=sharded))
+
+
+def _publish(call: Call, channels: Channels, messaging: Messaging, outbox: Outbox, *, sharded: bool) -> Reply | Later:
+    _, channel, message = call.args
     local = channels.deliver(channel, message, sharded=sharded)
     messages, protocol = _own_messages(call, outbox), call.session.protocol
     if messaging.has_no_peers:

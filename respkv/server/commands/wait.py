@@ -5,13 +5,13 @@ immediately and `WAIT 2` waits for the last follower. The shards that a connecti
 result is the minimum over all shards (for a Redis Cluster client, those that this node leads or has led for it) and
 also covers other clients' writes, so it is never too high. For WAIT, a replica has a write when it is in its Raft log
 as durably as `appendfsync` requires. For WAITAOF, it must have synced it.
+
+Both start after the connection's earlier writes (`respkv.server.dispatch.order`), and its later commands wait for them.
 """
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
-from typing import Any
 
 from respkv import errors
 from respkv.commands.core.args import at_least, integer, integer_between, parse_timeout_ms
@@ -20,12 +20,10 @@ from respkv.reply import Reply
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.dispatch.call import LATER, Call, Later
 from respkv.server.dispatch.cluster_view import ViewRouter
-from respkv.server.dispatch.shards import has_writes_in_flight
 from respkv.server.host.acks import Acks
 from respkv.server.host.syncs import Synced, Syncs
 from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import awaited, gather
 
 _FOREVER = float("inf")
 
@@ -36,6 +34,7 @@ _durability = partial(
     group="generic",
     group_category=False,
     categories="connection",
+    routing="may_block follows_writes",
     tips="request_policy:all_shards response_policy:agg_min",
 )
 
@@ -44,7 +43,6 @@ _durability = partial(
     "WAIT",
     arity=3,
     since="3.0.0",
-    routing="may_block",
     summary="Wait until replicas have this connection's writes",
     syntax="numreplicas:integer timeout:integer",
 )
@@ -68,17 +66,18 @@ def wait(call: Call, router: SlotRouter, view: ViewRouter, clients: ClientRegist
     deadline = now + timeout_ms / 1000 if timeout_ms else _FOREVER
     handles = _written_shards(call, router, view)
     waiting = _Waiting(call, now if call.in_transaction else deadline, handles, router, clients)
-    answer = call.later()
+    answer = call.later_exclusive()
+    if not call.in_transaction:
+        call.connection.flow.read_ahead()
 
     async def count() -> Reply:
-        has_written = await waiting.wait_for_own_writes()
         if not must_poll:
             acked = await acks.followers(waiting.shards(), required.followers, waiting.should_stop, waiting.is_removed)
             if not is_aof:
                 return acked
             if not syncs.should_poll:  # a node with another `appendfsync` may have connected meanwhile
                 return [1, acked]
-        return list(await syncs.wait(waiting.shards, required, waiting.should_stop) if has_written else Synced())
+        return list(await syncs.wait(waiting.shards, required, waiting.should_stop))
 
     async def wait_and_reply() -> None:
         answer(waiting.end(await count()))
@@ -119,21 +118,19 @@ class _Waiting:
         self._clients = clients
         self._deadline = deadline
         self._handles = handles
-        self._unblocked: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True for UNBLOCK ERROR
-        call.session.blocked.append(self._unblock)
-        writing = [handle for handle in handles if has_writes_in_flight(call.connection, call.batch, handle)]
-        barriers = [(handle.write, [b"DBSIZE"]) for handle in writing]  # ordered after the client's writes in flight
-        self._barrier = awaited(partial(gather, barriers)) if barriers else None
+        self._as_error: bool | None = None  # set when the wait has ended; True for CLIENT UNBLOCK ERROR
+        if not call.in_transaction:
+            call.session.blocked.append(self._unblock)
 
     def _unblock(self, as_error: bool) -> None:
         """Ends the wait, on completion, on timeout or for CLIENT UNBLOCK."""
         self._call.session.blocked.remove(self._unblock)
-        self._unblocked.set_result(as_error)
+        self._as_error = as_error
 
     def should_stop(self) -> bool:
         """Returns whether the wait has timed out, or the client has disconnected or been unblocked."""
         gone = self._call.session.id not in self._clients or self._call.connection.half_closed
-        return gone or self._unblocked.done() or self._clients.clock.now() >= self._deadline
+        return gone or self._as_error is not None or self._clients.clock.now() >= self._deadline
 
     def is_removed(self, shard: int) -> bool:
         return self._router.topology.shards[shard].is_removed
@@ -141,16 +138,8 @@ class _Waiting:
     def shards(self) -> list[int]:
         return [handle.shard for handle in self._handles if not self.is_removed(handle.shard)]
 
-    async def wait_for_own_writes(self) -> bool:
-        """Waits for the client's writes in flight. Returns False if the wait has ended before them."""
-        if self._barrier is not None:
-            remaining_s = None if self._deadline == _FOREVER else max(0.0, self._deadline - self._clients.clock.now())
-            ends: list[asyncio.Future[Any]] = [self._barrier, self._unblocked]
-            await asyncio.wait(ends, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
-        return self._barrier is None or self._barrier.done()
-
     def end(self, reply: Reply) -> Reply:
         """Ends the wait. Returns `reply`, or the error of CLIENT UNBLOCK ERROR."""
-        if not self._unblocked.done():
+        if self._as_error is None and not self._call.in_transaction:
             self._unblock(as_error=False)
-        return errors.unblocked() if self._unblocked.result() else reply
+        return errors.unblocked() if self._as_error else reply

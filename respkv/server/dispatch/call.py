@@ -73,6 +73,16 @@ class Call(Request, eq=False):
 
         return release_and_answer
 
+    def after_writes(self, handler: Callable[[], Reply | Later]) -> Later:
+        """Calls `handler` once the writes of this batch and of the client's earlier ones have completed."""
+
+        def run() -> None:
+            if not isinstance(reply := handler(), Later):
+                self.batch.put(self.token, reply)
+
+        self.connection.after_writes.append((self.batch, run))
+        return LATER
+
 
 class ScriptCall(Call, eq=False):
     """A script's call of a server command. Its handler must return the reply, and cannot defer it."""

@@ -5,7 +5,7 @@ It handles whatever the batched route does not.
 The standalone view routes by key, and passes whatever may use several shards to the cross-shard route. The cluster view
 answers MOVED and CROSSSLOT as a Redis Cluster node does, and its keyspace-wide commands cover this node's shards. After
 READONLY, a client of the cluster view also reads from this node's follower replicas, which may be stale. The reads that
-those cannot serve, such as blocking ones and transactions, are forwarded to the leader.
+those cannot serve, such as blocking ones, transactions and those that fill a client's cache, go to the leader.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ from respkv.server.dispatch.hooks import (
     is_restricted_script,
 )
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
+from respkv.server.dispatch.order import must_wait
 from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
     NOT_LOCAL,
@@ -138,7 +139,7 @@ class GeneralRoute:
         else:
             if batch.replies and call.spec.routing.may_block:  # earlier replies must not wait with it
                 return False
-            if (batch.pending or connection.reply_queue) and self._is_cross_shard(call):
+            if (batch.pending or connection.reply_queue) and (must_wait(call) or self._is_cross_shard(call)):
                 return False  # it must follow the client's earlier commands on every shard
             if session.reply_mode and enables_replies(session, call):
                 session.reply_mode = REPLY_ON
@@ -381,7 +382,7 @@ class GeneralRoute:
             if self._scripts.takes_command(session, call):
                 return self._cross_shard.execute(call)
             flags = TENTATIVE
-        is_stale = is_stale and not is_restricted_script(session, spec)
+        is_stale = is_stale and not (is_restricted_script(session, spec) or self._hooks.may_be_cached(session))
         if is_stale and (index := self._stale_reads.begin(handle)):
             if not flags:
                 call = MultiStepCall.of(call, self._router, self._gate)

@@ -75,6 +75,14 @@ class Hooks:
         if self._script_may_read(args) if spec.routing.uses_scripts else spec.is_readonly:
             self._tracking.remember(self._tracking.trackers[session.id], spec_keys(spec, args))
 
+    def may_be_cached(self, session: Session) -> bool:
+        """Returns whether a client may cache the reply to its next read, which must then come from the leader.
+
+        The leader's invalidation can arrive before a follower has applied the write. In broadcast mode, it may be for
+        the reads of another connection.
+        """
+        return (session.tracker is not None and not session.tracker.skips) or self._tracking.prefixes_count() > 0
+
     def invalidate_read(self, connection: Connection, request: Request) -> None:
         """Invalidates the keys of a blocking read, because their own invalidation may have overtaken its reply."""
         if connection.session.tracker is not None and request.spec.is_readonly:

@@ -252,7 +252,7 @@ class LeaderRole:
         """Replies to the clients of the entries `committed` at once, and leaves applying them to `apply_acknowledged`.
 
         Returns False if they must be applied first, because reads, commands or keyspace event listeners depend on the
-        new state.
+        new state, or because a script's messages must precede its reply.
         """
         if self._reads.waiting or self._machine.db.observer is not None or self._has_commands or self._is_in_round:
             return False
@@ -263,6 +263,7 @@ class LeaderRole:
                 proposal is None
                 or proposal.term != group.term
                 or proposal.columns is None
+                or (proposal.result is not None and proposal.result.changes.after)
                 or not group.may_apply(index)
             ):
                 return False

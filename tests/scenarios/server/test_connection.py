@@ -197,10 +197,11 @@ def test_client_list_counts_commands_queued_by_multi(wire: Wire, sim: Sim) -> No
         sim.run_until(lambda: line()["multi-mem"] > 100_000)
 
 
-def test_client_list_counts_a_blocked_command_and_the_replies_queued_after_it(wire: Wire, sim: Sim) -> None:
-    sent = pack("WAIT", "5", "0") + pack("ECHO", "x" * 1000)
+def test_client_list_counts_a_command_in_flight_and_the_replies_queued_after_it(wire: Wire, sim: Sim) -> None:
+    sim.slow_disk("a", 2)
+    sent = pack("INCR", "count") + pack("ECHO", "x" * 1000)
     with listed(wire, sim, sent) as line:
-        sim.run_until(lambda: line()["oll"] == 1)  # ECHO may run in a later time slice than WAIT
+        sim.run_until(lambda: line()["oll"] == 1)  # ECHO may run in a later time slice than INCR
         assert (line()["argv-mem"], line()["omem"]) == (len(sent), len("$1000\r\n") + 1000 + len("\r\n"))
 
 

@@ -321,7 +321,7 @@ class BatchedRoute:
             command, args = resolved[index], batch.commands[index]
             if command is None or (handle := self.target(connection, command, args)) is None:
                 break
-            if command.is_script and self._router.only_handle is None:
+            if command.is_script and (self._router.only_handle is None or connection.after_writes):
                 break
             # A large plain SET is submitted alone, so that its value is not copied.
             is_large = command.spec is _SET and len(args) == 3 and len(args[2]) >= self._large_bytes

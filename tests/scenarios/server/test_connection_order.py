@@ -1,0 +1,149 @@
+"""A connection's messages, waits and invalidations keep Redis's order with its writes."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.raft.messages import ACK, APPEND
+from respkv.shard.protocol.messages import FORWARD
+from tests.sim.cluster import Sim
+
+PUBLISH_SCRIPT = "redis.call('SET', KEYS[1], 1) return redis.call('PUBLISH', 'news', ARGV[1])"
+
+
+def subscribe(sim: Sim, name: str):
+    subscriber = sim.connect(name)
+    subscriber("SUBSCRIBE news")
+    return subscriber
+
+
+def messages(subscriber, count: int) -> list[bytes]:
+    return [message[-1] for message in subscriber.replies(count)]
+
+
+def hold_commits(sim: Sim, shard: int = 0):
+    return sim.hold(ACK, where=lambda message: message[1] == shard)
+
+
+@pytest.mark.parametrize("through", ["a", "c"])
+@pytest.mark.parametrize(
+    "publish", [["PUBLISH news m"], ["MULTI", "PUBLISH news m", "EXEC"]], ids=["alone", "in MULTI"]
+)
+@pytest.mark.parametrize("gap_s", [0, 0.02])
+def test_a_message_waits_for_the_writes_before_it_on_any_shard(through, publish, gap_s):
+    with Sim(shards=2) as sim:
+        (fast,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        subscriber, commits = subscribe(sim, "b"), hold_commits(sim, 1)
+        writer = sim.send(through, f"SET {slow} new", f"INCR {fast}", *([] if gap_s else publish))
+        if gap_s:
+            sim.run(gap_s)
+            writer.send(*publish)
+        assert not subscriber.socket.wait(0.2)
+        commits.release()
+        assert (messages(subscriber, 1), sim.call("b", f"GET {slow}")) == ([b"m"], b"new")
+        assert writer.replies(2 + len(publish))[-1] in (1, [1])
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_pipeline_of_writes_and_messages_shares_its_commits_and_keeps_its_order(nodes):
+    with Sim(nodes=nodes) as sim:
+        subscriber, log = subscribe(sim, sim.running[-1]), sim.replica("a").group.log
+        before, writer = log.last_index, sim.connect("a")
+        for first in (0, 20, 40):
+            writer.send(*(each for n in range(first, first + 20) for each in ("INCR count", f"PUBLISH news {n}")))
+            sim.run(0.001)
+        assert writer.replies(120) == [each for n in range(60) for each in (n + 1, 1)]
+        assert messages(subscriber, 60) == [b"%d" % n for n in range(60)]
+        assert log.last_index - before <= 3
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_the_messages_of_scripts_and_transactions_keep_their_place(nodes):
+    with Sim(nodes=nodes) as sim:
+        subscriber = subscribe(sim, sim.running[-1])
+        sim.connect("a").pipeline(
+            *(["EVAL", PUBLISH_SCRIPT, 1, "key", 1], "PUBLISH news 2", ["EVAL", PUBLISH_SCRIPT, 1, "key", 3]),
+            *("PUBLISH news 4", "MULTI", ["EVAL", PUBLISH_SCRIPT, 1, "key", 5], "PUBLISH news 6", "EXEC"),
+            "PUBLISH news 7",
+        )
+        assert messages(subscriber, 7) == [b"%d" % n for n in range(1, 8)]
+
+
+def test_a_later_subscription_does_not_get_the_message():
+    with Sim(nodes=1) as sim:
+        replies = sim.connect("a").pipeline("SET key value", "PUBLISH news m", "SUBSCRIBE news", "PING")
+        assert replies == [b"OK", 0, [b"subscribe", b"news", 1], [b"pong", b""]]
+
+
+def test_a_subscriber_gets_its_own_message_after_the_reply_to_its_write():
+    with Sim() as sim, sim.connect("b") as client:
+        client.pipeline("HELLO 3", "SUBSCRIBE news")
+        client.send("SET key value", "PUBLISH news m")
+        assert client.replies(3) == [b"OK", [b"message", b"news", b"m"], 1]
+
+
+@pytest.mark.parametrize("last", ["PING", "BLPOP jobs 0", "QUIT"])
+def test_a_message_is_sent_although_its_client_has_left(last):
+    with Sim() as sim:
+        subscriber, commits = subscribe(sim, "c"), hold_commits(sim)
+        writer = sim.send("b", "SET key value", "PUBLISH news m", last)
+        sim.run(0.05)
+        sim.act("b", writer.socket.protocol.abort)
+        sim.run(0.05)
+        commits.release()
+        assert messages(subscriber, 1) == [b"m"]
+
+
+def test_a_message_follows_its_write_through_a_failover():
+    with Sim() as sim:
+        subscriber = subscribe(sim, "c")
+        sim.isolate("a")
+        writer = sim.send("b", "SET key new", "PUBLISH news m")
+        assert (messages(subscriber, 1), sim.call("c", "GET key")) == ([b"m"], b"new")
+        assert sim.leader() != "a"
+        assert writer.replies(2) == [b"OK", 1]
+
+
+WAITS = ["WAIT 2", "WAITAOF 1 2"]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_wait_delays_later_commands_but_neither_earlier_replies_nor_invalidations(wait):
+    with Sim() as sim, sim.connect("a") as client:
+        client.pipeline("HELLO 3", "CLIENT TRACKING ON", "GET cached")
+        sim["c"].pause()
+        client.send("SET before 1", f"{wait} 0", "SET after 1")
+        assert client.reply() == b"OK"
+        sim.call("b", "SET cached 1")
+        assert client.reply() == [b"invalidate", [b"cached"]]
+        assert sim.call("b", "GET after") is None
+        sim["c"].resume()
+        assert client.replies(2) in ([2, b"OK"], [[1, 2], b"OK"])
+
+
+@pytest.mark.parametrize("wait", WAITS)
+@pytest.mark.parametrize("in_multi", [False, True])
+def test_a_wait_counts_no_replica_that_lacks_a_delayed_write(wait, in_multi):
+    with Sim(appendfsync="always") as sim:
+        sim["c"].pause()
+        forwards = sim.hold(FORWARD)
+        waits = ["MULTI", f"{wait} 10", "EXEC"] if in_multi else [f"{wait} 10"]
+        client = sim.send("b", "SET key value", *waits)
+        sim.run(0.2)
+        forwards.release()
+        reply = client.replies(1 + len(waits))[-1]
+        assert (reply[0] if in_multi else reply) in (1, [1, 1])
+
+
+@pytest.mark.parametrize("mode", ["ON", "ON BCAST"])
+def test_a_cache_is_not_filled_from_a_follower_that_lacks_the_invalidated_write(mode):
+    with Sim() as sim:
+        sim.call("a", "SET key old")
+        client = sim.connect("b", cluster_view=True)
+        client.pipeline("HELLO 3", "READONLY", f"CLIENT TRACKING {mode}")
+        reader = client if mode == "ON" else sim.connect("b", cluster_view=True)
+        assert reader.pipeline("READONLY", "GET key") == [b"OK", b"old"]
+        sim.hold(APPEND, targets="b")
+        sim.call("a", "SET key new")
+        assert client.reply() == [b"invalidate", [b"key"]]
+        assert reader("GET key") == b"new"
