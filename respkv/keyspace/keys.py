@@ -13,12 +13,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from operator import itemgetter
 from typing import Final
 
-from respkv.keyspace.cursor import RANK_SHIFT, RANKS, Cursor
-from respkv.keyspace.hash_slot import SLOTS, slot_of
+from respkv.keyspace.cursor import RANK_SHIFT, RANKS, Cursor, slots_per_bucket
+from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.prefetch import WINDOW, Prefetch, without_waiting
 from respkv.keyspace.sampling import CachedSample
 from respkv.keyspace.system import buckets_of, prefix_of
@@ -32,6 +32,7 @@ _EXPIRIES_SAMPLED: Final = 200  # per database and shard
 _HIDDEN_SAMPLED: Final = 2000
 _KEYS_PER_CHECK: Final = 2000
 _BUCKET_COST: Final = 125  # in keys
+_SCAN_STEP_KEYS: Final = 250  # listed from memory between two checks, even if each has a bucket of its own
 SCAN_PART_KEYS: Final = 512
 """The approximate minimum number of keys in a SCAN reply that covers part of a large bucket. Each such reply examines a
 few thousand keys, however few it returns."""
@@ -46,7 +47,7 @@ class Keys:
         self._buckets = buckets_of(number)
         self._prefix = prefix_of(number)
         self._expiries = CachedSample(_EXPIRIES_SAMPLED)
-        self._slots_per_bucket = SLOTS // len(self._buckets)
+        self._slots_per_bucket = slots_per_bucket(number)
 
     def __len__(self) -> int:
         db = self._db
@@ -89,7 +90,7 @@ class Keys:
         return max(0, total - sum(map(count, whole)))
 
     def __iter__(self) -> Iterator[bytes]:
-        for _, keys in self._live(self._buckets):
+        for keys in self._live(self._buckets):
             yield from self._without_prefix(keys)
 
     def in_disk_order(self) -> Iterator[bytes]:
@@ -101,7 +102,7 @@ class Keys:
 
     def in_slot(self, slot: int) -> Iterator[bytes]:
         at = slot // self._slots_per_bucket
-        for _, stored in self._live(self._buckets[at : at + 1]):
+        for stored in self._live(self._buckets[at : at + 1]):
             keys = self._without_prefix(stored)
             yield from keys if self._slots_per_bucket == 1 else [key for key in keys if slot_of(key) == slot]
 
@@ -132,28 +133,41 @@ class Keys:
         start = Cursor.decode(cursor)
         if start.rank and start.database != self._number:
             return 0, []
-        first = -(-start.slot // self._slots_per_bucket)
+        if start.rank:
+            return self._scan_from(start.slot // self._slots_per_bucket, start.rank, count, may_split())
+        db, engine = self._db, self._db.engine
+        parts = self._records(self._buckets[-(-start.slot // self._slots_per_bucket) :])
+        # Keys in memory take time in proportion to their number, unless some are left out.
+        step_keys = _SCAN_STEP_KEYS if engine.has_keys_in_memory and db.batch is None and not db.hidden else 0
         found: list[bytes] = []
-        last, part_keys = -1, max(count, SCAN_PART_KEYS)
-        for number, keys in self._parts(self._buckets[first:]):
-            if number != last:
-                if len(found) >= count:
+        last = -1
+        while len(found) < count:
+            listed: list[bytes] = []
+            wanted = min(count - len(found), step_keys)
+            for last, keys in parts:  # noqa: B007 - `last` is used below
+                listed += keys
+                if len(listed) >= wanted:
                     break
-                rank, size = start.rank if number == first else 0, self._db.engine.bucket_size(self._buckets[number])
-                is_split = size > part_keys and may_split()
-                if rank or is_split:
-                    end, rest = self._scan_bucket(number, rank, part_keys if is_split else size)
-                    return end.encode(), self._without_prefix(found + rest)
+            else:
+                return 0, self._without_prefix([*found, *self._unexpired(listed)])
+            found += self._unexpired(listed)
+            db.suspender.check()
+        number = last - self._buckets.start
+        if engine.bucket_size(last) > max(count, SCAN_PART_KEYS) and may_split():
+            del found[bisect_left(found, last, key=engine.bucket_of) :]
+            following, rest = self._scan_from(number, 0, count, may_split=True)
+            return following, self._without_prefix(found) + rest
+        for _, keys in takewhile(lambda part: part[0] == last, parts):
             found += self._unexpired(keys)
-            last = number
-        following = self._start_of(last + 1).encode() if len(found) >= count else 0
-        return following, self._without_prefix(found)
+            db.suspender.check()
+        return self._start_of(number + 1).encode(), self._without_prefix(found)
 
     def _start_of(self, number: int) -> Cursor:
         return Cursor(number * self._slots_per_bucket)
 
-    def _scan_bucket(self, number: int, first_rank: int, count: int) -> tuple[Cursor, list[bytes]]:
-        """Returns the next cursor and about `count` live stored keys of bucket `number`, from `first_rank` on."""
+    def _scan_from(self, number: int, first_rank: int, count: int, may_split: bool) -> tuple[int, list[bytes]]:
+        """Like `scan`, for the keys of bucket `number` from `first_rank` on."""
+        count = max(count, SCAN_PART_KEYS if may_split else self._db.engine.bucket_size(self._buckets[number]))
         buckets, first_hash = self._buckets[number : number + 1], first_rank << RANK_SHIFT
         candidates: list[bytes] = []
         hashes: list[int] = []
@@ -169,8 +183,10 @@ class Keys:
         if (batch := self._db.batch) is not None:
             found = [key for key in found if key not in batch.changes]
             found += [key for key in self._written(buckets)[buckets.start] if first_hash <= hash_of(key) < end_hash]
-        end = Cursor(self._start_of(number).slot, end_rank, self._number)
-        return end if end_rank < RANKS else self._start_of(number + 1), list(self._unexpired(found))
+        end = self._start_of(number + 1)
+        if end_rank < RANKS:
+            end = Cursor(self._start_of(number).slot, end_rank, self._number)
+        return end.encode(), self._without_prefix(self._unexpired(found))
 
     def random(self, rng: random.Random) -> bytes | None:
         """A uniformly random key; None if the database is empty."""
@@ -191,7 +207,7 @@ class Keys:
             if is_candidate and db.exists(key) and not db.hidden.covers(key):
                 return key[len(self._prefix) :]
         chosen, seen = None, 0  # nearly all keys are expired, deleted or hidden: reservoir sampling over the rest
-        for _, keys in self._live(self._buckets):
+        for keys in self._live(self._buckets):
             seen += len(keys)
             if keys and (position := rng.randrange(seen)) < len(keys):
                 chosen = next(islice(keys, position, None))[len(self._prefix) :]
@@ -250,22 +266,16 @@ class Keys:
             count += len(keys) if db.batch is None else sum(0 < db.batch.expire_of(key) <= db.now_ms for key in keys)
         return count
 
-    def _live(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
-        """Like `_parts`, without expired keys."""
-        for number, keys in self._parts(buckets):
-            yield number, self._unexpired(keys)
-
-    def _parts(self, buckets: range) -> Iterator[tuple[int, Collection[bytes]]]:
-        """Yields (bucket index within the database, stored keys) for each non-empty bucket in `buckets`, including
-        expired keys. A large bucket is yielded in several parts, between which the command may yield to the event
-        loop."""
+    def _live(self, buckets: range) -> Iterator[Collection[bytes]]:
+        """Yields the live stored keys of each non-empty bucket in `buckets`. A large bucket is yielded in several
+        parts, between which the command may yield to the event loop."""
         db, unchecked = self._db, _KEYS_PER_CHECK
-        for number, keys in self._records(buckets):
+        for _, keys in self._records(buckets):
             if unchecked >= _KEYS_PER_CHECK or db.engine.fetcher.is_cold:  # listing keys on disk may have blocked
                 db.suspender.check()
                 unchecked = 0
             unchecked += len(keys) + _BUCKET_COST
-            yield number - self._buckets.start, keys
+            yield self._unexpired(keys)
 
     def _unexpired(self, keys: Collection[bytes]) -> Collection[bytes]:
         db = self._db
@@ -287,10 +297,15 @@ class Keys:
         database. Keys whose hash is below `first_hash` may be omitted."""
         batch, hidden = self._db.batch, self._db.hidden
         if batch is not None and batch.is_cleared(self._buckets.start):
-            return
-        for number, keys in self._db.engine.scan(numbers, first_hash):
-            if number not in hidden.whole_buckets:
-                yield number, hidden.exclude(list(keys)) if number in hidden.shared_buckets else keys
+            return iter(())
+        parts = self._db.engine.scan(numbers, first_hash)
+        if not hidden:
+            return parts
+        return (
+            (number, hidden.exclude(list(keys)) if number in hidden.shared_buckets else keys)
+            for number, keys in parts
+            if number not in hidden.whole_buckets
+        )
 
     def _written(self, numbers: range) -> defaultdict[int, list[bytes]]:
         """The keys in the buckets `numbers` that the open transaction has written and not deleted, by bucket."""

@@ -20,15 +20,15 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from respkv import errors
-from respkv.commands.core.args import integer, scan_cursor
-from respkv.keyspace.cursor import END, Cursor
+from respkv.commands.core.args import scan_cursor
+from respkv.commands.core.members import scan_options
+from respkv.keyspace.cursor import Cursor
+from respkv.keyspace.hash_slot import SLOTS
 from respkv.keyspace.suspension import Check
 from respkv.reply import OK, Reply, RespError
 
 SlotOf = Callable[[bytes], int]
 Part = tuple[int, list[bytes]]
-
-_SCAN_COUNT: Final = 10
 
 
 class NextPass(NamedTuple):
@@ -224,9 +224,9 @@ class _RandomKey(FanOut):
 class _Scan(FanOut):
     """The strategy for SCAN. All shards order keys by slot, then by key hash, and a cursor is a position in that order.
 
-    The shards' slots are interleaved in that order, so every shard scans from the same cursor, with COUNT divided among
-    them. The next cursor is the smallest one that they return. Keys beyond it are omitted, and the next call returns
-    them.
+    Every shard scans from the same cursor: the owner of its slot for COUNT keys, and the others for a share of COUNT.
+    The next cursor is the smallest one that they return. Keys beyond it are omitted, and the next call returns them.
+    Outside transactions and scripts, `respkv.server.dispatch.scan` usually needs only the owner's part.
     """
 
     iterates_keyspace = True
@@ -234,35 +234,25 @@ class _Scan(FanOut):
     def split(
         self, args: list[bytes], slot_of: SlotOf, shard_of_slot: Sequence[int], shards: Sequence[int]
     ) -> list[Part]:
-        scan_cursor(args[1])
+        cursor = scan_cursor(args[1])
         if len(shards) <= 1:
             return [(shard, args) for shard in shards]
-        rest, count, position = [], _SCAN_COUNT, 2
-        while position + 1 < len(args):
-            if args[position].upper() == b"COUNT":
-                count = integer(args[position + 1])
-                if count < 1:
-                    raise errors.syntax()
-            elif args[position].upper() in (b"MATCH", b"TYPE"):
-                rest += args[position : position + 2]
-            else:
-                break  # the shards report the syntax error
-            position += 2
-        share = -(-count // len(shards))
-        command = [args[0], args[1], *rest, b"COUNT", b"%d" % share, *args[position:]]
-        return [(shard, command) for shard in shards]
+        owner = shard_of_slot[cursor % SLOTS]
+        share = with_count(args, -(-scan_options(args, 2, of_keys=True).count // len(shards)))
+        return [(shard, args if shard == owner else share) for shard in shards]
 
     def join(self, args: list[bytes], parts: Sequence[Part], replies: Sequence[Any], slot_of: SlotOf) -> Reply:
         if len(replies) == 1:
             return _reply(replies[0])
         if not replies:  # the cluster view of a node that leads no shard
             return [b"0", []]
-        ends = [END if cursor == b"0" else Cursor.decode(int(cursor)) for cursor, _ in replies]
-        end = min(ends)
-        found: list[bytes] = []
-        for own_end, (_, keys) in zip(ends, replies, strict=True):
-            found += keys if own_end == end else filter(end.has_passed, keys)
-        return [b"%d" % end.encode(), found]
+        end = min(Cursor.returned(cursor) for cursor, _ in replies)
+        return [b"%d" % end.encode(), [*chain.from_iterable(end.passed(keys) for _, keys in replies)]]
+
+
+def with_count(args: list[bytes], count: int) -> list[bytes]:
+    """Returns a valid SCAN with another COUNT. The last one of a command applies."""
+    return [*args, b"COUNT", b"%d" % count]
 
 
 class _InAll(FanOut):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
-from itertools import chain, compress
+from itertools import chain
 from pathlib import Path
 from sys import getsizeof
 from typing import Final
@@ -125,7 +125,7 @@ class KeydirQueries(BitcaskReader):
         """Yields (bucket, keys) for each non-empty bucket. A large bucket is yielded in ascending ranges of key hashes,
         starting with the range that contains `first_hash`. No keys are copied."""
         tables = self.buckets
-        for number in compress(buckets, map(tables.__getitem__, buckets)):
+        for number in filter(tables.__getitem__, buckets):
             table = tables[number]
             if isinstance(table, dict):
                 yield number, table
