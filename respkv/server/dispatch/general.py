@@ -19,7 +19,7 @@ from typing import Final
 import structlog
 
 from respkv import errors
-from respkv.commands.core.fanout import FanOut, Part
+from respkv.commands.core.fanout import SCAN, FanOut, Part
 from respkv.commands.core.table import COMMANDS, Spec, find, resolve, spec_keys
 from respkv.commands.waiting import Wait, wait_of
 from respkv.config.live import Live
@@ -56,6 +56,7 @@ from respkv.server.dispatch.hooks import (
 )
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
 from respkv.server.dispatch.order import must_wait
+from respkv.server.dispatch.scan import scan_owner_first
 from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
     NOT_LOCAL,
@@ -438,7 +439,8 @@ class GeneralRoute:
         led = [router.handles[shard] for shard, _ in parts if router.handles[shard].leads]
         self._timekeeper.is_remote = all(entrance(call, each, needs_log=spec.is_write) != each.write for each in led)
         call = MultiStepCall.of(call, router, self._gate)
-        return call.start(_merge_parts(call, strategy, parts))
+        steps = scan_owner_first if spec.fan_out is SCAN and len(parts) > 1 else _merge_parts
+        return call.start(steps(call, strategy, parts))
 
 
 def _merge_parts(call: MultiStepCall, strategy: FanOut, parts: list[Part]) -> Steps[Reply]:
