@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -153,13 +154,24 @@ def check_cross_shard_transactions(nodes: TestCluster, node: NodeProcess) -> Non
 
 
 def check_scan(nodes: TestCluster) -> None:
-    """A scan of large slots is complete although the release understands no cursor inside a slot."""
+    """A scan of large slots is complete although the release understands no cursor inside a slot.
+
+    Each release also continues the cursors of the other.
+    """
     tags = [nodes.keys_of_shard(shard, 1, "tag")[0] for shard in range(nodes.shard_count)]
     keys = {f"{{{tag}}}:scanned:{number}".encode() for tag in tags for number in range(600)}
     nodes.nodes[0].call("MSET", *(word for key in keys for word in (key.decode(), "v")), timeout_s=START_S)
     for node in nodes.nodes:
         with node.client() as client:
             assert set(client.scan_iter(match="*:scanned:*", count=100)) == keys
+    found, cursor = list[bytes](), 0
+    for node in cycle(nodes.nodes):
+        with node.client() as client:
+            cursor, some = client.scan(cursor, match="*:scanned:*", count=100)
+        found += some
+        if not cursor:
+            break
+    assert sorted(found) == sorted(keys)
 
 
 def check_export(node: NodeProcess, reason: str | None) -> None:
