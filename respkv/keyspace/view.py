@@ -194,7 +194,12 @@ class ReadView:
         """Returns the complete record of a key that `_find` has found. Raises RespError (WRONGTYPE)."""
         if found.type != STRING:
             raise errors.wrong_type()
-        return found if isinstance(found, Record) else self._load(key, found)
+        if isinstance(found, Record):
+            return found
+        whole = self._load(key, found)
+        if (self.batch is None or key not in self.batch.changes) and self._cached(key) is None:
+            self.engine.cache.add(key, (whole.expire_ms, whole.value) if whole.expire_ms else whole.value)
+        return whole
 
     def _load(self, key: bytes, found: Patch | Measure) -> Record:
         """Loads a large value of which `_find` returned only metadata or pending changes. From `slow_load_bytes` on,

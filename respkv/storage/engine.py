@@ -30,7 +30,7 @@ from xxhash import xxh3_64_intdigest
 
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import read_once, read_or_zeros
-from respkv.storage.cache import ReadCache
+from respkv.storage.cache import ReadCache, end_of_time
 from respkv.storage.errors import OnDamage
 from respkv.storage.fetching import Fetch, Fetcher, Pool
 from respkv.storage.record import Columns, LargeRecord, Record
@@ -373,9 +373,11 @@ class Reader(Statistics, Protocol):
         """The value and current expiry of `key`; None if it is absent. For a type other than string, the value is that
         of the base."""
 
-    def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
-        """A shortcut for GET: the value of a small string without expiry, None if `key` is absent, or False if the
-        caller has to use `get`."""
+    def get_plain(
+        self, bucket: int, key: bytes, now_ms: Callable[[], int] = end_of_time
+    ) -> bytes | Literal[False] | None:
+        """A shortcut for GET: the value of a short or medium string (`respkv.storage.cache`), which it caches, or None
+        if `key` is absent. False if the string has expired by the clock `now_ms`, or the caller has to use `get`."""
 
     def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
         """Like `get`, but avoids loading large values: it may return their `Measure` instead. A string without expiry

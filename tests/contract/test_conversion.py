@@ -30,11 +30,12 @@ each_direction = pytest.mark.parametrize(("source", "target"), list(permutations
 
 def observed(engine: Engine) -> Any:
     """Everything that must be equal in all engines."""
+    engine.cache.clear()  # `find` returns a cached string in place of its `Measure`
     keys = {
         key: (
             engine.get(key),
             engine.find(key),
-            engine.get_plain(bucket, key) is None,
+            engine.get_plain(bucket, key, lambda: 0),
             engine.base(key, bucket),
             engine.versions(key, bucket),
             engine.deltas_of(key),

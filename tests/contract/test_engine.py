@@ -10,12 +10,15 @@ import random
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from respkv.keyspace.chains import ChainBatch
+from respkv.storage import delta
 from respkv.storage.batch import Batch
 from respkv.storage.engine import SCAN_KEYS_MAX, Engine, Measure, hash_of
 from respkv.storage.errors import Damaged, Failed, Locked
@@ -76,7 +79,7 @@ def open_at(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Open]:
     opened: list[Engine] = []
 
     def open_at(name: str = "data", **options: Any) -> Any:
-        options |= {"segment_bytes": 1 << 15, "cache_bytes": 1 << 16}
+        options = {"cache_bytes": 1 << 16} | options | {"segment_bytes": 1 << 15}
         opened.append(open_engine(tmp_path / name, request.param, **LAYOUT, **options))
         return ProtocolOnly(opened[-1])
 
@@ -120,7 +123,7 @@ def test_each_kind_of_value_is_read_back(engine: Engine) -> None:
     assert engine.get(b"0plain") == Record(STRING, 0, b"value")
     assert engine.get_plain(0, b"0plain") == b"value"
     assert engine.find(b"4expiring") == Record(STRING, 500, b"value")
-    assert engine.get_plain(4, b"4expiring") is engine.get_plain(5, b"5hash") is engine.get_plain(2, b"2large") is False
+    assert engine.get_plain(4, b"4expiring") is engine.get_plain(5, b"5hash") is False
     assert engine.find(b"2large") == engine.measure(b"2large", 2) == Measure(STRING, 0, len(LARGE))
     assert engine.get(b"3patched") == Record(STRING, 0, LARGE[:1] + b"new" + LARGE[4:])
     assert engine.sizes_of_deltas(b"3patched") == list(map(len, engine.deltas_of(b"3patched"))) != []
@@ -128,6 +131,48 @@ def test_each_kind_of_value_is_read_back(engine: Engine) -> None:
     assert engine.base(b"5hash", 5) == Record(HASH, 0, b"base")
     assert [record.value for record in engine.versions(b"5hash", 5)] == [b"base", b"delta"]
     assert (engine.is_short(b"0plain"), engine.is_short(b"2large")) == (True, False)
+
+
+@pytest.mark.parametrize("cache_bytes", [0, 1 << 20])
+@pytest.mark.parametrize("size", [200, 4070, 5000, 64 << 10])
+def test_a_string_is_read_in_one_step_and_stays_cached_when_its_expiry_changes(
+    open_at: Open, size: int, cache_bytes: int
+) -> None:
+    engine, value = open_at(cache_bytes=cache_bytes), random.Random(0).randbytes(size)
+    put(engine, b"0key", value=value, expire_ms=500)
+    assert engine.get_plain(0, b"0key", lambda: 500) is False
+    assert engine.get_plain(0, b"0key", lambda: 499) == value
+    for expire_ms in (900, 0, 100):
+        with entry(engine) as batch:
+            batch.expire(b"0key", expire_ms)
+        if cache_bytes:
+            assert engine.cache.get_cached(b"0key") == ((expire_ms, value) if expire_ms else value)
+        for now_ms in (99, 100, 900):
+            expected = False if 0 < expire_ms <= now_ms else value
+            assert engine.get_plain(0, b"0key", partial(int, now_ms)) == expected
+
+
+def test_a_string_with_deltas_is_read_in_one_step_until_it_exceeds_64_kib(open_at: Open) -> None:
+    engine, value = open_at(cache_bytes=1 << 20), bytes(60_000)
+    put(engine, b"0key", value=value)
+    for data in (b"a", b"b" * 5535, b"c"):
+        assert engine.get_plain(0, b"0key") == engine.cache.get_cached(b"0key") == value
+        with entry(engine) as batch:
+            batch.patch(b"0key").write(len(value), data)
+        value += data
+    assert engine.has_deltas(b"0key")
+    assert (engine.get_plain(0, b"0key"), engine.cache.get_cached(b"0key")) == (False, None)
+
+
+@pytest.mark.parametrize("first", [Record(STRING, delta.flagged(9, empty=True), b""), Record(STRING, 9, bytes(2000))])
+def test_a_delta_that_follows_another_record_in_its_entry_evicts_the_string(engine: Engine, first: Record) -> None:
+    put(engine, b"0key", value=bytes(2000))
+    assert engine.get_plain(0, b"0key") == bytes(2000)
+    batch = ChainBatch(engine)
+    batch.put_record(b"0key", first)
+    batch.put_delta(b"0key", Record(STRING, delta.flagged(0), delta.encode(2001, [(2000, b"x")])))
+    engine.append(engine.applied + 1, 1, 1, batch.columns(), batch.changes)
+    assert engine.get_plain(0, b"0key") == bytes(2000) + b"x"
 
 
 def test_the_cache_never_returns_an_old_value(engine: Engine) -> None:
@@ -492,8 +537,10 @@ def test_corruption_is_reported_and_never_returned(open_at: Open) -> None:
     with pytest.raises(Damaged):
         engine.get(b"0key")
     with pytest.raises(Damaged):
+        engine.get_plain(0, b"0key")
+    with pytest.raises(Damaged):
         run(engine.verify())
-    assert len(reported) == 2
+    assert len(reported) == 3
 
 
 def expected_contents(engine: Engine, buckets: range) -> dict[bytes, tuple[int, int, bytes]]:

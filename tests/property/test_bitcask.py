@@ -315,10 +315,10 @@ class BitcaskMachine(RuleBasedStateMachine):
         assert sorted(self.cask.keys_in(3)) == sorted(key for key in self.model if self.cask.bucket_of(key) == 3)
         for key, one in self.model.items():
             bucket = self.cask.bucket_of(key)
-            plain = one.type == 1 and not one.expire_ms and len(one.value) + len(key) + 21 < 4095
+            plain = one.type == 1 and not one.expire_ms
             is_changed = self.cask.buckets[bucket][key] >= chain.CHAIN_MIN
-            answer = self.cask.get_plain(bucket, key)
-            assert answer == (one.value if plain else False) or (is_changed and answer is False)
+            assert self.cask.get_plain(bucket, key) == (one.value if plain else False)
+            assert self.cask.get_plain(bucket, key, lambda: 0) == (one.value if one.type == 1 else False)
             long = (one.type, one.expire_ms, len(one.value)) if len(one.value) >= LARGE_BYTES else None
             assert self.cask.measure(key, bucket) == long
             assert self.cask.find(key) in ((one.value if plain else one), long)

@@ -21,7 +21,7 @@ from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDE
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.dispatch.batched.keyed import KeyedCommand
-from respkv.server.dispatch.batched.route import BatchedRoute, UnpipelinedWrite
+from respkv.server.dispatch.batched.route import REPLY_BYTES_MAX, BatchedRoute, UnpipelinedWrite
 from respkv.server.dispatch.batched.script_batch import ScriptBatch
 from respkv.server.dispatch.batched.transactions import BatchedTransactions
 from respkv.server.dispatch.general import GeneralRoute
@@ -30,7 +30,6 @@ from respkv.server.metrics.timekeeper import Timekeeper
 
 BURST_COMMANDS: Final = 512
 BURSTS_IN_FLIGHT_MAX: Final = 2  # per client
-REPLY_BYTES_MAX: Final = 1 << 20  # a burst ends here, so that the client consumes large replies before more are made
 _STOP_REASONS: Final = HELD | WRITE_BLOCKED
 
 

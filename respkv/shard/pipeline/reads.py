@@ -28,8 +28,8 @@ from typing import Any, Final, Literal, NamedTuple
 import structlog
 
 from respkv import errors
-from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.prefetch import without_waiting
+from respkv.keyspace.system import bucket_of, prefix_of
 from respkv.keyspace.values import ChangeInFlight, ColdRead, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.reply import RespError
@@ -54,7 +54,7 @@ from respkv.shard.protocol.messages import (
     require_count,
 )
 from respkv.shard.protocol.migration import outdated_routing
-from respkv.shard.protocol.runs import Ops
+from respkv.shard.protocol.runs import BY_OP, Ops, database_of
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.prefetching import Prefetcher
@@ -172,7 +172,7 @@ class Reads:
             finish(caller)
 
     def add_plain(self, caller: Caller, token: int, args: list[bytes]) -> bool:
-        """A shortcut of `add` for the GET of a small string. Returns False, having done nothing, in any other case."""
+        """A shortcut of `add` for the GET of up to 64 KiB. Returns False, having done nothing, in any other case."""
         machine = self._state.reader
         if self.waiting or machine is None or not self._leadership.has_lease:
             return False
@@ -187,13 +187,19 @@ class Reads:
 
     def _plain_value(self, args: list[bytes], machine: Machine) -> bytes | Literal[False] | None:
         """Returns the reply to a GET straight from storage, or False if `args` needs normal execution."""
-        if args[0] != b"GET" or machine.db.observer is not None:
+        if args[0] == b"GET":
+            key = args[1]
+        elif args[0] == BY_OP and len(args) == 4 and args[2] == b"GET":
+            key = prefix_of(database_of(args[1])) + args[3]
+        else:
             return False
-        cached = self._state.get_cached(args[1])
+        if machine.db.observer is not None:
+            return False
+        cached = self._state.get_cached(key)
         value = (
             cached
             if type(cached) is bytes
-            else without_waiting(machine.fetcher, self._state.get_plain, slot_of(args[1]), args[1])
+            else without_waiting(machine.fetcher, self._state.get_plain, bucket_of(key), key)
         )
         if value is not False:
             machine.count_lookups(value)

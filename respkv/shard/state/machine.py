@@ -11,6 +11,7 @@ client-side caching.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, Literal
 
 from respkv.commands.core.table import COMMANDS, Spec
@@ -97,8 +98,7 @@ class Machine:
         self.watches, self.wait_queues = shared.watches, shared.wait_queues
         self.suspender = self.db.suspender
         self.fetcher = engine.fetcher
-        self.get_plain = engine.get_plain
-        self.is_short = engine.is_short
+        self.get_plain = partial(engine.get_plain, now_ms=self.time.now_ms)
         self.cache = engine.cache
         self.locks = shared.locks
         self.db.awaited = self.wait_queues.of_key
@@ -466,7 +466,7 @@ class Machine:
         if self.locks.are_held:
             self.locks.check_keys([key])
         large_bytes = LARGE_READ_TIMES * self.engine.tunables.large_value_bytes
-        if self.is_short(key):
+        if self.cache.get_cached(key) is not None or self.engine.is_short(key):
             return None
         found = without_waiting(self.fetcher, self.engine.read_long, key, self.engine.bucket_of(key), large_bytes)
         if found is None:

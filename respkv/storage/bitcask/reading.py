@@ -25,7 +25,7 @@ from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.fetch_jobs import STEP_BYTES, are_cached, read_extents
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, OFFSET_MASK, Keydir, offset_of
 from respkv.storage.bitcask.running_crcs import RunningCrcs, read_running_crcs
-from respkv.storage.cache import ReadCache
+from respkv.storage.cache import MEDIUM_BYTES_MAX, ReadCache, end_of_time, unexpired
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import LENGTH_BYTES, BadDelta, Piece, changed, combine, expiry_of, length_of
 from respkv.storage.engine import Measure, StoredRecord, StringLayout
@@ -46,6 +46,7 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _MEASURED_MAX = 1000
 _ONE_READ_BYTES = 64 << 10
+_BOUND_EXCESS_BYTES = 256  # room for a record's header and trailer, and the frame headers that its bound may include
 _CRC_RESIDUE = record.CRC_RESIDUE
 _Cause = OSError | Damaged | BadDelta
 _Method = TypeVar("_Method", bound=Callable[..., Any])
@@ -106,31 +107,56 @@ class BitcaskReader:
         self.cache = ReadCache(cache_bytes)
         """Recently read strings."""
         self._cached, self._add_to_cache = self.cache.get_cached, self.cache.add
+        self._plain_bytes_max = min(MEDIUM_BYTES_MAX, tunables.large_value_bytes)
         self._measured: dict[int, tuple[int, int]] = {}  # location -> verified type and value length
         self._lengths: dict[int, int] = {}  # location of a delta -> the length of its string
         self._running_crcs: dict[int, dict[int, RunningCrcs]] = {}  # of large strings, by file number and location
         self.closed = False
 
-    def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
-        """A shortcut for GET: returns the value of a small string without expiry.
+    def get_plain(
+        self, bucket: int, key: bytes, now_ms: Callable[[], int] = end_of_time
+    ) -> bytes | Literal[False] | None:
+        """A shortcut for GET: returns the value of a string of up to about 64 KiB, or None if `key` is absent.
 
-        Returns None if `key` is absent, and False for any other value, which the caller must read with `get`. Raises
-        `Damaged` if the record is corrupt.
+        Returns False if the string has expired by the clock `now_ms`, and for any other value, which the caller must
+        read with `get`. Raises `Damaged` if a record is corrupt.
         """
-        value = self._cached(key)
-        if value is not None:
-            return value if isinstance(value, bytes) else False
-        location = self.buckets[bucket].get(key)
-        if location is None:
+        held = self._cached(key)
+        if held is not None:
+            return unexpired(held, now_ms)
+        entry = self.buckets[bucket].get(key)
+        if entry is None:
             return None
-        if location & SIZE_MASK == SIZE_MASK or key in self._expiries[bucket]:
-            return False
+        if entry >= CHAIN_MIN:
+            entry = chain.base_of(entry)
         try:
-            found = self._find_short(location, key, 0)
+            if entry & SIZE_MASK < SIZE_MASK:
+                data = self._read_short(entry, key)
+                value = data[HEADER_BYTES + len(key) : -TRAILER_BYTES] if data[0] == STRING else None
+            else:
+                value = self._read_medium(entry, key, bucket)
         except NotCached:
             self._wait(key)
             return False
-        return found if isinstance(found, bytes) else False
+        if value is None:
+            return False
+        if expire_ms := self._expiries[bucket].get(key):
+            self._add_to_cache(key, (expire_ms, value))
+            return expire_ms > now_ms() and value
+        self._add_to_cache(key, value)
+        return value
+
+    def _read_medium(self, entry: int, key: bytes, bucket: int) -> bytes | None:
+        """Implements `get_plain` for a keydir entry without a size. Returns None if it is too large or no string."""
+        if self._bound(chain.oldest(entry)) > self._plain_bytes_max + len(key) + _BOUND_EXCESS_BYTES:
+            return None
+        if entry < CHAIN_MIN:
+            found: Record | None = self._record_at(entry, key)
+        elif (size := self.measure(key, bucket)) and (size.type != STRING or size.value_bytes > self._plain_bytes_max):
+            return None
+        else:
+            found = self.get(key, bucket)
+        return found.value if found is not None and found.type == STRING else None
 
     def is_short(self, key: bytes) -> bool:
         """Whether `key` is stored as a single record of less than 4 KiB."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from respkv.storage import record
-from respkv.storage.cache import ReadCache
+from respkv.storage.cache import MEDIUM_BYTES_MAX, ReadCache, end_of_time, unexpired
 from respkv.storage.engine import BASE, Measure, ReplacementListener, StoredRecord, StringLayout
 from respkv.storage.errors import Damaged, OnDamage
 from respkv.storage.fetching import Fetch, NotCached
@@ -137,17 +137,26 @@ class RocksDBReader:
             value = b"".join(self._values.contents(key, head) if head.type == STRING else self._values.base(head))
         return make_record((head.type, head.expire_ms, value))
 
-    def get_plain(self, bucket: int, key: bytes) -> bytes | Literal[False] | None:
-        cached = self.cache.get_cached(key)
-        if cached is not None:
-            return cached if isinstance(cached, bytes) else False
-        head = self._head(key, bucket)
-        if head is None:
-            return None
-        if head.type != STRING or head.expire_ms or head.chain is not None:
-            return False
-        self.cache.add(key, head.value)
-        return head.value
+    def get_plain(
+        self, bucket: int, key: bytes, now_ms: Callable[[], int] = end_of_time
+    ) -> bytes | Literal[False] | None:
+        held = self.cache.get_cached(key)
+        if held is None:
+            head = self._head(key, bucket)
+            if head is None:
+                return None
+            if head.type != STRING:
+                return False
+            if head.chain is None:
+                value = head.value
+            elif head.chain.length <= min(MEDIUM_BYTES_MAX, self.tunables.large_value_bytes):
+                self._values.fetch(head.chain)
+                value = b"".join(self._values.contents(key, head))
+            else:
+                return False
+            held = (head.expire_ms, value) if head.expire_ms else value
+            self.cache.add(key, held)
+        return held if isinstance(held, bytes) else unexpired(held, now_ms)
 
     def find(self, key: bytes, before_read: Callable[[bytes], None] | None = None) -> bytes | Record | Measure | None:
         """Never calls `before_read`, because the head holds the metadata of a large value."""

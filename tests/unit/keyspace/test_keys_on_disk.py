@@ -113,7 +113,7 @@ def test_timers_and_statistics_survive_corrupt_keys(shard: OneShard) -> None:
 
     assert machine.due(10) == []
     assert reported
-    assert not machine.is_short(b"key1")
+    assert not engine.is_short(b"key1")
     assert machine.db.keys.estimate_count() == 50
     assert machine.db.keys.expiry_figures() == (50, 0)
     assert machine.scripts.counts() == (0, 0, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from structlog.testing import capture_logs
@@ -15,6 +15,7 @@ from respkv.commands.core.table import COMMANDS, Growth
 from respkv.keyspace.hash_slot import SLOTS, slot_of
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import OK, RespError
+from respkv.reply_limit import backlog_full
 from respkv.resp.limits import Limits
 from respkv.server.clients.batches import CrossClientBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
@@ -70,8 +71,6 @@ class Shard(Batcher):
         self.get_cached = self.cache.get_cached
         self.machine = self
         self.stored: dict[bytes, Any] = {}
-        self.expiring: set[bytes] = set()
-        self.is_short = self.expiring.__contains__
 
     @property
     def pending_bytes(self) -> int:
@@ -283,16 +282,30 @@ def test_get_answers_hits_and_misses(world: World) -> None:
     assert (spec.name, called.calls, called.times.count) == ("get", 10, 10)
 
 
-def test_get_of_a_key_with_a_ttl_is_answered_immediately(world: World) -> None:
-    """The state machine answers such a GET. The fake one returns the number of keys."""
+def test_a_get_that_is_declined_is_not_counted(world: World) -> None:
     client, shard = world.client(), world.shard(b"a")
     shard.stored[b"a"] = False
-    shard.expiring.add(b"a")
     client.data_received(get(b"a"))
     world.runner.run_arrived()
-    run(world, client, *[[b"GET", b"a"]] * 3)
-    assert client.replies() == b":1\r\n" * 4
-    assert (world.ran, world.stats.batched[COMMANDS[b"GET"]], shard.command_counts) == ([], 4, [4, 0])
+    assert world.ran == [(client, [b"GET", b"a"])]
+    assert (world.stats.hits, world.stats.batched[COMMANDS[b"GET"]], shard.command_counts) == (0, 0, [0, 0])
+
+
+def test_a_burst_of_gets_ends_at_the_limit_on_reply_bytes(world: World) -> None:
+    client, gets = world.client(), [[b"GET", b"a"]] * 512
+    world.shard(b"a").cache.limit_bytes = 1 << 20
+    world.shard(b"a").stored[b"a"] = bytes(64 << 10)
+    assert len(world.runner.execute_burst(client, gets, 100, float("inf"))) == 512 - 16
+    assert client.replies() == b"$65536\r\n%b\r\n" % bytes(64 << 10) * 16
+
+
+def test_a_get_of_64_kib_is_refused_at_the_limit_on_undelivered_replies(world: World) -> None:
+    client = world.client()
+    world.shard(b"a").stored[b"a"] = bytes(64 << 10)
+    with patch.object(world.writer.memory, "admit", return_value=False):
+        run(world, client, [b"GET", b"a"])
+    assert client.replies() == b"-%b\r\n" % str(backlog_full()).encode()
+    assert [called.failed for called in world.stats.commands_called().values()] == [1]
 
 
 def test_other_reads_are_answered_immediately_and_their_errors_are_counted(world: World) -> None:

@@ -128,6 +128,8 @@ def unreadable_cask(path: Path) -> tuple[Bitcask, Hook, list[Damaged]]:
     "read",
     [
         lambda cask: cask.get_plain(cask.bucket_of(b"bad"), b"bad"),
+        lambda cask: cask.get_plain(cask.bucket_of(b"bad-long"), b"bad-long"),
+        lambda cask: cask.get_plain(cask.bucket_of(b"bad-base"), b"bad-base"),
         lambda cask: cask.get(b"bad"),
         lambda cask: cask.get(b"bad-long"),
         lambda cask: cask.get(b"bad-base"),

@@ -66,6 +66,30 @@ def test_tiny_values_with_an_expiry_after_the_limit_was_lowered() -> None:
             cache.add(b"%d" % number, (number << 30, b"%d" % number))
 
 
+def test_medium_strings_use_only_the_room_that_short_ones_leave() -> None:
+    cache, short = ReadCache(LIMIT), [b"s%d" % number for number in range(400)]
+    with keeping_at_most(LIMIT):
+        for number, key in enumerate(short):
+            cache.add(key, bytes(100))
+            cache.add(medium := b"m%d" % number, bytes(5000 + 100 * number))
+            cache.changed([medium], {medium: Record(STRING, delta.flagged(number % 2, empty=True), b"")})
+    assert all(map(cache.get_cached, short))
+    assert (cache.get_cached(b"m0"), cache.get_cached(b"m399")) == (None, (1, bytes(44_900)))
+
+
+@pytest.mark.parametrize("new", [None, b"short", bytes(5000), Record(STRING, 5, b"short")], ids=range(4))
+def test_a_medium_string_that_is_overwritten_frees_its_room(new: object) -> None:
+    cache = ReadCache(LIMIT)
+    cache.add(b"other", bytes(5000))
+    for _ in range(3000):
+        cache.add(b"key", (7, bytes(5000)))
+        cache.changed([b"key"], {b"key": new})
+        cache.changed([b"key"], {})
+    assert cache.get_cached(b"other") == bytes(5000)
+    cache.limit_bytes = 5000
+    assert not cache
+
+
 def test_strings_that_are_read_in_part_count_toward_the_read_cache(shard: Any) -> None:
     for number in range(30):
         shard(f"SETBIT {number} {160_000 * (1 + number % 5)} 1")

@@ -48,6 +48,7 @@ from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.runs import TENTATIVE
 from respkv.storage.errors import Damaged
 
+REPLY_BYTES_MAX: Final = 1 << 20  # a burst ends here, so that the client consumes large replies before more are made
 _CACHED_HEADERS: Final = len(BULK_HEADERS)
 _GET: Final = COMMANDS[b"GET"]
 _SET: Final = COMMANDS[b"SET"]
@@ -168,14 +169,14 @@ class BatchedRoute:
 
         `connections` and `resolved` hold the client and the `KeyedCommand` of each of `commands`. The reply is None for
         a command that is not a read or cannot be answered immediately; with `in_order`, the list ends before that
-        command instead. The list also ends once a read finishes at or after the deadline `until`. Without `in_order`,
-        a cold read is submitted to its shard, and its reply here is empty.
+        command instead, or once the medium strings in it amount to `REPLY_BYTES_MAX`. The list also ends once a read
+        finishes at or after the deadline `until`. Without `in_order`, a cold read is submitted to its shard, and its
+        reply here is empty.
 
-        A GET of a small string is answered inline from the read cache, because a Python function call would add much to
-        its cost.
+        A GET is answered inline from the read cache, because a Python function call would add much to its cost.
         """
         only, handle_of_slot = self._router.only_handle, self._router.handle_of_slot
-        hits = misses = 0
+        hits = misses = reply_bytes = 0
         clock = 0.0  # the time at which the last timed read ended, or 0
         replies: list[bytes | None] = []
         for connection, command, args in zip(connections, resolved, commands, strict=False):
@@ -195,19 +196,20 @@ class BatchedRoute:
                         value = handle.machine.live_value(value, now)
                     if value is None:
                         value, clock = self._get_uncached(connection, args, key, handle, clock or self._now())
-                        if value is None:
-                            reply = NIL2 if connection.session.protocol == 2 else NIL3
-                            misses += 1
-                    if type(value) is bytes and len(value) < _CACHED_HEADERS:
-                        replies.append(BULK_HEADERS[len(value)] + value + CRLF)
-                        hits += 1
-                        if only is None:
-                            handle.command_counts[connection.session.cluster_view] += 1
-                        continue
-                    if reply is None and handle.machine is not None and handle.machine.is_short(key):  # it has a TTL
-                        reply, clock = self._execute_read(connection, command, args, now, clock)
-                    elif only is None:
+                    if only is None and value is not False:
                         handle.command_counts[connection.session.cluster_view] += 1
+                    if type(value) is bytes:
+                        hits += 1
+                        if len(value) < _CACHED_HEADERS:
+                            replies.append(BULK_HEADERS[len(value)] + value + CRLF)
+                            continue
+                        reply = self._admitted(connection, args, b"$%d\r\n%b\r\n" % (len(value), value))
+                        reply_bytes += len(reply)
+                        if in_order and reply_bytes >= REPLY_BYTES_MAX:
+                            until = 0.0
+                    elif value is None:
+                        reply = NIL2 if connection.session.protocol == 2 else NIL3
+                        misses += 1
             except ColdRead as cold:
                 reply, clock = None if in_order else self._wait_for_disk(connection, command, args, cold), 0.0
             if reply is None and in_order:
@@ -251,8 +253,8 @@ class BatchedRoute:
         """Reads the value of the stored key `key` for a GET, and returns it with the time at which the read ended.
 
         The value is None for a missing key, and False if a full execution of the GET is needed, because the value is
-        large, has an expiry, is not a string or is corrupt, or the key is too long. `began_at` is the start time, for
-        the slow log.
+        above 64 KiB, has expired, is not a string or is corrupt, or the key is too long. `began_at` is the start time,
+        for the slow log.
         """
         try:
             value = len(args[1]) <= KEY_BYTES_MAX and without_waiting(
@@ -292,15 +294,21 @@ class BatchedRoute:
         if reply is NOT_LOCAL:
             return None, 0.0
         encoded = encode(reply, session.protocol)  # timed too, so that a large reply ends the client's time slice
-        if len(encoded) > LARGE_REPLY_BYTES and not connection.admit_reply(len(encoded), is_read=True):
-            self._timekeeper.failed(args, reply := backlog_full())
-            encoded = encode(reply, session.protocol)
+        if len(encoded) > LARGE_REPLY_BYTES:
+            encoded = self._admitted(connection, args, encoded)
         ended_at = self._now()
         if ended_at - began_at >= COSTLY_S:
             self._timekeeper.took(connection, spec, args, ended_at - began_at)
         handle.command_counts[session.cluster_view] += 1
         self._stats.batched[spec] += 1
         return encoded, ended_at
+
+    def _admitted(self, connection: Connection, args: list[bytes], encoded: bytes) -> bytes:
+        """Returns the reply to a read, or an error if it exceeds the node's limit on undelivered replies."""
+        if len(encoded) <= LARGE_REPLY_BYTES or connection.admit_reply(len(encoded), is_read=True):
+            return encoded
+        self._timekeeper.failed(args, error := backlog_full())
+        return encode(error, connection.session.protocol)
 
     # -- writes
 
