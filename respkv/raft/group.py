@@ -92,6 +92,7 @@ class Group:
         leader: whether this replica is the leader.
         learners: the nodes that have reported that they may not vote yet, or are halted.
         degraded: the degraded nodes, which should lead only if no other can.
+        refilling: the nodes whose replicas are known to be learners for lack of data, and not because they are halted.
         lease_until: on a leader, the time until which reads may be served locally.
         confirmed: the latest time at which a majority is known to have followed this leader.
         configuration, configuration_index: the configuration in effect and its log index (0 for the initial members).
@@ -169,6 +170,7 @@ class Group:
         )
         self.learners = core.learners
         self.degraded: frozenset[str] = frozenset()
+        self.refilling: frozenset[str] = frozenset()
         self.replicator = Replicator(shard, core, send, tunables)
         self.follower = Follower(shard, core, send, self.on_entries, tunables)
         self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)

@@ -63,10 +63,10 @@ def corrupt_value(sim: Sim, names: str, key: str) -> None:
     corrupt(sim, names, value_of(key)[2000:2100])
 
 
-def corrupt_value_and_checksum(sim: Sim, name: str, key: str) -> None:
+def corrupt_value_and_checksum(sim: Sim, names: str, key: str) -> None:
     """Corrupts a record as a zeroed sector does, so that nothing shows which value it had."""
-    corrupt(sim, name, value_of(key)[-100:], at=100)
-    corrupt_value(sim, name, key)
+    corrupt(sim, names, value_of(key)[-100:], at=100)
+    corrupt_value(sim, names, key)
 
 
 def break_metadata(sim: Sim, names: str) -> None:

@@ -185,8 +185,8 @@ def fails_despite_successor(replace: Replace) -> None:
 
 @mutation("a corrupt leader waits for a stopped voter, but not for a halted one")
 def halted_voter_not_awaited(replace: Replace) -> None:
-    @wrap(replace, Replacement, "possible_successors")
-    def possible_successors(original: Any, self: Replacement) -> set[str]:
+    @wrap(replace, Replacement, "_unavailable_voters")
+    def unavailable_voters(original: Any, self: Replacement) -> set[str]:
         return original(self) - self._group.learners
 
 
@@ -207,10 +207,11 @@ def repair_source_stays_halted(replace: Replace) -> None:
     replace(Repair, "may_repair_leader", property(lambda _self: False))
 
 
-@mutation("a leader waits for a voter only until its keys have markers")
-def marked_keys_not_awaited(replace: Replace) -> None:
-    original = KeyRepair.awaits_successor
-    replace(KeyRepair, "awaits_successor", lambda self: bool(self._engine().corrupt_files) and original(self))
+@mutation("a leader waits for voters only if one of them needs a snapshot at that moment")
+def marks_while_voters_are_away(replace: Replace) -> None:
+    @wrap(replace, Replacement, "awaits_voters")
+    def awaits_voters(original: Any, self: Replacement, lacking: set[str]) -> bool:
+        return any(map(self._group.is_connected, self._group.needs_snapshot)) and original(self, lacking)
 
 
 @mutation("a data file without a hint has no key log")

@@ -121,6 +121,7 @@ class Degradation:
         for replica in self._replicas.values():
             group, handle = replica.group, replica.handle
             group.degraded = degraded
+            group.refilling = _refilling(group, view)
             is_exhausted = self._disk.is_exhausted
             is_needed = (is_exhausted or group.is_halted) and (
                 replica.repair.may_repair_leader or _is_needed(group, view)
@@ -146,6 +147,14 @@ class Degradation:
                 del self._episodes[node]
                 if node in view.reports:
                     log.info("node_recovered", node=node)
+
+
+def _refilling(group: Group, view: ReportView) -> frozenset[str]:
+    """Returns the nodes whose replicas are being filled. One without space may only be unable to open its data."""
+    reports = view.reports.items()
+    return frozenset(
+        node for node, report in reports if group.shard in report.refilling and not report.is_disk_critical
+    )
 
 
 def _has_healthy_voter(group: Group, view: ReportView) -> bool:

@@ -136,22 +136,11 @@ class KeyRepair:
         return not known.is_searched or known.is_rewriting or key in self._from_log
 
     def may_be_repaired(self, key: bytes) -> bool:
-        """On the leader, returns whether the log, or a replica that could take over now, may supply `key`."""
-        known = self.unreadable[key]
-        return (
-            self._may_transfer_for(known) or not known.is_searched or (key in self._from_log and self._group.readable)
-        )
-
-    def awaits_successor(self) -> bool:
-        """On the leader, returns whether snapshots must wait for a voter that may have a key and could take over later.
-
-        A voter that installs a snapshot keeps its copy only if the key's marker proves it to be current. If that voter
-        may have the key too, the key may be intact on a majority.
-        """
-        endangered, successors = self._replacement.endangered_voters(), self._replacement.possible_successors()
-        return bool(endangered and successors) and any(
-            endangered - known.lacking and successors - known.lacking for known in self.unreadable.values()
-        )
+        """On the leader, returns whether another replica or the log may supply `key` without a snapshot from here."""
+        known, group = self.unreadable[key], self._group
+        if self._may_transfer_for(known) or not known.is_searched or (key in self._from_log and group.readable):
+            return True
+        return self._replacement.awaits_voters(known.lacking)
 
     @property
     def askers(self) -> set[str]:

@@ -207,14 +207,12 @@ class Repair:
     # -- copying the data
 
     def prepare_copy(self) -> bool:
-        """On a leader that has to send a snapshot or slots, returns whether its files may be copied now.
+        """On a leader that has to send a snapshot or slots, returns whether none of its files is known to be corrupt.
 
         A corrupt file is not rewritten while it holds unreadable keys. Those that no replica can supply now are
         therefore given markers, and the file is kept in a quarantine.
         """
         engine, keys = self._engine(), list(self.keys.unreadable)
-        if keys and self.keys.awaits_successor():  # even if they have markers already
-            return False
         if not engine.corrupt_files:
             self._is_blocking_copy = False
             return True

@@ -13,6 +13,7 @@ of its data as far as it can.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Set as AbstractSet
 from enum import IntEnum
 from typing import Final
 
@@ -28,6 +29,10 @@ RETRY_S: Final = 60.0  # after an attempt that failed for lack of space
 _REMEDY: Final = (
     "keep the data directories of all replicas, and start any that is down; otherwise stop all nodes and run"
     " `respkv recover --rebuild-corrupt-shards`, or restore a backup"
+)
+_WAITING_REMEDY: Final = (
+    "these nodes may have data that is corrupt here: start them, or free disk space on them; if they are lost and the"
+    " shard has no majority, stop all nodes and run `respkv recover`"
 )
 
 
@@ -63,7 +68,7 @@ class Replacement:
         self._offers: Counter[str] = Counter()
         self._tried_logs: set[str] = set()  # the empty replicas to which this one has transferred leadership
         self._has_tried_alone = self.has_given_up = False
-        self._retry_at = 0.0
+        self._retry_at = self._warn_at = 0.0
 
     @property
     def is_required(self) -> bool:
@@ -129,10 +134,10 @@ class Replacement:
 
     def take_attempt_alone(self) -> bool:
         """On a corrupt leader that has nothing to offer, returns whether it should rebuild its data from itself."""
-        if self.may_be_helped or self._awaits_successor() or self._group.clock.now() < self._retry_at:
+        if self.may_be_helped or self.awaits_voters(self.peers.keys()) or self._group.clock.now() < self._retry_at:
             return False
         if self.condition is Condition.EMPTY:
-            if self.possible_successors() or self.other_logs() or self._group.transferring is not None:
+            if self._unavailable_voters() or self.other_logs() or self._group.transferring is not None:
                 return False
         elif not self._has_tried_alone:
             self._has_tried_alone = True
@@ -153,21 +158,30 @@ class Replacement:
             return set()
         return {name for name, its in self.peers.items() if its < Condition.EMPTY and self._offers[name] < ATTEMPTS_MAX}
 
-    # -- the voters that a snapshot with markers has to wait for
+    # -- waiting for voters
 
-    def possible_successors(self) -> set[str]:
-        """On a leader, returns the voters that cannot take over now, but may do so later without a snapshot from it.
+    def awaits_voters(self, lacking: AbstractSet[str]) -> bool:
+        """On the leader, returns whether it must wait before it writes markers for data that the nodes `lacking` lack.
 
-        Those are all voters about which nothing else is known, whatever keeps them from leading.
+        A voter that installs markers may give up its own copy. So the leader waits for an unavailable voter that may
+        have the data, if another may have it too, or if that voter has itself asked for a snapshot.
+        """
+        group, awaited = self._group, self._unavailable_voters() - lacking
+        receivers = filter(group.is_connected, group.needs_snapshot.intersection(group.other_voters))
+        if not awaited or (len(awaited) == 1 and not set(receivers) - group.refilling - lacking):
+            return False
+        if group.clock.now() >= self._warn_at:
+            self._warn_at = group.clock.now() + RETRY_S
+            log.warning("repair_postponed", shard=group.shard, voters=sorted(awaited), remedy=_WAITING_REMEDY)
+        return True
+
+    def _unavailable_voters(self) -> set[str]:
+        """On the leader, returns the voters that cannot take over now, but may later, without a snapshot from it.
+
+        The reason does not matter: a voter counts unless it has shown that it depends on a snapshot.
         """
         voters = set(self._group.other_voters).difference(able_successors(self._group))
         return {name for name in voters if not self._depends_on_snapshot(name)}
-
-    def endangered_voters(self) -> set[str]:
-        """On a leader, returns the voters whose data may be intact, and is about to be replaced by a snapshot."""
-        group = self._group
-        waiting = filter(group.is_connected, group.needs_snapshot.intersection(group.other_voters))
-        return {name for name in waiting if not (name in group.learners and self._depends_on_snapshot(name))}
 
     def _depends_on_snapshot(self, name: str) -> bool:
         """Whether the voter `name` has shown that it cannot lead before it has installed a snapshot."""
@@ -176,9 +190,5 @@ class Replacement:
         if not (group.is_connected(name) and group.is_responsive(name)) or name in group.elections.stopping_peers:
             return False
         # A halted replica reports itself as a learner, and asks for a snapshot even if the log would do.
-        may_be_halted = name in group.learners and name in group.degraded
+        may_be_halted = name in group.learners and name not in group.refilling
         return self.peers.get(name) is Condition.EMPTY or (name in group.needs_snapshot and not may_be_halted)
-
-    def _awaits_successor(self) -> bool:
-        """Whether a snapshot with markers would replace an intact voter's files, although a voter may yet take over."""
-        return bool(self.possible_successors() and self.endangered_voters() - self.peers.keys())

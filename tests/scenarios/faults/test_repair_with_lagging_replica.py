@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from respkv.tunables import Tunables
-from tests.sim.capacity import Capacity, remove_limit
+from tests.sim.capacity import Capacity, refuse_opening, remove_limit
 from tests.sim.cluster import Sim
 from tests.sim.corruption import (
     corrupt_value,
@@ -168,8 +168,7 @@ def test_a_halted_replica_that_asks_for_a_snapshot_gets_none_with_a_marker_for_i
     ) as sim:
         store(sim, KEYS)
         halt(sim, "b")
-        sim.kill("c")
-        corrupt_value_and_checksum(sim, "a", "key:2")
+        corrupt_value_and_checksum(sim, "ac", "key:2")
         leader = sim.replica("a")
         sim.run_until(lambda: "b" in leader.group.needs_snapshot and leader.repair.keys.unreadable)
         sim.run(3)
@@ -203,19 +202,60 @@ def test_a_leader_does_not_wait_for_a_replica_that_has_lost_its_disk(sim):
     assert sim.call("b", "GET key:2") == value_of("key:2")
 
 
-@finds("marked_keys_not_awaited")
-def test_a_marker_from_an_earlier_copy_does_not_replace_the_key_of_a_lagging_replica():
+def attempt_copy(sim: Sim) -> None:
+    """Makes a find its corrupt value, and prepare its files as a migration does, or a snapshot for a new replica."""
+    sim.call("a", "GET key:2")
+    sim.run(1)
+    sim.act("a", sim.replica("a").repair.prepare_copy)
+    sim.run(2)
+
+
+@finds("marks_while_voters_are_away")
+def test_another_copy_does_not_mark_a_key_that_a_halted_and_a_stopped_replica_have():
     with lagging_cluster("bitcask") as sim:
         halt(sim, "b")
         corrupt_value_and_checksum(sim, "a", "key:2")
-        sim.call("a", "GET key:2")
-        sim.run(1)
-        sim.act("a", sim.replica("a").repair.prepare_copy)  # as a migration does, or a snapshot for a new replica
-        sim.run_until("data_file_repaired", on="a")
+        attempt_copy(sim)
         sim.start("c")
         sim.run(5)
         assert not sim.events("snapshot_sending")
+        assert [each["voters"] for each in sim.events("repair_postponed")] == [["b", "c"]]
         remove_limit(sim["b"].disk)
         sim.run_until("snapshot_installed", on="c")
         wait_intact(sim)
         assert sim.call("c", "GET key:2") == value_of("key:2")
+
+
+def test_a_key_with_a_marker_does_not_make_a_lagging_replica_wait_for_a_lost_node(sim):
+    corrupt_value_and_checksum(sim, "ab", "key:2")
+    attempt_copy(sim)
+    sim.kill("b")
+    sim.restart("a")
+    sim.start("c")
+    sim.run_until("snapshot_installed", on="c", seconds=10)
+    assert sim.call("a", "DEL key:2") == 1
+
+
+@pytest.mark.parametrize("sim", ["bitcask", "rocksdb"], indirect=True)
+def test_a_leader_with_a_lost_key_does_not_wait_for_a_degraded_node_that_has_lost_its_disk(sim):
+    replace_directory(sim, "c", {})
+    corrupt_value_and_checksum(sim, "ab", "key:2")
+    degrade(sim["c"], 0.7)
+    sim.start("c")
+    sim.run_until("snapshot_sending", peer="c")
+    assert not sim.events("repair_postponed")
+
+
+def test_a_leader_waits_for_a_replica_that_has_no_space_to_open_its_data(sim, monkeypatch):
+    sim.kill("b")
+    with monkeypatch.context() as patch:
+        refuse_opening(sim["b"].disk, patch)
+        sim.start("b")
+        assert sim.events("replica_halted", on="b")
+        corrupt_value_and_checksum(sim, "a", "key:2")
+        sim.start("c")
+        sim.run(15)
+        assert not sim.events("damaged_files_kept")
+    sim.run_until("snapshot_installed", on="c")
+    wait_intact(sim)
+    assert sim.call("c", "GET key:2") == value_of("key:2")
