@@ -367,7 +367,7 @@ class Connection(asyncio.Protocol):
             self.resume()
 
     def _run_after_writes(self) -> None:
-        """Runs what waits in `after_writes`, for the batches that precede the first one with writes in flight."""
+        """Runs the commands in `after_writes`, batch by batch, until it reaches a batch with writes in flight."""
         for entry in list(self.reply_queue):
             if entry.pending and entry.handles:
                 return

@@ -198,7 +198,7 @@ def publish(call: Call, router: SlotRouter, channels: Channels, messaging: Messa
         _check_slot(call, router, call.args[1:2])
     if call.in_transaction or not is_behind_writes(call):
         return _publish(call, channels, messaging, outbox, sharded=sharded)
-    return call.after_writes(partial(_publish, call, channels, messaging, outbox, sharded=sharded))
+    return call.run_after_writes(partial(_publish, call, channels, messaging, outbox, sharded=sharded))
 
 
 def _publish(call: Call, channels: Channels, messaging: Messaging, outbox: Outbox, *, sharded: bool) -> Reply | Later:

@@ -73,7 +73,7 @@ class Call(Request, eq=False):
 
         return release_and_answer
 
-    def after_writes(self, handler: Callable[[], Reply | Later]) -> Later:
+    def run_after_writes(self, handler: Callable[[], Reply | Later]) -> Later:
         """Calls `handler` once the writes of this batch and of the client's earlier ones have completed."""
 
         def run() -> None:

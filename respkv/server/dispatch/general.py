@@ -55,7 +55,7 @@ from respkv.server.dispatch.hooks import (
     is_restricted_script,
 )
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
-from respkv.server.dispatch.order import must_wait
+from respkv.server.dispatch.order import waits_for_earlier
 from respkv.server.dispatch.scan import scan_owner_first
 from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
@@ -140,7 +140,7 @@ class GeneralRoute:
         else:
             if batch.replies and call.spec.routing.may_block:  # earlier replies must not wait with it
                 return False
-            if (batch.pending or connection.reply_queue) and (must_wait(call) or self._is_cross_shard(call)):
+            if (batch.pending or connection.reply_queue) and (waits_for_earlier(call) or self._is_cross_shard(call)):
                 return False  # it must follow the client's earlier commands on every shard
             if session.reply_mode and enables_replies(session, call):
                 session.reply_mode = REPLY_ON

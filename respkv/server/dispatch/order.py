@@ -10,7 +10,7 @@ from __future__ import annotations
 from respkv.server.dispatch.call import Call
 
 
-def must_wait(call: Call) -> bool:
+def waits_for_earlier(call: Call) -> bool:
     """Returns whether a command must wait for the replies to the commands that its client has in flight."""
     spec, session = call.spec, call.session
     routing, transaction = spec.routing, session.transaction
@@ -21,7 +21,7 @@ def must_wait(call: Call) -> bool:
         return bool(call.connection.after_writes) or (follows and is_behind_writes(call))
     if routing.follows_writes:  # a subscriber gets its own message ahead of the reply, so it has to pause
         return (routing.may_block or session.subscriptions is not None) and is_behind_writes(call)
-    return bool(call.connection.after_writes) and (spec.kind == "server" or routing.uses_scripts or routing.may_block)
+    return bool(call.connection.after_writes) and (spec.group == "pubsub" or routing.uses_scripts or routing.may_block)
 
 
 def is_behind_writes(call: Call) -> bool:

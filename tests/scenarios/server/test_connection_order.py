@@ -50,9 +50,11 @@ def test_a_pipeline_of_writes_and_messages_shares_its_commits_and_keeps_its_orde
         subscriber, log = subscribe(sim, sim.running[-1]), sim.replica("a").group.log
         before, writer = log.last_index, sim.connect("a")
         for first in (0, 20, 40):
-            writer.send(*(each for n in range(first, first + 20) for each in ("INCR count", f"PUBLISH news {n}")))
+            writer.send(
+                *(each for n in range(first, first + 20) for each in ("INCR count", f"PUBLISH news {n}", "PING"))
+            )
             sim.run(0.001)
-        assert writer.replies(120) == [each for n in range(60) for each in (n + 1, 1)]
+        assert writer.replies(180) == [each for n in range(60) for each in (n + 1, 1, b"PONG")]
         assert messages(subscriber, 60) == [b"%d" % n for n in range(60)]
         assert log.last_index - before <= 3
 
