@@ -33,7 +33,6 @@ from pathlib import Path
 
 import structlog
 
-from respkv.fileio.btrfs import disable_copy_on_write
 from respkv.fileio.disk import DIRECTORY_MODE, Disk, is_out_of_space
 from respkv.fileio.reader import BLOCK_BYTES
 from respkv.raft.journal_files import Segment, SegmentFiles
@@ -48,6 +47,7 @@ from respkv.raft.segment import (
     scan,
 )
 from respkv.system.clock import SYSTEM_CLOCK, Clock
+from respkv.system.platform import disable_copy_on_write
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 log = structlog.get_logger()

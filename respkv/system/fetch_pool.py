@@ -172,7 +172,7 @@ class FetchPool:
         self._start(job, end)
 
     def submit_probes(self, job: Job, done: Done) -> None:
-        """Works like `submit`, for a job that waits for no read, and so must not queue behind those that do."""
+        """Works like `submit`, on a thread of its own, for a short check that must not queue behind the reads."""
         if not self._prober.submit(job, done):
             self._start(job, done)
 

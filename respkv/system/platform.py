@@ -33,6 +33,16 @@ _COPIED_BYTES_MAX: Final = 256 << 10
 _RWF_DONTCACHE: Final = 0x80
 _STATFS_BYTES: Final = 256  # more than `struct statfs` has, which starts with the type
 _FUSE_TYPES: Final = (0x65735546, 0x01021997)  # FUSE, which includes virtiofs, and 9p
+_FS_IOC_GETFLAGS: Final = 0x80086601
+_FS_IOC_SETFLAGS: Final = 0x40086602
+_FS_NOCOW_FL: Final = 0x800000
+_BTRFS_IOC_SPACE_INFO: Final = 0xC0109414
+_BTRFS_GROUP_DATA: Final = 0x1
+_BTRFS_GROUP_REDUNDANT: Final = 0x7F0  # DUP, and all RAID profiles except RAID0
+_FS_FLAGS: Final = struct.Struct("I4x")
+_BTRFS_SPACES: Final = struct.Struct("QQ")  # the room for spaces, and the number returned
+_BTRFS_SPACE: Final = struct.Struct("Q16x")  # its flags
+_BTRFS_SPACES_MAX: Final = 32
 _AT_FDCWD: Final = -100
 _RENAME_NOREPLACE: Final = 1
 _TCP_INFO_BYTES: Final = 136
@@ -102,6 +112,38 @@ def allocate(fd: int, size_bytes: int) -> None:
         os.posix_fallocate(fd, 0, size_bytes)
     elif os.fstat(fd).st_size < size_bytes:
         os.ftruncate(fd, size_bytes)
+
+
+def disable_copy_on_write(directory: Path) -> None:
+    """Works like `chattr +C`: overwriting a file that is later created in `directory` needs no free space.
+
+    Such files have no Btrfs checksums. So it does nothing if Btrfs stores redundant copies of the data, which it could
+    then no longer repair. It also does nothing on other file systems, and ignores errors.
+    """
+    if sys.platform != "linux":
+        return
+    with suppress(OSError):
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            if not _has_redundant_data(fd):
+                (flags,) = _FS_FLAGS.unpack(fcntl.ioctl(fd, _FS_IOC_GETFLAGS, bytes(_FS_FLAGS.size)))
+                if not flags & _FS_NOCOW_FL:
+                    fcntl.ioctl(fd, _FS_IOC_SETFLAGS, _FS_FLAGS.pack(flags | _FS_NOCOW_FL))
+        finally:
+            os.close(fd)
+
+
+def _has_redundant_data(fd: int) -> bool:
+    """Raises OSError unless `fd` is on Btrfs."""
+    info = fcntl.ioctl(
+        fd,
+        _BTRFS_IOC_SPACE_INFO,
+        _BTRFS_SPACES.pack(_BTRFS_SPACES_MAX, 0) + bytes(_BTRFS_SPACES_MAX * _BTRFS_SPACE.size),
+    )
+    spaces = info[_BTRFS_SPACES.size :][: _BTRFS_SPACES.unpack_from(info)[1] * _BTRFS_SPACE.size]
+    return any(
+        flags & _BTRFS_GROUP_DATA and flags & _BTRFS_GROUP_REDUNDANT for (flags,) in _BTRFS_SPACE.iter_unpack(spaces)
+    )
 
 
 def rename_exclusive(old: Path, new: Path) -> None:

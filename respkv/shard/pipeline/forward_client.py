@@ -40,7 +40,7 @@ from respkv.shard.protocol.runs import encode_runs
 from respkv.shard.state.scripts import runs_scripts
 
 SCRIPTS_MAX = 50  # per message
-BATCHES_PER_REPORT = 4  # of the oldest batch in flight (`respkv.shard.pipeline.unlogged`)
+BATCHES_PER_REPORT = 4  # how many batches are sent for each `OldestInFlight`
 
 
 class ForwardClient:

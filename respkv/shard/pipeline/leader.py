@@ -111,7 +111,7 @@ class LeaderRole:
         self._cold_batches = ColdBatches(batcher, inflight, reads, self._prefetcher)
         self._lookahead: Fetch | None = None  # for the suspended execution
         self._look_ahead_at = 0.0
-        self._slices = 0  # the time slices that it has used up
+        self._slices = 0  # the time slices that the suspended execution has used up
         self.upcoming: list[list[bytes]] = []
         """The next commands of an execution that has no batches, for prefetching."""
         self._hooks = hooks
