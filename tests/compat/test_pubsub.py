@@ -417,22 +417,6 @@ def test_a_message_is_sent_after_earlier_replies(port: int) -> None:
         assert b"1" in list(iter(reader.reply, [b"invalidate", [b"own"]]))
 
 
-def test_a_message_for_a_blocked_client_follows_its_pending_replies(wire: Wire, port: int) -> None:
-    wire.raw("HELLO 3")
-    client = wire("CLIENT ID")
-    assert wire("SUBSCRIBE own") == [b"subscribe", b"own", 1]
-    with Wire(port) as other:
-        wire.send("WAIT 5 0")
-        wait_until(lambda: b"blocked_clients:1" in other.raw("INFO clients"), "WAIT is blocked")
-        wire.send("BLPOP later 0")
-        wait_until(lambda: b"blocked_clients:2" in other.raw("INFO clients"), "BLPOP is blocked")
-        other("PUBLISH own hello")
-        assert other(f"CLIENT UNBLOCK {client}") == 1  # ends the WAIT
-        assert messages(wire, 2) == [0, [b"message", b"own", b"hello"]]
-        other("LPUSH later one")
-    assert wire.reply() == [b"later", b"one"]
-
-
 def test_a_blocking_read_is_invalidated_again_if_an_invalidation_overtook_it(wire: Wire, port: int) -> None:
     """The first invalidation ends the tracking of the key, so the client must not keep the reply."""
     with Wire(port) as other:

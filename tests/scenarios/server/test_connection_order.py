@@ -84,6 +84,21 @@ def test_a_subscriber_gets_its_own_message_after_the_reply_to_its_write():
         assert client.replies(3) == [b"OK", [b"message", b"news", b"m"], 1]
 
 
+def test_a_message_for_a_blocked_client_follows_its_pending_replies():
+    with Sim() as sim, sim.connect("a") as client:
+        client.pipeline("HELLO 3", "SUBSCRIBE news")
+        commits = hold_commits(sim)
+        client.send("INCR count")
+        sim.run(0.02)
+        client.send("BLPOP jobs 0")
+        sim.run_until(lambda: sim.info("a", "clients")["blocked_clients"] == "1")
+        assert sim.call("a", "PUBLISH news m") == 1
+        commits.release()
+        assert client.replies(2) == [1, [b"message", b"news", b"m"]]
+        sim.call("a", "LPUSH jobs one")
+        assert client.reply() == [b"jobs", b"one"]
+
+
 @pytest.mark.parametrize("last", ["PING", "BLPOP jobs 0", "QUIT"])
 def test_a_message_is_sent_although_its_client_has_left(last):
     with Sim() as sim:
