@@ -219,10 +219,12 @@ def data_files(node: NodeProcess) -> set[Path]:
     return {file for file in files if file.suffix in (".data", ".sst", ".blob") and file.is_file()}
 
 
-def merge(site: Site, node: NodeProcess) -> None:
+def merge(site: Site, node: NodeProcess, *, is_under_load: bool = False) -> None:
+    """Waits until a merge has replaced files. Under load, one merge may follow another without a pause."""
     before = wait_until(lambda: data_files(node), "there are data files")
     node.call("BGREWRITEAOF")
-    site.wait(lambda: node.info()["aof_rewrite_in_progress"] == "0" and before - data_files(node), "files are merged")
+    site.wait(lambda: before - data_files(node), "files are merged")
+    site.wait(lambda: is_under_load or node.info()["aof_rewrite_in_progress"] == "0", "the merge has ended")
 
 
 def use_storage(site: Site) -> None:
@@ -441,7 +443,7 @@ def test_three_nodes_serve_redis_benchmark_through_jobs_and_a_kill_and_lose_noth
                     site.service(ARCHIVER, "backup", "run", site.archive, url(entry), until="backup_base_stored")
                 )
                 for node in cluster.nodes:
-                    merge(site, node)
+                    merge(site, node, is_under_load=True)
                     serves()
                 site.run("verify", url(entry))
                 cluster.transfer_leadership(leader)
