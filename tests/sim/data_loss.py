@@ -47,6 +47,9 @@ def choose_victim(world: World, rng: random.Random, among: list[str] | None = No
         return None
     members = [name for name in among or world.names if name in world.cluster_map.node_ids]
     expendable = [name for name in members if all(_tolerates_loss(world, shard, name) for shard in world.shards)]
+    # An empty node refuses to start if a peer with an outdated map tells it that it is a shard's only replica.
+    maps = [node.core.maps.current for node in world.nodes.values() if hasattr(node, "core")]
+    expendable = [name for name in expendable if not any((name,) in each.placement for each in maps)]
     if expendable:
         world.damaged = world.nodes[rng.choice(expendable)]
     return world.damaged
