@@ -23,6 +23,7 @@ from respkv.system.clock import Clock
 from respkv.tunables import Tunables
 
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
+_NO_REPLY = b"no reply is this object"
 
 
 class BatchOrigin(NamedTuple):
@@ -152,8 +153,10 @@ class ClientBatch:
     def fail(self, error: RespError) -> None:
         for caller, token in self.sinks:
             caller.fail_command(token, error)
+        # A caller's plain SETs may be in another batch than its reads, and can still be applied.
+        ok = _NO_REPLY if all(type(run) is Ops for run in self.runs) else self.ok
         for caller in self.callers:
-            caller.fail(self.ok, error)
+            caller.fail(ok, error)
             finish(caller)
 
 

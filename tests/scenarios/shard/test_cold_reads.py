@@ -20,8 +20,8 @@ engines = pytest.mark.parametrize("engine", ["bitcask", pytest.param("rocksdb", 
 
 
 @contextmanager
-def cold_cluster(engine="bitcask", nodes=1, shards=1):
-    with Sim(nodes=nodes, shards=shards, engine=engine, tunables=Tunables(page_items_max=4)) as sim:
+def cold_cluster(engine="bitcask", nodes=1, shards=1, **options):
+    with Sim(nodes=nodes, shards=shards, engine=engine, tunables=Tunables(page_items_max=4), **options) as sim:
         sim.connect("a").pipeline(*(f"SET {key} {key[1:]}" for key in KEYS))
         cold.set_latency(sim, LATENCY_S)
         evict(sim)
@@ -241,6 +241,16 @@ def test_a_single_node_whose_reads_hang_fails_the_commands_that_need_them(comman
         assert sim.info("a")["degraded"] == "reads"
         cold.release(sim)
         assert sim.call("a", "GET k1") == b"1"
+
+
+def test_a_read_that_fails_on_a_hung_disk_does_not_change_the_reply_to_a_set_after_it():
+    with cold_cluster(nodes=3, read_mode="readindex") as sim:
+        cold.hang(sim)
+        value = bytes(1_000_000)  # its size gives the SET a later deadline than the read
+        read, stored = sim.connect("a").pipeline("GET k1", ["SET", "new", value])
+        cold.release(sim)
+        assert "disk does not answer reads" in str(read)
+        assert (sim.call("a", "STRLEN new"), stored) == (len(value), b"OK")
 
 
 @pytest.mark.parametrize(("command", "reply"), [("GET k1", b"1"), ("INCR k1", 2)])
