@@ -163,7 +163,9 @@ def test_a_batch_with_too_few_replies_raises() -> None:
 
 def test_a_failed_batch_fails_its_commands_and_its_provisionally_answered_sets() -> None:
     waiter, error = Waiter(), RespError("TIMEOUT")
-    waiting(waiter).fail(error)
+    batch = waiting(waiter)
+    batch.runs.append(Puts([0], [b"key"], *encode_puts([b"key"], [b"value"])))
+    batch.fail(error)
     assert waiter.got == [(0, error), (b"+OK", error), "done"]
 
 
