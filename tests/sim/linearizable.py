@@ -40,6 +40,8 @@ SHOWN_MAX: Final = 40
 Outcome = Literal["applied", "unknown", "not applied"]
 NOT_APPLIED_CODES: Final = frozenset(("CLUSTERDOWN", "BUSY", "MISCONF", "EXECABORT", "CORRUPT"))
 UNKNOWN_CODES: Final = frozenset(("TIMEOUT",))
+_POPS: Final = frozenset((b"BLPOP", b"BRPOP"))
+_FILL_SEVERAL: Final = frozenset((b"BLMOVE", *model.TRANSACTIONS))
 
 
 @dataclass(slots=True, eq=False)
@@ -235,6 +237,21 @@ def _anonymous(operations: list[Operation]) -> dict[int, tuple[bytes, ...]]:
     return {id(op): (op.args[0], *map(shown, op.args[1:])) for op in operations}
 
 
+def _as_served(pop: Operation, args: tuple[bytes, ...], operations: list[Operation]) -> tuple[bytes, ...]:
+    """Returns a blocking pop without the keys that one concurrent operation may have filled together with its own.
+
+    As Redis documents, the pop is then served from the key that was filled first, not from the first that it names.
+    """
+    if args[0] not in _POPS or not isinstance(pop.reply, list):
+        return args
+    served, filled = pop.reply[0], set()
+    for other in operations:
+        if other.args[0] in _FILL_SEVERAL and other.invoked <= pop.completed and pop.invoked <= other.completed:
+            keys = model.keys_of(other.args)
+            filled.update(keys if served in keys else ())
+    return (args[0], *(key for key in args[1:-1] if key == served or key not in filled), args[-1])
+
+
 @dataclass(slots=True)
 class _Return:
     """The completion of one operation, with each session's pending operations and the unknown ones available then."""
@@ -254,7 +271,7 @@ class _Search:
         self._expiry = expiry
         self._operations = sorted(operations, key=lambda operation: operation.invoked)
         anonymous = _anonymous(self._operations)
-        self._args = [anonymous[id(operation)] for operation in self._operations]
+        self._args = [_as_served(each, anonymous[id(each)], operations) for each in self._operations]
         self._has_no_effect = [model.changes_nothing(operation.args, operation.reply) for operation in self._operations]
         self._steps_left = steps_max
         self._class_args: list[tuple[bytes, ...]] = []

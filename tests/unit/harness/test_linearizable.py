@@ -42,6 +42,10 @@ FINE = {
         op("MGET a b", 1, 9, [None, None], 1), op("SET b 2", 1, 9, "OK", 1), op("FLUSHALL", 1, 9, "OK", 1),
         op("GET a", 1, 9, None, 1), op("SET a 1", 1, 9, "OK", 1), op("MGET a b", 1, 9, [b"1", None], 1),
     ],
+    "a pop that is served from the key that was filled first": [
+        op("BLMOVE s d LEFT LEFT 0", 1, 9, b"a"), op("BLPOP d s 0", 2, 9, [b"s", b"b"]), op("RPUSH s a b", 3, 9, 2),
+        op("LRANGE d 0 -1", 10, 11, [b"a"]),
+    ],
     "time to live": [
         op("SET k a PX 5", 1, 2, "OK"), op("PTTL k", 3, 4, 5), op("PERSIST k", 5, 6, 1), op("TTL k", 7, 8, -1),
     ],
@@ -63,6 +67,9 @@ BROKEN = {
     "half of several keys": [op("MSET a 1 b 1", 1, 9, "OK"), op("MGET a b", 2, 3, [b"1", None])],
     "an expired key that comes back": [
         op("SET k a PX 5", 1, 2, "OK"), op("GET k", 3, 4, None), op("GET k", 5, 6, b"a"),
+    ],
+    "a pop that skips its first key": [
+        op("RPUSH s a b", 1, 2, 2), op("BLMOVE s d LEFT LEFT 0", 3, 4, b"a"), op("BLPOP d s 0", 5, 6, [b"s", b"b"]),
     ],
     "a pipeline out of order": [op("SET k a", 1, 9, "OK", 1), op("SET k b", 1, 9, "OK", 1), op("GET k", 10, 11, b"a")],
     "a pipeline's own write unseen": [op("SET k a", 1, 9, "OK", 1), op("GET k", 1, 9, None, 1)],
