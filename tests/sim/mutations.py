@@ -74,6 +74,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     leadership_mutations,
     membership_mutations,
     migration_mutations,
+    order_mutations,
     repair_mutations,
     search_mutations,
     unlogged_mutations,
