@@ -5,6 +5,7 @@ not be measured. To add a measurement, define a subcommand with `@app.command`.
 """
 
 import json
+import re
 import signal
 import sys
 import tempfile
@@ -17,7 +18,14 @@ from statistics import median
 from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
-from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory, ResolvedExistingFile, ResolvedPath
+from cyclopts.types import (
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    ResolvedExistingDirectory,
+    ResolvedExistingFile,
+    ResolvedPath,
+)
 from rich.console import Console
 from rich.table import Table
 
@@ -32,6 +40,8 @@ from tests.bench import (
     machine,
     maintenance,
     queues,
+    request_table,
+    requests,
     steps,
     summary,
 )
@@ -51,6 +61,7 @@ from tests.bench.peers import REPOSITORY
 from tests.bench.plan import (
     CELLS,
     COMMANDS,
+    PROFILES,
     ROWS,
     SIDES,
     Row,
@@ -265,10 +276,78 @@ def count_instructions(
         try:
             with redirect_stdout(None):  # the simulator prints its event log
                 result = counts.measure(*counts.WORKLOADS[name], profile, clients, pipeline, nodes, shards)
-        except ValueError as error:
+        except ServerError as error:
             raise SystemExit(f"{name}: {error}") from error
         print(f"{name}:", "\n".join(counts.report(*result, functions, None if list_all else 10)))
     return 0
+
+
+@app.command(name="requests")
+def measure_requests(
+    *,
+    only: str = "",
+    shards: str = "1,3",
+    profile: Literal["default", "user", "database", "user-database", "tls", "production"] = "default",
+    follower: bool = False,
+    against: ResolvedExistingDirectory | None = None,
+    instructions: bool = False,
+    functions: NonNegativeInt = 0,
+    clients: PositiveInt = 50,
+    keys: PositiveInt = 500,
+    rounds: PositiveInt = 5,
+    turns: PositiveInt = 10,
+) -> int:
+    """Compare the server's CPU time for about fifty ordinary requests with redis-server's: about 3 minutes.
+
+    Parameters
+    ----------
+    only
+        Words of the requests' names, such as get,multi, or templates, such as "SET %k %v9000 => STRLEN %k", in which
+        the part before => fills each key. tests/bench/request_table.py has both.
+    shards
+        Numbers of shards, separated by commas.
+    profile
+        The client profile.
+    follower
+        Run three nodes, and connect to one that does not lead shard 0. Redis then has two replicas.
+    against
+        Directory with another version of respkv, which is measured too.
+    instructions
+        Count bytecode instructions on the simulated cluster instead.
+    functions
+        With --instructions, list this many of each request's most expensive functions.
+    clients
+        Number of connections.
+    keys
+        Number of keys; at least the number of connections.
+    rounds
+        Number of alternating measurements; the medians are printed.
+    turns
+        Number of requests per connection in each measurement.
+    """
+    setup = requests.Setup(PROFILES[profile], follower, clients, max(keys, clients))
+    if setup.profile.tls and (instructions or follower):
+        raise SystemExit("TLS is measured only on one real node; leave out --instructions and --follower")
+    if against and instructions:
+        raise SystemExit("counts are the same in every run; instead of --against, run this in the other directory")
+    if not re.fullmatch(r"[1-9]\d*(,[1-9]\d*)*", shards):
+        raise SystemExit(f"--shards takes numbers such as 1,3; not {shards}")
+    shard_counts = list(dict.fromkeys(map(int, shards.split(","))))
+    try:
+        chosen = request_table.choose(only)
+        if instructions:
+            from tests.bench import counts  # only counting needs the simulator
+
+            for line in counts.request_table(chosen, setup, shard_counts, functions):
+                print(line, flush=True)
+            return 0
+        rows = requests.choose_rows(setup, shard_counts, against)
+        with _scratch() as directory, requests.CpuBench.started(directory, rows, setup) as bench:
+            for line in bench.table(chosen, rounds, turns):
+                print(line, flush=True)
+            return _print_tables([""], machine.describe(directory), bench.problems())
+    except (ValueError, PeerError, ServerError) as error:
+        raise SystemExit(str(error)) from error
 
 
 @app.command(name="set-get")

@@ -3,9 +3,14 @@
 import re
 import sys
 from collections import Counter
+from contextlib import contextmanager, redirect_stdout
+from functools import partial
+from statistics import geometric_mean
 
+from tests.bench import requests
 from tests.bench.applications import MEAN_WORKLOADS, ONE_NODE, THREE_NODES
 from tests.bench.plan import CREATE_USER, PROFILES, SCRIPTS, prefix_keys
+from tests.bench.wire import ServerError, check
 from tests.sim.cluster import Sim
 
 WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if each.key in MEAN_WORKLOADS} | {
@@ -21,13 +26,6 @@ def _expand(template, number, turn):
     return re.sub("%[knc]", str(number), template).split(" ; ")
 
 
-def _check(reply):
-    if isinstance(reply, Exception):
-        raise ValueError(f"error reply: {reply}")
-    for item in reply if isinstance(reply, list) else ():
-        _check(item)
-
-
 def _exchange(wires, template, pipeline, turn=0):
     """Sends all clients' commands at the same instant, and returns their number."""
     for client, wire in enumerate(wires):
@@ -35,12 +33,13 @@ def _exchange(wires, template, pipeline, turn=0):
         wire.send(*commands)
     for wire in wires:
         for _ in commands:
-            _check(wire.reply())
+            check(wire.reply())
     return len(wires) * len(commands)
 
 
-def measure(template, fill, profile, clients, pipeline, nodes, shards):
-    """Returns the commands, the log entries, and all nodes' calls and instructions by (module, function)."""
+@contextmanager
+def _counting():
+    """Yields the calls and the instructions of the block, by (module, function)."""
     calls, instructions = Counter(), Counter()
 
     def trace(frame, _event, _argument):
@@ -57,40 +56,82 @@ def measure(template, fill, profile, clients, pipeline, nodes, shards):
 
         return step
 
+    previous = sys.gettrace()
+    sys._getframe().f_trace_opcodes = True  # Python 3.12 reports opcodes only if this precedes settrace
+    sys.settrace(trace)
+    try:
+        yield calls, instructions
+    finally:
+        sys.settrace(previous)
+
+
+def _log_entries(sim, shards):
+    return sum(sim.replica(sim.leader(shard), shard).group.log.last_index for shard in range(shards))
+
+
+def measure(template, fill, profile, clients, pipeline, nodes, shards):
+    """Returns the commands, the log entries, and all nodes' calls and instructions by (module, function)."""
     with Sim(nodes=nodes, shards=shards) as sim:
-
-        def last_indexes():
-            return sum(sim.replica(sim.leader(shard), shard).group.log.last_index for shard in range(shards))
-
-        _check(sim.call("a", CREATE_USER))
+        check(sim.call("a", CREATE_USER))
         for script in SCRIPTS.values():
-            _check(sim.call("a", ["SCRIPT", "LOAD", script]))
+            check(sim.call("a", ["SCRIPT", "LOAD", script]))
         wires = [sim.connect("a") for _ in range(clients)]
         for setup in [*PROFILES[profile].setup, *filter(None, [fill])]:
             _exchange(wires, setup, pipeline if setup == fill else 1)
         _exchange(wires, template, pipeline, turn=1)
-        before, previous = last_indexes(), sys.gettrace()
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 reports opcodes only if this precedes settrace
-        sys.settrace(trace)
-        try:
+        before = _log_entries(sim, shards)
+        with _counting() as counted:
             commands = sum(_exchange(wires, template, pipeline, turn) for turn in range(2, 2 + ROUNDS))
-        finally:
-            sys.settrace(previous)
-        return commands, last_indexes() - before, calls, instructions
+        return commands, _log_entries(sim, shards) - before, *counted
 
 
-def report(commands, entries, calls, instructions, functions, limit=10):
+def measure_request(request, setup, shards):
+    """Returns what `measure` does, for a row of the request table and with the number of requests."""
+    nodes, node = (3, "b") if setup.follower else (1, "a")
+    traffic = requests.Traffic(request, setup)
+    with (
+        Sim(nodes=nodes, shards=shards) as sim,
+        requests.Clients(partial(sim.connect, node), request, setup) as clients,
+    ):
+        clients.run(traffic.preparation())
+        turns, before = traffic.turns(ROUNDS), _log_entries(sim, shards)
+        with _counting() as counted:
+            clients.run(turns)
+        return ROUNDS * setup.clients, _log_entries(sim, shards) - before, *counted
+
+
+def request_table(chosen, setup, shard_counts, functions):
+    """Yields a Markdown table of instructions per request, and then each cell's `functions` most expensive ones."""
+    yield from requests.header(list(map(requests.shard_title, shard_counts)))
+    rows, reports = [], []
+    for request in chosen:
+        try:
+            with redirect_stdout(None):  # the simulator prints its event log
+                results = [measure_request(request, setup, shards) for shards in shard_counts]
+        except ServerError as error:
+            raise ServerError(f"{request.name}: {error}") from error
+        rows.append([instructions.total() / count for count, _, _, instructions in results])
+        yield requests.line(request.name, [f"{cell:.0f}" for cell in rows[-1]])
+        for shards, result in zip(shard_counts, results, strict=True):
+            lines = report(*result, functions=True, limit=functions, unit="request")
+            reports.append(f"\n{request.name}, {requests.shard_title(shards)}: " + "\n".join(lines))
+    yield requests.line("Geometric mean", [f"{geometric_mean(column):.0f}" for column in zip(*rows, strict=True)])
+    if functions:
+        yield from reports
+
+
+def report(commands, entries, calls, instructions, functions, limit=10, unit="command"):
     """Yields the totals, then a table of the `limit` most expensive modules or functions; None lists all."""
     total_calls, total = calls.total(), instructions.total()
     per_entry = f"; {total_calls / entries:.0f} and {total / entries:.0f} per log entry" if entries else ""
-    yield f"{total_calls / commands:.1f} calls and {total / commands:.0f} instructions per command{per_entry}"
+    yield f"{total_calls / commands:.1f} calls and {total / commands:.0f} instructions per {unit}{per_entry}"
     grouped_calls, grouped = Counter(), Counter()
     for key, count in instructions.items():
         name = ":".join(key) if functions else key[0]
         grouped[name] += count
         grouped_calls[name] += calls[key]
-    divisors = {"command": commands, "log entry": entries} if entries else {"command": commands}
-    yield "".join(f"{'per ' + unit:>23}" for unit in divisors)
+    divisors = {unit: commands, "log entry": entries} if entries else {unit: commands}
+    yield "".join(f"{'per ' + name:>23}" for name in divisors)
     yield f"{'calls':>9} {'instructions':>13}" * len(divisors)
     for name, count in grouped.most_common(limit):
         yield "".join(f"{grouped_calls[name] / n:9.2f} {count / n:13.1f}" for n in divisors.values()) + f"  {name}"

@@ -77,6 +77,15 @@ def round_trips(port: int, commands: Iterable[Command]) -> list[tuple[object, fl
     return results
 
 
+def check(reply: object) -> None:
+    """Raises ServerError if a reply that hiredis has parsed is an error or contains one."""
+    if isinstance(reply, Exception):
+        raise ServerError(f"error reply: {reply}")
+    for item in reply if isinstance(reply, list) else ():
+        if not isinstance(item, bytes):
+            check(item)
+
+
 def fields(text: str) -> dict[str, str]:
     """`role=leader,term=3` as a dict."""
     return dict(_pairs(text.split(",")))

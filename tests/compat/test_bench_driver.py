@@ -13,7 +13,7 @@ import hiredis
 import pytest
 
 from tests.bench import background, cold, documents, etcd, steps
-from tests.bench.__main__ import applications, measure_cold
+from tests.bench.__main__ import applications, measure_cold, measure_requests
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
@@ -328,3 +328,12 @@ def test_every_case_of_the_steps_benchmark_succeeds(tmp_path: Path) -> None:
     errors = {result.name: result.error for result in results}
     assert errors == {name: "" for cases in steps.FAMILIES.values() for name in cases}
     assert [list(cases) for cases in steps.choose("srem")] == [["sadd", "srem"]]
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
+@pytest.mark.parametrize("options", [{"profile": "production", "against": ROOT}, {"follower": True}])
+def test_requests_are_compared_with_redis(options: dict, capsys: pytest.CaptureFixture[str]) -> None:
+    assert measure_requests(only="hset", shards="1", clients=2, keys=2, rounds=2, turns=2, **options) == 0
+    rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("|")]
+    assert [row[0].strip() for row in rows[2:]] == ["hset", "hset-expire-1k", "Geometric mean", "Highest"]
+    assert [float(cell) > 0 for cell in rows[-1][2:]] == [True] * (1 + ("against" in options))

@@ -1,14 +1,18 @@
-"""The instruction counts of `python -m tests.bench counts`."""
+"""The instruction counts of `python -m tests.bench counts` and `requests --instructions`."""
 
 import os
 import subprocess
 import sys
 from collections import Counter
+from functools import partial
 
 import pytest
 
-from tests.bench import counts
+from tests.bench import counts, request_table, requests
 from tests.bench.peers import REPOSITORY
+from tests.bench.plan import PROFILES
+from tests.bench.wire import ServerError
+from tests.sim.cluster import Sim
 
 
 @pytest.mark.slow
@@ -39,5 +43,24 @@ def test_modules_are_listed_per_command_and_per_log_entry():
 
 
 def test_an_error_reply_fails_the_measurement():
-    with pytest.raises(ValueError, match="error reply"):
+    with pytest.raises(ServerError, match="error reply"):
         counts.measure("GET forbidden", "", "user", 1, 1, 1, 1)
+
+
+@pytest.mark.slow
+def test_every_request_of_the_table_succeeds_for_a_restricted_user():
+    setup = requests.Setup(PROFILES["user-database"], clients=2, keys=2)
+    with Sim(nodes=1, shards=3) as sim:
+        for request in request_table.REQUESTS:
+            traffic = requests.Traffic(request, setup)
+            with requests.Clients(partial(sim.connect, "a"), request, setup) as clients:
+                clients.run(traffic.preparation() + traffic.turns(1))  # raises for an error reply
+        assert sim.info("a", "keyspace")["db1"].startswith("keys=2,")
+
+
+def test_a_request_is_counted_with_all_of_its_pipelines():
+    setup = requests.Setup(PROFILES["default"], clients=2, keys=2)
+    chosen = request_table.choose("incr,SET %k 1 => INCR %k | INCR %k")
+    assert [request.name for request in chosen[:-1]] == ["incr", "zincrby", "multi-incr-expire"]
+    count, entries, _, _ = counts.measure_request(chosen[-1], setup, shards=1)
+    assert (count, entries) == (2 * counts.ROUNDS, 2 * counts.ROUNDS)
