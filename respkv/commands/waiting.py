@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.args import double, pop_count
 from respkv.commands.core.table import resolve, spec_keys
-from respkv.commands.streams.stream_groups import find_group
+from respkv.commands.streams.stream_groups import find_group, note_poll
 from respkv.commands.streams.stream_ids import after, format_id, parse_id
 from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace.collections.lists import ListValue
@@ -198,15 +198,22 @@ def with_streams(args: Sequence[bytes], streams: Sequence[tuple[bytes, bytes]]) 
 
 
 def has_effect(db: Db, args: Sequence[bytes]) -> bool:
-    """Whether a blocking command would return data or an error, or create a consumer. Changes nothing."""
+    """Whether a blocking command would return data or an error, or create a consumer. It writes nothing.
+
+    An XREADGROUP without an effect is not executed, so it counts as its consumer's poll here.
+    """
     wait = wait_of(args)
     if wait is None or any(each.holds(db, key) for key, each in conditions_of(args, wait).items()):
         return True
     if not wait.needs_group:
         return False
     reading = reading_of(args)
-    groups = (find_group(db, key, reading.group or b"") for key in wait.keys)
-    return any(stream.consumer(group, reading.consumer) is None for stream, group in groups)
+    for key in wait.keys:
+        stream, group = find_group(db, key, reading.group or b"")
+        if stream.consumer(group, reading.consumer) is None:
+            return True
+        note_poll(db, stream, group, reading.consumer, key)
+    return False
 
 
 def noack_ids(args: Sequence[bytes], reply: object) -> list[tuple[bytes, list[bytes]]]:

@@ -28,6 +28,7 @@ from respkv.keyspace.collections.tree import Root, TreeNode
 from respkv.keyspace.collections.values import C, Collection
 from respkv.keyspace.events import Observer
 from respkv.keyspace.keys import Keys
+from respkv.keyspace.polls import Polls
 from respkv.keyspace.sampling import CachedSample
 from respkv.keyspace.slots import SlotRecord
 from respkv.keyspace.string_ops import StringOps
@@ -66,6 +67,7 @@ class Db(StringOps, CollectionOps):
         self._now = now
         self.writer_pages = self.pages
         """The page cache of the `Db` that executes commands, which differs from `pages` in a `reader`."""
+        self.polls = Polls()
         self.keys = Keys(self, 0)
         self.key_lengths = CachedSample(_KEY_LENGTHS_SAMPLED)  # of all databases, for memory estimates
         self._databases: dict[int, Db] = {0: self}
@@ -74,7 +76,7 @@ class Db(StringOps, CollectionOps):
         """A second `Db` on the same storage engine. It reads the data as of the last applied Raft entry, even while
         this one has a write transaction open."""
         reader = Db(self._writer, self._now, self.slot_record)
-        reader.ahead_ms, reader.encodings = self.ahead_ms, self.encodings
+        reader.ahead_ms, reader.encodings, reader.polls = self.ahead_ms, self.encodings, self.polls
         reader.idle, reader._raws, reader.writer_pages = self.idle, self._raws, self.writer_pages
         return reader
 
@@ -243,6 +245,10 @@ class Database:
     @property
     def writer_pages(self) -> PageCache:
         return self._db.writer_pages
+
+    @property
+    def polls(self) -> Polls:
+        return self._db.polls
 
     @property
     def suspender(self) -> Suspender:

@@ -11,7 +11,7 @@ from respkv import errors
 from respkv.commands.core.args import INT_MAX, at_least, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.table import command
-from respkv.commands.streams.stream_groups import find_group, now_ms_of, touch_consumer
+from respkv.commands.streams.stream_groups import find_group, note_poll, now_ms_of, touch_consumer
 from respkv.commands.streams.stream_ids import format_id, parse_id, parse_start
 from respkv.commands.streams.streams import entry_reply
 from respkv.errors import quoted
@@ -113,6 +113,8 @@ def xclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
         delivered_ms = now_ms if claim.delivered_ms is None else claim.delivered_ms
         stream.set_pending(group, Pending(entry_id, args[3], delivered_ms, deliveries))
         found.append(format_id(entry_id) if claim.only_ids else meter.add(entry_reply(entry)))
+    if not found:
+        note_poll(db, stream, group, args[3], args[1])
     return found
 
 
@@ -160,6 +162,8 @@ def xautoclaim(db: Db, args: list[bytes], ctx: Context) -> Reply:
             deliveries = pending.deliveries + (not only_ids)
             stream.set_pending(group, Pending(pending.id, args[3], now_ms, deliveries))
             claimed.append(format_id(pending.id) if only_ids else meter.add(entry_reply(entry)))
+    if not claimed:
+        note_poll(db, stream, group, args[3], args[1])
     return [next_id, claimed, deleted]
 
 

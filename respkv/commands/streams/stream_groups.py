@@ -100,20 +100,25 @@ def _advance(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -
     return group._replace(last_id=entry_id, entries_read=read)
 
 
-def touch_consumer(
-    db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes, *, refresh: bool = True, active: bool = False
-) -> bool:
-    """Creates the consumer `name` in `group` if necessary, and returns whether it is new. `key` is the stream's key.
+def touch_consumer(db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes, *, active: bool = False) -> None:
+    """Stores the current time as the `seen-time` (as in XINFO) of the consumer `name`, and creates it if necessary.
 
-    `refresh` updates an existing consumer's `seen-time` (as in XINFO), and `active` also its `active-time`.
+    `active` also updates its `active-time`. `key` is the stream's key.
     """
     now_ms, known = now_ms_of(db), stream.consumer(group, name)
     active_ms = now_ms if active else 0 if known is None else known.active_ms
-    if known is None or (refresh and known != (name, now_ms, active_ms)):
+    if known != (name, now_ms, active_ms):
         stream.set_consumer(group, Consumer(name, now_ms, active_ms))
     if known is None:
         db.notify(STREAM, b"xgroup-createconsumer", key)
-    return known is None
+
+
+def note_poll(db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes) -> None:
+    """Works like `touch_consumer` for a consumer that has found nothing, but writes only to create it."""
+    if stream.consumer(group, name) is None:
+        touch_consumer(db, stream, group, name, key)
+    else:
+        db.polls.note(db.stored(key), group.name, name, now_ms_of(db))
 
 
 @command(
@@ -139,15 +144,16 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
         db.suspender.check()
         stream, group = find_group(db, key, name)
         if last is not None:
-            touch_consumer(db, stream, group, reading.consumer, key)
-            found.append((key, _history(db, stream, group, reading, after(last), meter)))
+            history = _history(db, stream, group, reading, after(last), meter)
+            (touch_consumer if history else note_poll)(db, stream, group, reading.consumer, key)
+            found.append((key, history))
             continue
         first, limit = after(group.last_id), reading.limit or None
         claimed = [] if reading.claim_ms is None else _idle_entries(db, stream, group, reading.claim_ms, limit, meter)
         entries = [] if first is None else stream.entries(first)
         delivered = list(metered(islice(entries, limit and limit - len(claimed)), meter))
         if not claimed and not delivered:
-            touch_consumer(db, stream, group, reading.consumer, key, refresh=False)  # polling must write nothing
+            note_poll(db, stream, group, reading.consumer, key)
             continue
         touch_consumer(db, stream, group, reading.consumer, key, active=True)
         replies: list[Reply] = [_claim(db, stream, group, reading.consumer, *each) for each in claimed]
@@ -430,7 +436,10 @@ def xgroup_destroy(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def xgroup_createconsumer(db: Db, args: list[bytes], ctx: Context) -> Reply:
     stream, group = _group_of(db, args)
-    return int(touch_consumer(db, stream, group, args[4], args[2], refresh=False))
+    if stream.consumer(group, args[4]) is not None:
+        return 0
+    touch_consumer(db, stream, group, args[4], args[2])
+    return 1
 
 
 @_xgroup_write(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 
@@ -73,7 +73,7 @@ def xinfo_stream(db: Db, args: list[bytes], ctx: Context) -> Reply:
         found[b"last-entry"] = next(map(entry_reply, stream.entries_backwards()), None)
         return found
     found[b"entries"] = list(map(entry_reply, metered(islice(stream.entries(), count or None), Meter(db.tunables))))
-    found[b"groups"] = [_full_group(stream, group, count or None) for group in stream.groups()]
+    found[b"groups"] = [_full_group(db, args[2], stream, group, count or None) for group in stream.groups()]
     return found
 
 
@@ -92,7 +92,13 @@ def _full_count(args: Sequence[bytes]) -> int | None:
     return _DEFAULT_COUNT if count < 0 else count
 
 
-def _full_group(stream: StreamValue, group: Group, count: int | None) -> Reply:
+def _consumers(db: Db, key: bytes, stream: StreamValue, group: Group) -> Iterator[Consumer]:
+    """Yields the consumers of a group, each with the time of its last poll if that is later than the stored one."""
+    for each in stream.consumers(group):
+        yield each._replace(seen_ms=max(each.seen_ms, db.polls.last_ms(db.stored(key), group.name, each.name)))
+
+
+def _full_group(db: Db, key: bytes, stream: StreamValue, group: Group, count: int | None) -> Reply:
     pending, counts = islice(stream.pending(group), count), stream.pending_counts(group)
     return {
         b"name": group.name,
@@ -103,7 +109,7 @@ def _full_group(stream: StreamValue, group: Group, count: int | None) -> Reply:
         b"pending": [[format_id(each.id), each.consumer, *each[2:]] for each in pending],
         b"consumers": [
             _full_consumer(each, counts.get(each.name, 0), islice(stream.pending_of(group, each.name), count))
-            for each in stream.consumers(group)
+            for each in _consumers(db, key, stream, group)
         ],
     }
 
@@ -162,5 +168,5 @@ def xinfo_consumers(db: Db, args: list[bytes], ctx: Context) -> Reply:
             b"idle": max(0, now_ms - each.seen_ms),
             b"inactive": max(0, now_ms - each.active_ms) if each.active_ms else -1,
         }
-        for each in stream.consumers(group)
+        for each in _consumers(db, args[2], stream, group)
     ]
