@@ -23,7 +23,16 @@ from tests.support.cluster import ROOT, START_S, wait_until
 from tests.support.machines import PASSWORD, SECRET, Machine, create_bridge, write_script
 
 NEW_SECRET = "a7" * 32
-RUNBOOK_PAGES = ("operations.md", "backup.md", "standby.md", "recovery.md", "upgrading.md", "security.md", "scaling.md")
+RUNBOOK_PAGES = (
+    "operations.md",
+    "backup.md",
+    "standby.md",
+    "recovery.md",
+    "upgrading.md",
+    "security.md",
+    "scaling.md",
+    "internals/releases.md",
+)
 ADMIN_MACHINE = "any"
 UNIT = "etc/systemd/system/respkv.service"
 _PATHS = ("/etc/respkv", "/etc/systemd", "/opt/respkv", "/usr/src", "/var/lib/respkv", "/var/lib/private")
