@@ -17,12 +17,14 @@ complete commands are encoded again: the result must be a prefix of the chunk, a
 every other doubtful case the whole chunk goes to the strict tier, so only `StrictParser` reports errors. The fast tier
 resumes at the next command boundary. The result thus depends only on the bytes, not on how they were split into chunks,
 except that commands after AUTH or HELLO in the same chunk are exempt from the limits for unauthenticated clients.
+
+Counting takes time per byte, whereas encoding and the strict tier take time per argument. They therefore replace it
+for long arguments, which nearly always contain such bytes if they are compressed or serialized.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from itertools import chain
 from typing import Final
 
@@ -35,14 +37,19 @@ from respkv.resp.strict import StrictParser
 __all__ = ["Limits", "Parser", "ProtocolError"]
 
 _find_large_array = re.compile(rb"\*\d{3}").search
-_find_large_aggregates = tuple((mark, re.compile(rb"[%c](\d{3,18})" % mark).findall) for mark in b"*>~|")
+_find_large_lengths = re.compile(rb"\*(\d{3,18})").findall
+_AGGREGATES_AS_ARRAYS: Final = bytes.maketrans(b">~|", b"***")
 _DECLARED_MAX: Final = 1 << 17
 """The maximum total length that RESP aggregates of 100 or more elements may declare in a chunk given to hiredis, which
 preallocates 8 bytes for each element.
 
 Smaller aggregates are harmless, because hiredis limits nesting to 1024 levels.
 """
-_MISLEADING_TYPES: Final = tuple(b"+(=>~|%")
+_NOT_MISLEADING: Final = bytes(range(256)).translate(None, b"+(=>~|%")
+_find_long_argument = re.compile(rb"\n\$(\d{4,9})\r").search
+_LONG_CHUNK_BYTES: Final = 4096  # from this size on, checking every byte costs more than parsing one command strictly
+_HEAD_BYTES: Final = 256  # has room for the name and the key that precede a value
+_COUNTED_PAYLOAD_MAX: Final = 16  # in bytes per byte of framing; above that, encoding is faster than counting
 _STAR: Final = ord("*")
 _CR: Final = ord("\r")
 
@@ -104,8 +111,9 @@ class Parser:
         # testing for the byte value.
         ambiguous = 43 in data or 40 in data or 61 in data or 62 in data or 126 in data or 124 in data or 37 in data
         # A single array whose length has at most five digits needs no search.
-        has_large_array = (data.rfind(_STAR) or _CR not in data[:7]) and _find_large_array(data)
-        if (has_large_array or ambiguous) and _declares_too_much(data):
+        if (ambiguous or ((data.rfind(_STAR) or _CR not in data[:7]) and _find_large_array(data))) and (
+            (len(data) >= _LONG_CHUNK_BYTES and _is_mostly_one_argument(data)) or _declares_too_much(data)
+        ):
             return self._feed_strict(data)
         reader = self._reader
         try:
@@ -113,7 +121,7 @@ class Parser:
             command = reader.gets()
             if command and not reader.has_data():
                 payload = _join(command)
-                if not ambiguous or _are_all_inside(_MISLEADING_TYPES, data, payload):
+                if not ambiguous or _are_all_inside(data, payload):
                     return [command]
             commands: list[list[bytes]] = []
             take, has_data = reader.gets, reader.has_data
@@ -139,7 +147,8 @@ class Parser:
         This is needed if the chunk contains type bytes of other RESP types, or does not end with a `complete` command.
         `payload` is all arguments, joined. Returns the chunk's commands.
         """
-        if complete and _are_all_inside(_MISLEADING_TYPES, data, payload):
+        has_short_arguments = len(payload) <= _COUNTED_PAYLOAD_MAX * (len(data) - len(payload))
+        if complete and has_short_arguments and _are_all_inside(data, payload):
             return commands
         wire = encode_commands(commands)
         if not data.startswith(wire):
@@ -183,18 +192,17 @@ class Parser:
         self.at_boundary = self._failure is None and strict.authenticated and strict.pending_bytes == 0
 
 
+def _is_mostly_one_argument(data: bytes) -> bool:
+    """Whether `data` seems to begin with a command that has an argument of at least half the length of `data`."""
+    header = _find_long_argument(data, 0, _HEAD_BYTES)
+    return header is not None and 2 * int(header[1]) >= len(data)
+
+
 def _declares_too_much(data: bytes) -> bool:
     """Whether the headers in `data` could make hiredis preallocate too much memory."""
-    declared = 0
-    for mark, find_lengths in _find_large_aggregates:
-        if mark in data:
-            declared += sum(map(int, find_lengths(data)))
-    return declared > _DECLARED_MAX
+    return sum(map(int, _find_large_lengths(data.translate(_AGGREGATES_AS_ARRAYS)))) > _DECLARED_MAX
 
 
-def _are_all_inside(marks: Iterable[int], data: bytes, payload: bytes) -> bool:
-    """Whether the RESP type bytes `marks` occur in `data` only inside arguments. `payload` is all arguments, joined."""
-    for mark in marks:  # noqa: SIM110  # all() with a generator takes twice as long
-        if mark in data and data.count(mark) != payload.count(mark):
-            return False
-    return True
+def _are_all_inside(data: bytes, payload: bytes) -> bool:
+    """Whether the type bytes of check 2 occur in `data` only inside arguments. `payload` is all arguments, joined."""
+    return data.translate(None, _NOT_MISLEADING) == payload.translate(None, _NOT_MISLEADING)

@@ -132,6 +132,16 @@ def test_malformed_frames_get_the_error_text_of_redis(data: bytes, text: str) ->
     check(PING + b">0\r\n*0\r\n" + data, [[b"PING"], [b">0"]], text)
 
 
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize(("data", "text"), [(b"", None), *BAD])
+def test_long_binary_values_hide_no_malformed_frame(data: bytes, text: str | None, count: int) -> None:
+    commands = [[b"SET", b"key", bytes(range(256)) * 20, b"GET"]] * count
+    assert parsed(Parser(Limits()), [encode_commands(commands) + data + PING]) == (
+        commands if text else [*commands, [b"PING"]],
+        text,
+    )
+
+
 @pytest.mark.parametrize("kind", [b"~2", b"%1", b">2", b"|1"])
 def test_aggregates_between_commands_are_inline_words_and_never_commands(kind: bytes) -> None:
     data = encode_commands([[b"ECHO", b"*"]]) + kind + b"\r\n$1\r\na\r\n$1\r\nb\r\n"
