@@ -28,9 +28,9 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import reduce
-from itertools import accumulate
+from itertools import accumulate, islice
 from math import floor, inf, sqrt
-from struct import iter_unpack
+from struct import iter_unpack, unpack
 from typing import Final
 
 REGISTERS: Final = 1 << 14
@@ -57,6 +57,7 @@ _RUNS: Final = [
 ]
 """For each one-byte sparse run, the registers that it stands for."""
 _SPANS: Final = bytes(map(len, _RUNS))
+_NO_SPAN_TWICE: Final = b"\x40\x40"
 _SPARSE_REGISTER_MAX: Final = 32
 _SHORT_ZEROS_MAX: Final = 64
 _EQUAL_MAX: Final = 4
@@ -123,9 +124,11 @@ class Sparse:
     """
 
     def __init__(self, value: bytes, bytes_max: int) -> None:
-        spans: list[int] = []
-        for at, part in enumerate(_LONG_ZEROS.split(value[HEADER_BYTES:])):
-            spans += (0, _long_zeros(part)) if at % 2 else part.translate(_SPANS)
+        parts = _LONG_ZEROS.split(value[HEADER_BYTES:])  # two-byte runs are at the odd indexes
+        spans = list(_NO_SPAN_TWICE.join(parts[::2]).translate(_SPANS))
+        long_runs = unpack(f">{len(parts) // 2}H", b"".join(parts[1::2]))
+        for end, run in zip(islice(accumulate(map(len, parts)), 1, None, 2), long_runs, strict=True):
+            spans[end - 1] = run - 0x3FFF  # as in `_long_zeros`
         self.ends = [*range(1 - HEADER_BYTES, 1), *accumulate(spans)]
         self.data = bytearray(value)
         self.bytes_max = bytes_max
