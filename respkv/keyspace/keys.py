@@ -136,9 +136,11 @@ class Keys:
         if start.rank:
             return self._scan_from(start.slot // self._slots_per_bucket, start.rank, count, may_split())
         db, engine = self._db, self._db.engine
-        parts = self._records(self._buckets[-(-start.slot // self._slots_per_bucket) :])
+        buckets = self._buckets[-(-start.slot // self._slots_per_bucket) :]
         # Keys in memory take time in proportion to their number, unless some are left out.
         step_keys = _SCAN_STEP_KEYS if engine.has_keys_in_memory and db.batch is None and not db.hidden else 0
+        # The last key must come from a single bucket, after which the next call continues.
+        parts = engine.scan(buckets, joined_max=count - 1) if step_keys else self._records(buckets)
         found: list[bytes] = []
         last = -1
         while len(found) < count:

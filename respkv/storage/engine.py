@@ -460,10 +460,13 @@ class Reader(Statistics, Protocol):
     def keys_in(self, bucket: int) -> list[bytes]:
         """A copy of the keys in one bucket."""
 
-    def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
+    def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields the number and the keys of each of `buckets` that is not empty, in order. A large bucket is yielded in
         several parts of at most `SCAN_KEYS_MAX` keys, which are ascending ranges of key hashes (`hash_of`). Keys whose
         hash is below `first_hash` may be skipped, so that a scan of one large bucket resumes without starting over.
+
+        Up to `joined_max` keys of the first buckets may instead be yielded in parts that span several whole buckets,
+        which is faster if those are nearly empty. Such a part has the number of the last bucket that it spans.
 
         The keys are valid until the next write. The scan may continue after a write: a key that is stored throughout is
         yielded exactly once.

@@ -20,12 +20,13 @@ from respkv.storage.bitcask.frozen import FrozenView
 from respkv.storage.bitcask.keydir import Keydir, offset_of
 from respkv.storage.bitcask.reading import BitcaskReader
 from respkv.storage.bitcask.table import Positions, walk
-from respkv.storage.engine import StoredRecord
+from respkv.storage.engine import SCAN_KEYS_MAX, StoredRecord
 from respkv.storage.errors import OnDamage
 from respkv.storage.fetching import Pool
 from respkv.tunables import Tunables
 
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
+_JOINED_BUCKETS: Final = 256
 _PREFETCHED_KEYS: Final = 64
 
 
@@ -121,11 +122,20 @@ class KeydirQueries(BitcaskReader):
     def bucket_size(self, bucket: int) -> int:
         return len(self.buckets[bucket])
 
-    def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
+    def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, keys) for each non-empty bucket. A large bucket is yielded in ascending ranges of key hashes,
-        starting with the range that contains `first_hash`. No keys are copied."""
-        tables = self.buckets
-        for number in filter(tables.__getitem__, buckets):
+        starting with the range that contains `first_hash`. Only the keys of joined buckets are copied."""
+        tables, start = self.buckets, buckets.start
+        while joined_max and start < buckets.stop:
+            stop = min(start + _JOINED_BUCKETS, buckets.stop)
+            joined = list(filter(None, tables[start:stop]))
+            size = sum(map(len, joined))
+            if size > min(joined_max, SCAN_KEYS_MAX):
+                break
+            start, joined_max = stop, joined_max - size
+            if size:
+                yield stop - 1, list(chain.from_iterable(joined))
+        for number in filter(tables.__getitem__, range(start, buckets.stop)):
             table = tables[number]
             if isinstance(table, dict):
                 yield number, table

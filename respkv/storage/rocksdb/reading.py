@@ -299,7 +299,7 @@ class RocksDBReader:
     def keys_in(self, bucket: int) -> list[bytes]:
         return list(self._keys.keys(range(bucket, bucket + 1)))
 
-    def scan(self, buckets: range, first_hash: int = 0) -> Iterator[tuple[int, list[bytes]]]:
+    def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, list[bytes]]]:
         return self._keys.scan(buckets, first_hash)
 
     def key_at(self, buckets: range, position: int) -> bytes:

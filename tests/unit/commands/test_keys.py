@@ -162,6 +162,15 @@ def test_scan_returns_every_key_once_despite_concurrent_changes(shard: OneShard)
     assert step > 20
 
 
+@pytest.mark.parametrize("count", [1, 2, 7, 100, 299, 300, 301])
+def test_scan_of_nearly_empty_slots_stops_at_the_slot_that_reaches_count(shard: OneShard, count: int) -> None:
+    keys = sorted((b"key%d" % i for i in range(300)), key=slot_of)
+    shard([b"MSET", *(word for key in keys for word in (key, b""))])
+    end = slot_of(keys[count - 1]) + 1 if count <= len(keys) else 0
+    expected = [key for key in keys if not end or slot_of(key) < end]
+    assert shard(f"SCAN 0 COUNT {count}") == [b"%d" % end, expected]
+
+
 def test_scan_takes_whole_slots(shard: OneShard) -> None:
     for i in range(30):
         shard(f"SET {{tag}}{i} 1")
