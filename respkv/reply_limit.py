@@ -42,6 +42,7 @@ T = TypeVar("T")
 SCALARS: Final = frozenset((int, float, bool, type(None), Simple))
 """Reply types of negligible size, which count only as `ELEMENT_BYTES` in an array or map."""
 _MANY_ELEMENTS: Final = 8  # from this length on, a flat array is measured faster without a Python loop
+_JOINED_ELEMENTS_MAX: Final = 4096
 _ONLY_STRINGS: Final = {bytes}
 _FLAT: Final = SCALARS | {bytes}
 _ELEMENTS: Final[dict[type, Callable[[Any], Collection[Any]]]] = {
@@ -82,18 +83,22 @@ def size_of(reply: Any) -> int:
         if len(elements) >= _MANY_ELEMENTS and (kinds := set(map(type, elements))) <= _FLAT:
             size += sum(map(len if kinds == _ONLY_STRINGS else length_hint, elements))  # a scalar's hint is 0
             continue
+        joined: list[Any] = []  # one pass over many short arrays is much faster than a pass over each
         for element in elements:
             kind = type(element)
             if kind is bytes:
                 size += len(element)
-            elif kind in SCALARS:
-                continue
             elif kind is list:
-                arrays.append(element)
+                if len(joined) + len(element) <= _JOINED_ELEMENTS_MAX:
+                    joined += element
+                else:
+                    arrays.append(element)
             elif kind in _ELEMENTS:
                 arrays.append(_ELEMENTS[kind](element))
             elif kind in _STRING_BYTES:
                 size += _STRING_BYTES[kind](element)
+        if joined:
+            arrays.append(joined)
     return size
 
 

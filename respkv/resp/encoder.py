@@ -273,6 +273,9 @@ def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int) -> Non
         if type(item) is bytes:  # inlined because it is by far the most common type
             length = len(item)
             parts += (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, item, CRLF)
+        elif type(item) is list and (length := len(item)) < _MANY_ITEMS:  # such as a stream entry and its fields
+            parts.append(ARRAY_HEADERS[length])
+            _write_items(parts, item, protocol)
         else:
             _WRITERS.get(type(item), _write)(parts, item, protocol)
 
@@ -350,7 +353,7 @@ def _write_pairs(parts: list[bytes], value: Pairs, protocol: int) -> None:
 def _write_pair_map(parts: list[bytes], value: PairMap, protocol: int) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"%", len(value.pairs)))
     items = map(list, value.pairs) if protocol == 2 else chain.from_iterable(value.pairs)
-    _write_batched(parts, items, protocol)
+    (_write_items if len(value.pairs) < _MANY_ITEMS else _write_batched)(parts, items, protocol)
 
 
 def _write_push(parts: list[bytes], value: Push, protocol: int) -> None:

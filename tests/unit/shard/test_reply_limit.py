@@ -11,7 +11,7 @@ import pytest
 
 from respkv.commands.keys.transfer import payload_of
 from respkv.reply import OK, ByProtocol, LargeBulk, OrderedSet, PairMap, Pairs, RespError
-from respkv.reply_limit import CLIENT_BYTES_MAX, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
+from respkv.reply_limit import CLIENT_BYTES_MAX, ELEMENT_BYTES, LARGE_REPLY_BYTES, backlog_full, size_of, too_large
 from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
@@ -219,3 +219,9 @@ def test_the_intersection_of_very_many_sets(tmp_path: Path) -> None:
     run = OneShard(tmp_path)
     run("SADD s 1")
     assert run([b"SINTER", *[b"s"] * 500_000]) == OrderedSet([b"1"])
+
+
+@pytest.mark.parametrize("count", [1, 10, 5000])
+def test_nested_arrays_are_measured_like_their_elements(count: int) -> None:
+    entry = [b"1-1", [b"field", b"value", None, 7]]
+    assert size_of([entry] * count) == count * (7 * ELEMENT_BYTES + len(b"1-1fieldvalue"))
