@@ -18,7 +18,8 @@ from __future__ import annotations
 import builtins
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -44,6 +45,9 @@ Index = TypeVar("Index", bound=PendingIndex)
 class Entry(NamedTuple):
     id: bytes
     fields: list[bytes]
+
+
+_make_entry: Callable[[tuple[bytes, Any]], Entry] = partial(tuple.__new__, Entry)  # `Entry._make` without a Python call
 
 
 class Group(NamedTuple):
@@ -95,7 +99,7 @@ class StreamValue(Collection):
     # --- rows
 
     def _get(self, order: int, key: bytes) -> Any:
-        return self._descend(order, key)[1].get(key) if len(self.root.tops[order]) else None
+        return self._descend(order, key)[1].get(key) if self.root.tops[order].numbers else None
 
     def _put(self, order: int, key: bytes, row: Any) -> None:
         self._change()
@@ -139,21 +143,22 @@ class StreamValue(Collection):
 
     def _rows(self, order: int, start: bytes, end: bytes = b"\xff" * 17) -> Iterator[tuple[bytes, Any]]:
         """Yields the rows with keys from `start` to `end` inclusive. The stream must not change meanwhile."""
-        if not len(self.root.tops[order]):
+        if not self.root.tops[order].numbers:
             return
         following: Any = start
         while following is not None and following <= end:
             path, page = self._descend(order, following)
-            at = bisect_left(page.keys, start)
-            for key, row in zip(page.keys[at:], page.rows[at:], strict=True):
-                if key > end:
-                    return
-                yield key, row
+            keys, rows = page.keys, page.rows
+            stop = bisect_right(keys, end)
+            for at in range(bisect_left(keys, start), stop):  # no slice, because many callers take only one row
+                yield keys[at], rows[at]
+            if stop < len(keys):
+                return
             following = _next_bound(path)
 
     def _rank(self, order: int, key: bytes) -> int:
         """The number of rows whose key is below `key`."""
-        if not len(self.root.tops[order]):
+        if not self.root.tops[order].numbers:
             return 0
         path, page = self._descend(order, key)
         return sum(sum(node.counts[:at]) for node, at in path) + bisect_left(page.keys, key)
@@ -219,10 +224,10 @@ class StreamValue(Collection):
 
     def entries(self, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Entry]:
         """Yields the entries with ids from `start` to `end` inclusive."""
-        return (Entry(*row) for row in self._rows(_ENTRIES, start, end))
+        return map(_make_entry, self._rows(_ENTRIES, start, end))
 
     def entries_backwards(self, start: bytes = ID_MIN, end: bytes = ID_MAX) -> Iterator[Entry]:
-        return (Entry(*row) for row in self._rows_backwards(_ENTRIES, start, end))
+        return map(_make_entry, self._rows_backwards(_ENTRIES, start, end))
 
     def entry(self, entry_id: bytes) -> Entry | None:
         fields = self._get(_ENTRIES, entry_id)
