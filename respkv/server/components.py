@@ -52,6 +52,7 @@ from respkv.server.dispatch.stale_reads import StaleReads
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.flushes import ScriptFlushLog
+from respkv.server.events.follow_ups import HeldReplies
 from respkv.server.events.monitor import Monitors
 from respkv.server.events.notify import Notifier
 from respkv.server.events.outbox import Outbox
@@ -178,6 +179,7 @@ class ServerComponents:
             self.feed,
             self.notifier,
             self.script_flushes,
+            self.held_replies,
             self.pause,
             self.sentinel,
             self.evictor,
@@ -298,7 +300,7 @@ class ServerComponents:
     def _build_events(self) -> None:
         clients, handles = self.clients, self.handles
         self.peer_messages = messages = PeerMessages(self.messenger, self.clock, self._tunables)
-        self.messaging = Messaging(self.channels, messages, self._before_copying_counts)
+        self.messaging = Messaging(self.channels, messages, self._before_copying_counts, self._event_sources)
         run_id = self.process.run_id
         self.tracking = Tracking(clients, self.outbox, self.router.shard_of_slot, len(handles), run_id[:16])
         self.feed = Feed(
@@ -316,7 +318,11 @@ class ServerComponents:
         )
         self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED), self.clock)
         self.script_flushes = ScriptFlushLog(handles, self.messenger)
+        self.held_replies = HeldReplies(handles, self.messenger)
         self.pause = Pause(messages, self._pause_changed, self.clock)
+
+    def _event_sources(self) -> set[str]:
+        return self.notifier.sources()
 
     def _build_dispatch(self, wake: Callable[[], None]) -> None:
         config = self.config.config
@@ -331,7 +337,12 @@ class ServerComponents:
         self.shares = TimeSlices(wake)
         self.stalls = Stalls(self.handles, self.peers.flush, self.shares, self.clock, self._tunables)
         self.cross_shard_route = CrossShardRoute(
-            self.router, self.cross_shard, self.gate, self.capabilities.has_transactions, self.clock
+            self.router,
+            self.cross_shard,
+            self.gate,
+            self.capabilities.has_transactions,
+            self.clock,
+            self.notifier.reports_writes,
         )
 
     def _make_runner(self) -> CommandRunner:

@@ -20,6 +20,7 @@ from respkv.server.components import NodeParts, ServerComponents
 from respkv.server.dispatch.blocking import route_restore
 from respkv.server.dispatch.scripts import ScriptBridge
 from respkv.server.events.flushes import log_script_flush
+from respkv.server.events.script_messages import ScriptMessages
 from respkv.shard.handle import observe_load
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.replica import Replica
@@ -116,8 +117,7 @@ class Server(ServerComponents):
             renamed=self.renamed,
             timekeeper=self.timekeeper,
             monitors=self.monitors,
-            channels=self.channels,
-            messaging=self.messaging,
+            messages=ScriptMessages(self.channels, self.messaging, self.notifier.reports_writes),
             debug_flags=self.debug_flags,
             handlers=self.handlers,
         )
@@ -125,6 +125,7 @@ class Server(ServerComponents):
             on_slow=self.timekeeper.applied_slowly,
             on_script_flush=partial(log_script_flush, shard),
             on_forwarded_flush=partial(self.script_flushes.notify, shard),
+            on_proposed=partial(self.held_replies.on_proposed, shard),
             on_deliveries=self.waiter_nodes.on_deliveries,
             participant=self.cross_shard.participant_of(shard),
             step_down_recipients=self._step_down_recipients,

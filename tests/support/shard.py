@@ -23,6 +23,7 @@ def _ignore(*_args):
 
 NO_SERVER = ServerHooks(
     on_deliveries=lambda _deliveries: None,
+    on_proposed=_ignore,
     on_slow=_ignore,
     on_script_flush=_ignore,
     on_forwarded_flush=_ignore,

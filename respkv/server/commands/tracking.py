@@ -53,7 +53,7 @@ def client_tracking(call: Call, clients: ClientRegistry, feed: Feed, tracking: T
         tracking.invalidate_client(call.connection)
     if ready:
         return OK
-    tracker.is_starting = tracker.bcast and current is None and not call.in_transaction
+    tracker.is_starting = current is None and not call.in_transaction
     answer = call.later_exclusive() if tracker.is_starting else call.later()
 
     def confirm() -> None:

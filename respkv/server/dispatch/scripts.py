@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
@@ -18,10 +17,11 @@ from respkv.server.dispatch.call import ScriptCall
 from respkv.server.dispatch.debug_flags import DebugFlags
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.scope import sort_pattern_error
+from respkv.server.dispatch.script_loader import ScriptLoader
 from respkv.server.dispatch.strict import needs_cluster_support
-from respkv.server.events.channels import Channels
+from respkv.server.events.follow_ups import Done, FollowUp
 from respkv.server.events.monitor import Monitors
-from respkv.server.events.pubsub import Messaging
+from respkv.server.events.script_messages import ScriptMessages
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
@@ -56,8 +56,7 @@ class ScriptBridge:
         renamed: RenamedCommands,
         timekeeper: Timekeeper,
         monitors: Monitors,
-        channels: Channels,
-        messaging: Messaging,
+        messages: ScriptMessages,
         debug_flags: DebugFlags,
         handlers: Handlers,
     ) -> None:
@@ -69,8 +68,8 @@ class ScriptBridge:
         self._monitors = monitors
         self._config = config
         self._access = access
-        self._channels = channels
-        self._messaging = messaging
+        self._messages = messages
+        self._loader = ScriptLoader(shard, router)
         self._debug_flags = debug_flags
         self._handlers = handlers
 
@@ -102,17 +101,28 @@ class ScriptBridge:
     def has_one_master(self) -> bool:
         return len(self._router.masters()) == 1
 
-    def load_on_other_shards(self, body: bytes) -> None:
-        for handle in self._router.owning_handles:
-            if handle.shard != self._shard and handle.restriction is None:
-                handle.submit([b"SCRIPT", b"LOAD", body])
+    def load_on_other_shards(self, body: bytes, db: Db, on_loaded: Callable[[], None]) -> None:
+        def load(done: Done) -> None:
+            def end() -> None:
+                on_loaded()
+                done()
+
+            self._loader.load(body, end)
+
+        db.when_applied(FollowUp(self._position(), load))
+
+    def publish(self, args: list[bytes], db: Db, used: Collection[int] | None) -> Reply:
+        handles = None if used is None else [self._router.handles[shard] for shard in sorted(used)]
+        sharded = args[0] == b"SPUBLISH"
+        return self._messages.publish(db, args[1], args[2], sharded=sharded, position=self._position(), used=handles)
+
+    def _position(self) -> int:
+        """Returns the index of the running script's command among those of the execution."""
+        machine = self._router.handles[self._shard].state.writer
+        assert machine is not None
+        return machine.position()
 
     def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
-        if spec.name in ("publish", "spublish"):
-            sharded = spec.name == "spublish"
-            db.when_applied(partial(self._publish, args[1], args[2], sharded=sharded))
-            remote = self._messaging.peer_subscribers.audience(args[1], db.suspender.check, sharded=sharded)
-            return remote + self._channels.audience(args[1], sharded=sharded)
         if not clustered and self._config.config.strict_standalone and needs_cluster_support(spec):
             raise errors.KnownError.CLUSTER_DISABLED.error()
         if spec.name not in _INFORMATIONAL and not spec.name.endswith("|help") and not self.permits(spec, args):
@@ -130,9 +140,3 @@ class ScriptBridge:
 
     def failed(self, spec: Spec | None, error: RespError, *, ran: bool) -> None:
         self._timekeeper.stats.error(spec, error, ran=ran)
-
-    def _publish(self, channel: bytes, message: bytes, *, sharded: bool) -> None:
-        messaging = self._messaging
-        self._channels.deliver(channel, message, sharded=sharded)
-        if not messaging.has_no_peers:
-            messaging.publish_to_peers(channel, message, sharded=sharded, done=lambda _count: None)

@@ -24,6 +24,7 @@ from typing import Final
 
 from respkv.cluster.map import ClusterMap
 from respkv.peers.service import Service
+from respkv.server.events import settling
 from respkv.server.events.peer_messages import Changed, PeerMessages
 from respkv.server.events.tracking import Tracking
 from respkv.shard.handle import ShardHandle
@@ -38,7 +39,7 @@ _Source = tuple[str, int, int]  # node, term, generation
 class Feed(Service):
     """Sends key changes from the shards that this node leads, and receives them for this node's tracking clients.
 
-    `on_subscription` is called when `caches` has changed.
+    `on_subscription` is called when `caches` has changed. `when_settled` is that of `respkv.server.events.settling`.
 
     Attributes:
         caches: whether this node is subscribed to changes.
@@ -57,10 +58,13 @@ class Feed(Service):
         tunables: Tunables,
         *,
         on_subscription: Callable[[], None],
+        when_settled: Callable[[list[ShardHandle], Callable[[], None]], None] = settling.when_settled,
     ) -> None:
         self.caches = False
         self.watchers: set[str] = set()
         self._on_subscription = on_subscription
+        self._when_settled = when_settled
+        self._is_settling = False  # changes that were acknowledged before the subscription may still arrive
         self._node = node
         self._handles = handles
         self._peer_messages = peer_messages
@@ -82,8 +86,8 @@ class Feed(Service):
         self._owning = [shard.id for shard in cluster_map.topology.owning_shards]
 
     @property
-    def _has_all_sources(self) -> bool:
-        return all(self._sources[shard] for shard in self._owning)
+    def _is_ready(self) -> bool:
+        return not self._is_settling and all(self._sources[shard] for shard in self._owning)
 
     @property
     def active(self) -> bool:
@@ -137,17 +141,23 @@ class Feed(Service):
     # -- as a subscriber
 
     def begin(self) -> bool:
-        """Subscribes this node to changes. Returns whether it already receives them from every shard's leader."""
+        """Subscribes this node to changes. Returns whether it already receives them, and only new ones, from all."""
         self._needed_at = self._now()
         if not self.caches:
             self.caches = True
             self._on_subscription()
             for shard, term in self._led_shards():
                 self._note_source(shard, (self._node, term, 0))
-        return self._has_all_sources
+            self._is_settling = True
+            self._when_settled([self._handles[shard] for shard in self._owning], self._on_settled)
+        return self._is_ready
+
+    def _on_settled(self) -> None:
+        self._is_settling = False
+        self._call_ready()
 
     def when_ready(self, call: Callable[[], None]) -> None:
-        """Calls `call` once this node receives changes from every shard's leader, or after a timeout."""
+        """Calls `call` once this node receives only new changes from every shard's leader, or after a timeout."""
         self._ready.append((self._now() + self._ready_timeout_s, call))
 
     def _note_source(self, shard: int, source: _Source) -> None:
@@ -175,7 +185,7 @@ class Feed(Service):
                 self._drop_source(shard)
 
     def _call_ready(self) -> None:
-        now, done = self._now(), self._has_all_sources
+        now, done = self._now(), self._is_ready
         calls = [call for until, call in self._ready if done or until <= now]
         self._ready = [] if done else [(until, call) for until, call in self._ready if until > now]
         for call in calls:

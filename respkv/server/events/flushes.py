@@ -78,7 +78,8 @@ class ScriptFlushLog(Service):
 
     def receive(self, _peer: str, notice: ScriptFlushed) -> None:
         """Logs the flush that a leader reports. The client's address is omitted if its request has timed out."""
-        client = self._handles[notice.shard].forwarding.client_of(notice.request, notice.position)
+        sink = self._handles[notice.shard].forwarding.sink_of(notice.request, notice.position)
+        client = sink and sink[0].client_of(sink[1])
         flush = ScriptFlush(notice.position, notice.command, notice.database, notice.user)
         log_script_flush(notice.shard, client if isinstance(client, Connection) else self._messenger.node, flush)
 

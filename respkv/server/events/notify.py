@@ -13,11 +13,12 @@ attached only while some node wants events or has clients that use client-side c
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from respkv.cluster.map import ClusterMap
 from respkv.config.events import KEYEVENT, KEYSPACE, events_mask
-from respkv.keyspace.events import MISS, Event, Observer
+from respkv.keyspace.events import EVICTED, EXPIRED, MISS, Event, Observed, Observer
 from respkv.keyspace.system import client_key
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
@@ -27,6 +28,7 @@ from respkv.server.events.peer_messages import Events, EventSubscription, PeerMe
 from respkv.shard.handle import ShardHandle
 
 _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
+_WRITE_CLASSES: Final = _CLASSES & ~(EXPIRED | EVICTED | MISS)  # the events that a client's write causes
 
 
 class ShardObserver(Observer):
@@ -42,16 +44,25 @@ class ShardObserver(Observer):
         self._feed = feed
 
     def committed(self, term: int) -> None:
-        events, writers, flushed = self.events, self.writers, self.flushed
-        self.clear()
+        self._publish(term, self.take())
+
+    def split(self) -> Callable[[], None]:
+        assert self._handle.group is not None
+        writer, observed = self.writer, self.take()
+        self.writer = writer
+        return partial(self._publish, self._handle.group.term, observed)
+
+    def _publish(self, term: int, observed: Observed) -> None:
+        """Sends the invalidations first, so that a client that reacts to an event does not read its old copy."""
+        events, writers, flushed = observed
         group = self._handle.group
         if group is None or not group.leader:
             return
         shard = self._handle.shard
-        if events and term == group.term:
-            self._notifier.emit(shard, events)
         if (writers or flushed) and self._feed.active:
             self._feed.changed(shard, group.term, list(writers.items()), whole=flushed)
+        if events and term == group.term:
+            self._notifier.emit(shard, events)
 
     def missed(self, events: list[Event]) -> None:
         self._notifier.emit(self._handle.shard, events)
@@ -128,6 +139,16 @@ class Notifier(Service):
             observer.event_mask = event_mask
             handle.observe(observer if event_mask or self._feed.active else None)
         self._reports_misses(bool(event_mask & MISS))
+
+    def reports_writes(self) -> bool:
+        """Whether any node wants the events or the invalidations that a client's write causes."""
+        return self._feed.active or any(mask & _WRITE_CLASSES for mask in (self._mask, *self._peer_masks.values()))
+
+    def sources(self) -> set[str]:
+        """Returns the leaders that send this node the events or the invalidations that a client's write causes."""
+        if not (self._feed.caches or self._mask & _WRITE_CLASSES):
+            return set()
+        return {leader[0] for handle in self._handles if (leader := handle.leadership.leader())}
 
     # -- events
 

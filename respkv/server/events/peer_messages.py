@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Final
 
 import msgspec
@@ -171,6 +171,24 @@ class PeerMessages(Service):
         message = build(next(self._request_ids))
         waiting = {peer for peer in self.peers if self.send(peer, message)}
         self._wait(message.request, waiting, timeout_s or self._timeout_s, done)
+
+    def send_and_confirm(
+        self,
+        peers: Iterable[str],
+        build: Callable[[int], Request],
+        done: Callable[[], None] | None,
+        timeout_s: float = 0,
+    ) -> None:
+        """Sends `build(request id)` to `peers`, and calls `done` when they have responded, or at once if none will.
+
+        It does not wait for a peer that is already known to be unresponsive.
+        """
+        message = build(next(self._request_ids))
+        waiting = {peer for peer in peers if self.send(peer, message)} - self._unresponsive
+        if done is not None and waiting:
+            self._wait(message.request, waiting, timeout_s or self._timeout_s, lambda _: done())
+        elif done is not None:
+            done()
 
     def update_all(self, build: Callable[[int], Request], done: Callable[[], None] | None) -> None:
         """Works like `request_all`, for state that the peers keep: the message is never dropped from an open link.

@@ -8,6 +8,10 @@ A script cannot wait for peers without delaying its shard, so it counts their su
 sends all its counts on a new link, and then every change. SUBSCRIBE and UNSUBSCRIBE are confirmed when the peers have
 the change, except in a transaction. Commands outside scripts ask the peers, which also covers nodes of release 0.4.0.
 
+A write's invalidations and keyspace events come from its shard's leader, so a message that its client publishes next
+could pass them on another link. A node that wants either therefore *drains* the links from the other leaders before it
+delivers a peer's message: it sends each an empty query, whose response follows whatever that leader has sent.
+
 On `cluster-port`, the Redis Cluster listener, PUBSUB queries cover only the local node, so that clients can sum them
 over all nodes.
 """
@@ -30,6 +34,7 @@ from respkv.server.session.subscriptions import CHANNEL, KINDS, SHARD_CHANNEL
 COUNTS: Final = 4  # added to a subscription kind in a `PubsubQuery` to request the subscriber count of each name
 _COUNTED: Final = {COUNTS + kind: kind for kind in (CHANNEL, SHARD_CHANNEL)}
 UPDATE: Final = 8
+DRAIN_TIMEOUT_S: Final = 0.2  # well below the time for which the publisher waits
 _UPDATE_TYPE: Any = tuple[dict[bytes, Count], dict[bytes, Count], dict[bytes, Count]]
 
 
@@ -37,20 +42,31 @@ def _update_message(counts: Counts, request: int) -> PubsubQuery:
     return PubsubQuery(0, request, UPDATE, [msgspec.msgpack.encode(counts)])
 
 
+def _empty_query(request: int) -> PubsubQuery:
+    return PubsubQuery(0, request, COUNTS + CHANNEL, [])
+
+
 class Messaging(Service):
     """Forwards published messages and PUBSUB queries to peers, and serves those that peers send.
 
     `before_copying` is called with the number of subscriber counts that are about to be copied in one step.
+    `sources` is that of `Notifier`.
     """
 
     messages = (Publish, PubsubQuery)
 
     def __init__(
-        self, channels: Channels, peer_messages: PeerMessages, before_copying: Callable[[int], None] = lambda _: None
+        self,
+        channels: Channels,
+        peer_messages: PeerMessages,
+        before_copying: Callable[[int], None] = lambda _: None,
+        sources: Callable[[], set[str]] = set,
     ) -> None:
         self.peer_subscribers = PeerSubscribers()
         self._before_copying = before_copying
         self._channels = channels
+        self._sources = sources
+        self._undelivered: list[tuple[str, Publish]] = []  # with their senders; not empty while links are drained
         self._peer_messages = peer_messages
 
     @property
@@ -63,6 +79,12 @@ class Messaging(Service):
         self._peer_messages.request_all(
             lambda request: Publish(0, request, sharded, channel, message),
             lambda responses: done(sum(sum(response.numbers) for response in responses)),
+        )
+
+    def send_to_peers(self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[], None] | None) -> None:
+        """Publishes a script's message on all peers, and calls `done` when the responsive ones have delivered it."""
+        self._peer_messages.send_and_confirm(
+            self._peer_messages.peers, lambda request: Publish(0, request, sharded, channel, message), done
         )
 
     def remote_names(self, kind: int, pattern: bytes | None, done: Callable[[set[bytes]], None]) -> None:
@@ -98,12 +120,34 @@ class Messaging(Service):
         self.peer_subscribers.forget(peer)
 
     def receive(self, peer: str, message: Publish | PubsubQuery) -> None:
-        response = self._on_publish(message) if isinstance(message, Publish) else self._on_query(peer, message)
-        self._peer_messages.send(peer, response)
+        if not isinstance(message, Publish):
+            self._peer_messages.send(peer, self._on_query(peer, message))
+        elif not (self._undelivered or self._sources()):
+            self._deliver(peer, message)
+        elif not self._channels.audience(message.channel, sharded=message.sharded):
+            self._peer_messages.send(peer, message.response(numbers=[0]))
+        else:
+            self._undelivered.append((peer, message))
+            if len(self._undelivered) == 1:
+                self._drain()
 
-    def _on_publish(self, message: Publish) -> Response:
+    def _drain(self) -> None:
+        """Drains the links for the messages that have arrived so far. A sender's own link is in order already."""
+        senders = {peer for peer, _ in self._undelivered}
+        leaders = [peer for peer in self._peer_messages.peers if peer in self._sources() and senders != {peer}]
+        on_drained = partial(self._on_drained, len(self._undelivered))
+        self._peer_messages.send_and_confirm(leaders, _empty_query, on_drained, DRAIN_TIMEOUT_S)
+
+    def _on_drained(self, count: int) -> None:
+        due, self._undelivered = self._undelivered[:count], self._undelivered[count:]
+        for peer, message in due:
+            self._deliver(peer, message)
+        if self._undelivered:
+            self._drain()
+
+    def _deliver(self, peer: str, message: Publish) -> None:
         deliveries = self._channels.deliver(message.channel, message.payload, sharded=message.sharded)
-        return message.response(numbers=[deliveries])
+        self._peer_messages.send(peer, message.response(numbers=[deliveries]))
 
     def _on_query(self, peer: str, message: PubsubQuery) -> Response:
         query, names = message.query, message.names

@@ -177,6 +177,10 @@ class _ClientShards:
         return self.transaction.ownership.owning
 
     @property
+    def used(self) -> set[int]:
+        return self.transaction.used
+
+    @property
     def copied_bytes_max(self) -> int:
         return self.transaction.tunables.cross_shard_copy_bytes_max
 

@@ -16,6 +16,7 @@ from respkv.peers.frames import Parts
 from respkv.reply import RespError
 from respkv.shard.pipeline.admission import growth_of_runs, reduce
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
+from respkv.shard.pipeline.callers import Sink
 from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.outcome_client import OutcomeClient
@@ -142,13 +143,12 @@ class ForwardClient:
                 deadline = batch.deadline + self._batcher.timeout_s
                 self._inflight.queue.insert(1, batch.cut(positions[SCRIPTS_MAX], deadline))
 
-    def client_of(self, request: int, position: int) -> object:
-        """Returns the client that sent command `position` of batch number `request`; None unless that is in flight."""
+    def sink_of(self, request: int, position: int) -> Sink | None:
+        """Returns the sink of command `position` of batch number `request`; None unless that is in flight."""
         forward = self._inflight.forwards.get(request)
         if forward is None or forward.is_overdue or position >= len(forward.batch.sinks):
             return None
-        caller, token = forward.batch.sinks[position]
-        return caller.client_of(token)
+        return forward.batch.sinks[position]
 
     def on_response(self, response: ForwardResponse) -> None:
         """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""

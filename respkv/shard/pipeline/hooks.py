@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks
 from respkv.shard.state.executor import ScriptFlush
 from respkv.shard.state.script_calls import ScriptServer
@@ -43,6 +44,8 @@ class ServerHooks:
     The arguments are the forwarding node, its request number and the flush, whose `position` is the script's index in
     that request.
     """
+    on_proposed: Callable[[list[ClientBatch], Sequence[Callable[[], None]]], None]
+    """Called on the leader with the batches of a new entry, if their execution has left calls for `Db.when_applied`."""
     on_deliveries: Callable[[Sequence[Delivery]], None]
     """Called on the node that proposed an entry, once it has sent that entry's replies to blocking commands."""
     participant: RoundParticipant

@@ -482,13 +482,13 @@ class LeaderRole:
         result = self._run(now_ms, batches)
         if result is None:
             return
-        origins = self._origins(batches)
-        if not result.changes.batch.changes and self._skip_entry(batches, origins, result):
+        origins, changes = self._origins(batches), result.changes
+        if not changes.batch.changes and self._skip_entry(batches, origins, result):
             return
         if result.served:
             origins += served_origins(result, self._tunables)
         try:
-            index, columns = self._propose_changes(now_ms, origins, result.changes)
+            index, columns = self._propose_changes(now_ms, origins, changes)
         except Damaged:  # a patched string had to be read whole; without patches the next execution finds the command
             self._machine.discard_execution()
             self._machine.db.patches = False
@@ -496,8 +496,10 @@ class LeaderRole:
             self._wake()
             return
         self._proposed(index, now_ms, batches, columns, result)
+        if changes.after:
+            self._hooks.on_proposed(batches, changes.after)
         if columns is None:  # a chunked entry needs more time to replicate
-            seconds = self._batcher.timeout_s + result.changes.value_bytes / TRANSFER_BYTES_PER_S
+            seconds = self._batcher.timeout_s + changes.value_bytes / TRANSFER_BYTES_PER_S
             self._inflight.postpone(self._batcher.now() + seconds)
 
     def _skip_entry(self, batches: list[ClientBatch], origins: list[Origin], result: Result) -> bool:

@@ -6,7 +6,7 @@ if it needs another shard, it is aborted, and the client's node resubmits it to 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -56,14 +56,22 @@ class ScriptServer(Protocol):
     def has_one_master(self) -> bool:
         """Whether one node is the master of all slots for Redis Cluster clients."""
 
-    def load_on_other_shards(self, body: bytes) -> None:
-        """Loads a script on all other shards."""
+    def load_on_other_shards(self, body: bytes, db: Db, on_loaded: Callable[[], None]) -> None:
+        """Loads a script on all other shards once the writes of `db` are applied. The command's reply waits for that.
+
+        `on_loaded` is called when the wait ends. An unavailable shard gets the script later.
+        """
+
+    def publish(self, args: list[bytes], db: Db, used: Collection[int] | None) -> Reply:
+        """Executes PUBLISH or SPUBLISH, whose message is sent when the writes of `db` are applied. Raises RespError.
+
+        `used` is that of `OtherShards`, or None for a script that is restricted to its own shard.
+        """
 
     def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
-        """Executes a command that the server handles and not a shard, such as PUBLISH. Raises RespError.
+        """Executes a command that the server handles and not a shard, such as INFO. Raises RespError.
 
-        `db` is the script's selected database. Messages are published only when its writes are applied. `clustered` is
-        as in `ScriptHost`.
+        `db` is the script's selected database. `clustered` is as in `ScriptHost`.
         """
 
     def called(self, spec: Spec, args: list[bytes], database: int, seconds: float) -> None:
@@ -102,8 +110,11 @@ class NoServer:
     def has_one_master(self) -> bool:
         return True
 
-    def load_on_other_shards(self, body: bytes) -> None:
+    def load_on_other_shards(self, body: bytes, db: Db, on_loaded: Callable[[], None]) -> None:
         """Does nothing, because there are no other shards."""
+
+    def publish(self, args: list[bytes], db: Db, used: Collection[int] | None) -> Reply:
+        raise _not_allowed()
 
     def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
         raise _not_allowed()
@@ -165,6 +176,10 @@ class Running(msgspec.Struct, eq=False):
 
 class OtherShards(Protocol):
     """Executes the calls of a script that need more than the shard on which it runs."""
+
+    @property
+    def used(self) -> Collection[int]:
+        """The shards that the script's transaction has used so far."""
 
     def are_needed(self, args: list[bytes]) -> bool:
         """Whether the data command `args` may use another shard."""
@@ -313,6 +328,8 @@ class Script(msgspec.Struct, eq=False):
             if self.host.db.is_full:
                 raise errors.batch_too_large(self.db.tunables.entry_written_bytes_max)
             self.host.db.retain(None, sum(map(len, words)))
+            other_shards = self.host.other_shards
+            return self.server.publish(words, self.db, None if other_shards is None else other_shards.used)
         built_in = _BUILT_IN.get(spec.name)
         if built_in is not None:
             return built_in(words)

@@ -130,6 +130,7 @@ class Scripts:
         self._texts: dict[bytes, CachedScript] | None = None
         self._bytes = self._unstored_bytes = 0
         self._unstored: dict[bytes, int] = {}  # the sizes of the cached scripts without a record, oldest first
+        self._loading: set[bytes] = set()  # the stored scripts that other shards may still lack
 
     @property
     def engine(self) -> ScriptEngine:
@@ -175,13 +176,16 @@ class Scripts:
         Without it, as for SCRIPT LOAD, an unreadable record is replaced. That check would cost EVAL a disk read.
         """
         sha = self.compile(body)
-        is_stored = self.is_loaded(sha) and (broadcast or is_readable(self._db.engine, script_key(sha)))
+        key = script_key(sha)
+        is_stored = self._db.has_record(key) and (broadcast or is_readable(self._db.engine, key))
         if not is_stored and len(body) < TEXTS_BYTES_MAX:
             if self._bytes > TEXTS_BYTES_MAX:
                 self._evict(sha)
-            self._db.written.put(script_key(sha), body, TYPE)
-            if broadcast:
-                self._db.when_applied(partial(self._settings.script_server.load_on_other_shards, body))
+            self._db.written.put(key, body, TYPE)
+            if broadcast and self._settings.script_server.is_sharded:
+                self._loading.add(sha)
+        if sha in self._loading and broadcast:  # also for another client, which may send EVALSHA next as well
+            self._settings.script_server.load_on_other_shards(body, self._db, partial(self._loading.discard, sha))
         if sha in self._unstored and len(body) < TEXTS_BYTES_MAX:
             self._unstored_bytes -= self._unstored.pop(sha)
         return sha
@@ -278,6 +282,7 @@ class Scripts:
             sizes = {key: len(self._readable_body(key) or b"") for key in keys}
             self._texts = {key.removeprefix(prefix): CachedScript(TEXT_BYTES + size) for key, size in sizes.items()}
             self._bytes = sum(text.bytes for text in self._texts.values())
+            self._loading.intersection_update(self._texts)  # a discarded execution has stored nothing
             self._unstored, self._unstored_bytes = {}, 0
         return self._texts
 

@@ -54,6 +54,7 @@ class Node:
             time.clock,
             DEFAULT_TUNABLES,
             on_subscription=self._note_subscription,
+            when_settled=lambda _handles, done: done(),
         )
         self.peers.add(self.feed)
         self.subscriptions = []

@@ -119,7 +119,7 @@ def script(body: str) -> Ops:
     ],
 )
 def test_the_items_and_messages_of_a_script_count(leader: Leader, body: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(NoServer, "run", lambda *_, **__: 0)
+    monkeypatch.setattr(NoServer, "publish", lambda *_, **__: 0)
     assert "may write at most" in leader.apply(script(body))[0].text
 
 

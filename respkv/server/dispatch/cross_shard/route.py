@@ -7,6 +7,9 @@ They go to shard 0, whose leader makes them atomic (`respkv.shard.cross_shard`).
   changed meanwhile.
 
 A client's earlier commands must have completed before one of these is submitted, and its later ones must wait for it.
+
+The other shards apply a transaction after its commit point. While any node wants invalidations or keyspace events, the
+reply waits for that, so that they precede the client's next reply and message.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from respkv.server.dispatch.cross_shard.spanning_scripts import SpanningScripts
 from respkv.server.dispatch.hooks import for_shard, noloop_mark
 from respkv.server.dispatch.multi_step import MultiStepCall, SlotsMoved, Step, Steps
 from respkv.server.dispatch.shards import check_admission
+from respkv.server.events.settling import when_settled
 from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
@@ -62,7 +66,7 @@ class CrossShardRoute:
 
     `is_upgraded` returns whether the cluster version allows cross-shard operations. `service` is this node's
     coordinator and participants of two-phase commits. Every submission waits for `gate`, because it may follow an
-    earlier step of its command.
+    earlier step of its command. `reports_writes` is that of `Notifier`.
     """
 
     def __init__(
@@ -72,10 +76,12 @@ class CrossShardRoute:
         gate: Gate,
         is_upgraded: Callable[[], bool],
         clock: Clock,
+        reports_writes: Callable[[], bool],
     ) -> None:
         self.router = router
         self.gate = gate
         self.now = clock.now
+        self.reports_writes = reports_writes
         self.stats = service.stats
         self._service = service
         self.is_upgraded = is_upgraded
@@ -240,6 +246,8 @@ class _Submission:
             route.stats.commands += len(self._commands)
         if len(declared) == 1:  # decides where these scripts are sent next time
             (spanning.note_local if declared.issuperset(used) else spanning.note_spanning)(scripts)
+        if route.reports_writes() and not all(map(can_read, unwrapped)):
+            yield partial(when_settled, [route.router.handles[shard] for shard in used])
         return result
 
     def _declared_shards(self, commands: list[list[bytes]]) -> set[int]:

@@ -1,0 +1,146 @@
+"""Holds a script's reply until the work that it has left for other shards and nodes is done.
+
+A *follow-up* is such work: sending a message to other nodes, or loading a new script on the other shards. The leader
+starts it when the script's entry is applied. If the client had its reply by then, its next command could overtake it.
+
+The client's node holds the reply. If that node forwarded the script, the leader tells it to when it proposes the entry,
+and so before either a response or the log can deliver the reply. Only the callers of these scripts wait, not the rest
+of their batch. A hold also ends with the shard's leader or after a timeout. A node of release 0.5.0 holds nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from respkv.net.schema import Count, MessageV2
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.batcher import ClientBatch
+from respkv.shard.pipeline.callers import Caller, finish
+
+HOLD_REPLY: Final = 57
+RELEASE_REPLY: Final = 58
+
+Done = Callable[[], None]
+
+
+class HoldReply(MessageV2, tag=HOLD_REPLY):
+    """Asks a node to hold the reply to the command at index `position` of the batch `request` that it forwarded."""
+
+    since_protocol = 1
+
+    request: Count
+    position: Count
+
+
+class ReleaseReply(MessageV2, tag=RELEASE_REPLY):
+    """Ends the `HoldReply` with the same fields."""
+
+    since_protocol = 1
+
+    request: Count
+    position: Count
+
+
+class FollowUp:
+    """A follow-up of the command at `position` of an execution, for `Db.when_applied`.
+
+    `start(done)` does the work, and calls `done` within a bounded time.
+    """
+
+    def __init__(self, position: int, start: Callable[[Done], None]) -> None:
+        self.position = position
+        self.on_done: Done = lambda: None
+        self._start = start
+
+    def __call__(self) -> None:
+        self._start(self.on_done)
+
+
+class _Command(NamedTuple):
+    """Identifies a command by its shard and that shard's leader. `request` is -1 unless it was forwarded."""
+
+    shard: int
+    leader: str
+    request: int
+    number: int
+
+
+class HeldReplies(Service):
+    """The replies that this node holds, and those that it has asked other nodes to hold."""
+
+    messages = (HoldReply, ReleaseReply)
+
+    def __init__(self, handles: Sequence[ShardHandle], messenger: Messenger) -> None:
+        self._handles = handles
+        self._messenger = messenger
+        self._held: dict[_Command, tuple[Caller, float]] = {}  # with the deadline
+        self._local_count = 0
+
+    def on_proposed(self, shard: int, batches: list[ClientBatch], when_applied: Sequence[Done]) -> None:
+        """Holds the replies to those commands of `batches` that have a follow-up among the calls `when_applied`."""
+        by_position: dict[int, list[FollowUp]] = {}
+        for call in when_applied:
+            if isinstance(call, FollowUp):
+                by_position.setdefault(call.position, []).append(call)
+        if not by_position:
+            return
+        commands = [(batch, index) for batch in batches for index in range(len(batch.sinks))]
+        for position, follow_ups in by_position.items():
+            count_down = _after_calls(len(follow_ups), self._hold_command(shard, *commands[position]))
+            for follow_up in follow_ups:
+                follow_up.on_done = count_down
+
+    def _hold_command(self, shard: int, batch: ClientBatch, index: int) -> Callable[[], object]:
+        """Holds one reply on its client's node, and returns the function that releases it."""
+        if (origin := batch.origin) is not None:
+            self._messenger.send(origin.node, HoldReply(shard, origin.request, index))
+            return partial(self._messenger.send, origin.node, ReleaseReply(shard, origin.request, index))
+        self._local_count += 1
+        command = _Command(shard, self._messenger.node, -1, self._local_count)
+        self._hold(command, batch.sinks[index][0])
+        return partial(self._release, command)
+
+    def _hold(self, command: _Command, caller: Caller) -> None:
+        if command not in self._held:
+            handle = self._handles[command.shard]
+            caller.pending += 1
+            self._held[command] = caller, handle.clock.now() + handle.timeout_s
+
+    def _release(self, command: _Command) -> None:
+        if held := self._held.pop(command, None):
+            finish(held[0])
+
+    def receive(self, peer: str, message: HoldReply | ReleaseReply) -> None:
+        command = _Command(message.shard, peer, message.request, message.position)
+        if isinstance(message, ReleaseReply):
+            self._release(command)
+        elif sink := self._handles[message.shard].forwarding.sink_of(message.request, message.position):
+            self._hold(command, sink[0])
+
+    def link_down(self, peer: str) -> None:
+        for command in [command for command in self._held if command.leader == peer]:
+            self._release(command)
+
+    def tick(self) -> None:
+        """Releases the replies whose follow-ups may never start."""
+        for command, (_, deadline) in list(self._held.items()):
+            handle = self._handles[command.shard]
+            leader = handle.leadership.leader()
+            if leader is None or leader[0] != command.leader or deadline <= handle.clock.now():
+                self._release(command)
+
+
+def _after_calls(count: int, then: Callable[[], object]) -> Done:
+    """Returns a function whose `count`-th call calls `then`."""
+
+    def count_down() -> None:
+        nonlocal count
+        count -= 1
+        if not count:
+            then()
+
+    return count_down

@@ -1,0 +1,40 @@
+"""Waits for the invalidations and keyspace events of cross-shard transactions that have committed.
+
+A participant sends them when it settles, which is after the commit point. A read of all its keys waits for that, and
+its response follows them on the link.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.callers import gather
+from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+
+
+def when_settled(handles: Iterable[ShardHandle], done: Callable[[], None]) -> None:
+    """Calls `done` when the shards have settled the rounds that have committed, or after `follow_up_timeout_s`.
+
+    It may be called while an entry is being applied. Shard 0 settles nothing, so for it alone `done` is called at once.
+    """
+    if participants := [handle for handle in handles if handle.shard != COORDINATOR_SHARD]:
+        asyncio.get_running_loop().call_soon(_read_all, participants, done)
+    else:
+        done()
+
+
+def _read_all(handles: Sequence[ShardHandle], done: Callable[[], None]) -> None:
+    is_done = False
+
+    def end(_replies: Any = None) -> None:
+        nonlocal is_done
+        if not is_done:
+            is_done = True
+            timer.cancel()
+            done()
+
+    timer = asyncio.get_running_loop().call_later(handles[0].tunables.follow_up_timeout_s, end)
+    gather([(handle.read, [b"DBSIZE"]) for handle in handles], end)

@@ -1,0 +1,178 @@
+"""Invalidations, keyspace events and the messages of scripts keep Redis's order, across shards and across nodes."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.server.events.peer_messages import CHANGED, EVENTS, PUBLISH
+from respkv.shard.cross_shard.messages import Outcome
+from tests.sim.cluster import Sim
+
+OUTCOME = Outcome.__struct_config__.tag
+SET_AND_PUBLISH = "redis.call('SET', KEYS[1], 1) return redis.call('PUBLISH', 'news', 'script')"
+PUBLISH_BETWEEN = "redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', 'news', 'script') redis.call('SET', KEYS[2], 1)"
+SET_BOTH = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)"
+
+
+def tracking(sim: Sim, name: str, *keys: str, mode: str = "ON"):
+    client = sim.connect(name)
+    client.pipeline("HELLO 3", f"CLIENT TRACKING {mode}", *(f"GET {key}" for key in keys))
+    return client
+
+
+def subscribe(sim: Sim, name: str):
+    subscriber = sim.connect(name)
+    subscriber("SUBSCRIBE news")
+    return subscriber
+
+
+def invalidation(key: str) -> list:
+    return [b"invalidate", [key.encode()]]
+
+
+def message(text: str) -> list:
+    return [b"message", b"news", text.encode()]
+
+
+def release_later(sim: Sim, hold) -> None:
+    sim.run(0.1)
+    hold.release()
+
+
+WRITES = {
+    "MSET": lambda key, other: [f"MSET {key} 1 {other} 1"],
+    "DEL": lambda key, other: [f"DEL {key} {other}"],
+    "MULTI": lambda key, other: ["MULTI", f"INCR {key}", f"INCR {other}", "EXEC"],
+    "EVAL": lambda key, other: [["EVAL", SET_BOTH, 2, key, other]],
+    "BLMOVE": lambda key, other: [f"DEL {other}", f"RPUSH {other} 1", f"BLMOVE {other} {key}:to LEFT LEFT 0"],
+    "FLUSHALL": lambda _key, _other: ["FLUSHALL"],
+    "FLUSHDB": lambda _key, _other: ["FLUSHDB"],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(4)
+@pytest.mark.parametrize(("nodes", "through"), [(1, "a"), (3, "c")])
+@pytest.mark.parametrize("write", WRITES)
+def test_a_write_across_shards_invalidates_before_the_next_reply(nodes, through, write):
+    with Sim(nodes=nodes, shards=3) as sim:
+        key, other = f"{{{sim.keys_of_shard(1)[0]}}}", sim.keys_of_shard(2)[0]
+        sim.connect(through).pipeline(f"MSET {key} 0 {other} 0", ["SCRIPT", "LOAD", SET_BOTH])
+        cached = f"{key}:to" if write == "BLMOVE" else key
+        client, commands = tracking(sim, through, cached), WRITES[write](key, other)
+        outcomes = sim.hold(OUTCOME)
+        client.send(*commands, "PING")
+        release_later(sim, outcomes)
+        expected = [b"invalidate", None] if write.startswith("FLUSH") else invalidation(cached)
+        assert client.replies(len(commands) + 2)[-2:] == [expected, b"PONG"]
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(2)
+@pytest.mark.parametrize("mode", ["ON", "ON BCAST"])
+@pytest.mark.parametrize("is_first", [True, False], ids=["first client", "later client"])
+def test_a_client_that_starts_tracking_after_a_flush_is_not_told_of_it(mode, is_first):
+    with Sim(shards=3) as sim:
+        if not is_first:
+            tracking(sim, "c")
+        outcomes = sim.hold(OUTCOME)
+        client = sim.send("c", "HELLO 3", "FLUSHALL", f"CLIENT TRACKING {mode}")
+        release_later(sim, outcomes)
+        assert client.replies(3)[1:] == [b"OK", b"OK"]
+        assert not client.socket.wait(0.5)
+
+
+def test_a_participant_that_cannot_settle_only_delays_the_reply():
+    with Sim(shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        client = tracking(sim, "c", key)
+        client.send(f"MSET {key} 1 {other} 1")
+        sim.run_until("decision_proposed")
+        sim.isolate("b")
+        assert client.replies(2) in ([b"OK", [b"invalidate", None]], [b"OK", invalidation(key)])
+
+
+@pytest.mark.parametrize("listener", ["a", "c"])
+def test_the_invalidations_events_and_messages_of_a_script_keep_its_order(listener):
+    with Sim(notify_keyspace_events="E$") as sim:
+        client = tracking(sim, listener, "before", "after")
+        client.send("SUBSCRIBE news __keyevent@0__:set")
+        client.replies(2)
+        sim.connect("b")(["EVAL", PUBLISH_BETWEEN, 2, "before", "after"])
+        event = [b"message", b"__keyevent@0__:set"]
+        assert client.replies(5) == [
+            *(invalidation("before"), [*event, b"before"], message("script")),
+            *(invalidation("after"), [*event, b"after"]),
+        ]
+
+
+def test_a_script_keeps_its_noloop_mark_after_a_message():
+    with Sim(nodes=1) as sim:
+        client = tracking(sim, "a", "key", mode="ON NOLOOP")
+        client(["EVAL", "redis.call('PUBLISH', 'news', 1) redis.call('SET', KEYS[1], 1)", 1, "key"])
+        assert client("PING") == b"PONG"
+
+
+@pytest.mark.parametrize(("nodes", "listener"), [(1, "a"), (3, "a"), (3, "c")])
+def test_the_message_of_a_script_follows_its_invalidations_on_other_shards(nodes, listener):
+    with Sim(nodes=nodes, shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        client = tracking(sim, listener, key)
+        client("SUBSCRIBE news")
+        outcomes = sim.hold(OUTCOME)
+        sim.send("a", ["EVAL", SET_AND_PUBLISH, 2, key, other], "PUBLISH news next")
+        release_later(sim, outcomes)
+        assert client.replies(3) == [invalidation(key), message("script"), message("next")]
+
+
+@pytest.mark.parametrize("kind", [CHANGED, EVENTS], ids=["invalidation", "event"])
+def test_a_message_through_a_follower_follows_what_the_leader_reports_of_its_write(kind):
+    with Sim(notify_keyspace_events="E$" if kind == EVENTS else "") as sim:
+        client = tracking(sim, "c", "key", mode="ON" if kind == CHANGED else "OFF")
+        client.send("SUBSCRIBE news __keyevent@0__:set")
+        client.replies(2)
+        link = sim.hold(sources="a", targets="c")
+        writer = sim.send("b", "SET key 1", "PUBLISH news 1", "PUBLISH news 2")
+        release_later(sim, link)
+        first = invalidation("key") if kind == CHANGED else [b"message", b"__keyevent@0__:set", b"key"]
+        assert client.replies(3) == [first, message("1"), message("2")]
+        assert writer.replies(3) == [b"OK", 1, 1]
+
+
+def test_a_silent_leader_does_not_stop_the_messages_of_other_nodes():
+    with Sim() as sim:
+        tracking(sim, "c")
+        subscriber = subscribe(sim, "c")
+        sim.hold(sources="a", targets="c")
+        assert sim.call("b", "PUBLISH news 1") == 1
+        assert subscriber.reply() == message("1")
+        sim.send("b", "PUBLISH news 2")
+        assert subscriber.socket.wait(0.05)
+
+
+@pytest.mark.parametrize(
+    ("through", "shards", "second"), [("b", 1, "PUBLISH"), ("b", 1, "MULTI"), ("b", 2, "EVAL"), ("a", 2, "EVAL")]
+)
+def test_a_message_does_not_overtake_that_of_an_earlier_script(through, shards, second):
+    with Sim(shards=shards) as sim:
+        (key,), (other,) = sim.keys_of_shard(0), sim.keys_of_shard(shards - 1)
+        subscriber, script = subscribe(sim, "c"), ["EVAL", SET_AND_PUBLISH, 1, key]
+        publish = ["EVAL", "redis.call('PUBLISH', 'news', 'next')", 1, other]
+        commands = {
+            "PUBLISH": [script, "PUBLISH news next"],
+            "MULTI": ["MULTI", script, "PUBLISH news next", "EXEC"],
+            "EVAL": [script, publish],
+        }[second]
+        link = sim.hold_from(PUBLISH, "a", "c")
+        sim.send(through, *commands)
+        release_later(sim, link)
+        assert subscriber.replies(2) == [message("script"), message("next")]
+
+
+def test_a_silent_subscriber_node_delays_only_the_first_script():
+    with Sim() as sim, sim.connect("b") as client:
+        subscribe(sim, "c")
+        sim["c"].pause()
+        assert client(["EVAL", SET_AND_PUBLISH, 1, "key"]) == 1
+        client.send(["EVAL", SET_AND_PUBLISH, 1, "key"])
+        assert client.socket.wait(0.05)

@@ -1,0 +1,100 @@
+"""Once EVAL has replied, EVALSHA finds its script on every shard."""
+
+from __future__ import annotations
+
+from hashlib import sha1
+
+import pytest
+
+from respkv.raft.messages import ACK
+from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
+from respkv.shard.protocol.messages import FORWARD
+from respkv.tunables import DEFAULT_TUNABLES
+from tests.sim.cluster import Sim
+
+SCRIPT = "return redis.call('EXISTS', KEYS[1])"
+SHA = sha1(SCRIPT.encode()).hexdigest()
+
+
+def hold_commits(sim: Sim, shard: int):
+    return sim.hold(ACK, where=lambda message: message[1] == shard)
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(2)
+@pytest.mark.parametrize("through", ["a", "b"], ids=["follower", "leader"])
+@pytest.mark.parametrize("in_multi", [False, True])
+def test_a_pipelined_evalsha_finds_the_script_on_a_slow_shard(through, in_multi):
+    with Sim(shards=3) as sim:
+        (first,), (second,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
+        loads = sim.hold(FORWARD, sources="b", targets="c")
+        run = ["EVAL", SCRIPT, 1, first]
+        commands = [*(["MULTI", run, "EXEC"] if in_multi else [run]), ["EVALSHA_RO", SHA, 1, second]]
+        client = sim.send(through, *commands)
+        sim.run(0.2)
+        loads.release()
+        assert client.replies(len(commands))[-1] == 0
+
+
+def test_only_the_clients_of_a_new_script_wait_for_the_other_shards():
+    with Sim(shards=3) as sim:
+        (key,) = sim.keys_of_shard(1)
+        sim.call("a", f"SET {key} value")
+        sim.connect("a")(["EVAL", "return 7", 1, key])
+        commits = hold_commits(sim, 2)
+        first = sim.send("a", ["EVAL", SCRIPT, 1, key])
+        others = [
+            sim.send("a", f"STRLEN {key}"),
+            sim.send("a", f"APPEND {key} s"),
+            sim.send("a", ["EVAL", "return 7", 1, key]),
+        ]
+        sim.run(0.05)
+        second = sim.send("c", ["EVAL", SCRIPT, 1, key])
+        sim.run(0.05)
+        assert [bool(each.socket.wait(0.01)) for each in (first, second, *others)] == [False, False, True, True, True]
+        commits.release()
+        assert (first.reply(), second.reply()) == (1, 1)
+
+
+def test_a_known_script_needs_no_entry_and_no_further_message():
+    with Sim(shards=3) as sim, sim.connect("a") as client:
+        run = ["EVAL", SCRIPT, 1, *sim.keys_of_shard(1)]
+        client(run)
+        logs = [sim.replica(sim.leader(shard), shard).group.log for shard in range(3)]
+        before, notices = [log.last_index for log in logs], sim.record(HOLD_REPLY, RELEASE_REPLY)
+        assert client.pipeline(run, run) == [0, 0]
+        assert ([log.last_index for log in logs], notices) == (before, [])
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(1)
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_an_unavailable_shard_delays_one_script_and_gets_all_when_it_returns(is_flushed):
+    with Sim(shards=3) as sim, sim.connect("a") as client:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
+        outage = sim.hold(where=lambda message: message[1] == 2)
+        client.send(["EVAL", "return 7", 1, key])
+        assert client.socket.wait(DEFAULT_TUNABLES.follow_up_timeout_s + 0.2)
+        assert client.reply() == 7
+        sim.run(8)
+        client.send(["EVAL", SCRIPT, 1, key])
+        assert client.socket.wait(0.2)
+        assert client.reply() == 0
+        sim.run(5.5)
+        if is_flushed:
+            sim.act("b", lambda: sim.handle("b", 1).submit([b"SCRIPT", b"FLUSH"]))
+        sim.run(7)
+        outage.messages.clear()
+        outage.release()
+        sim.run(8)
+        reply = client(["EVALSHA", SHA, 1, other])
+        assert str(reply).startswith("NOSCRIPT") if is_flushed else reply == 0
+
+
+def test_a_held_reply_survives_the_loss_of_the_leader():
+    with Sim(shards=3) as sim:
+        hold_commits(sim, 2)
+        client = sim.send("a", ["EVAL", SCRIPT, 1, *sim.keys_of_shard(1)])
+        assert not client.socket.wait(0.2)
+        sim.kill("b")
+        assert client.reply() == 0
