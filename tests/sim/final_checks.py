@@ -32,6 +32,8 @@ def run(world: World, operator: Operator) -> None:
         degraded.check_availability(world)
     operator.finish()
     _serve_all(world)
+    if order_workload := world.order_workload:
+        world.run_until(lambda: order_workload.has_ended, RECOVERY_S, "the client tasks have ended")
     if parameters.keeps_link_cut:
         cut_link.check_availability(world)
     if parameters.fills_disks:
@@ -42,6 +44,8 @@ def run(world: World, operator: Operator) -> None:
     last_reads = _read_all(world)
     _check_converged(world)
     _check_history(world, last_reads)
+    for violation in order_workload.violations() if order_workload else ():
+        raise Broken(violation)
 
 
 def _end_faults(world: World) -> None:
@@ -135,7 +139,8 @@ def _check_history(world: World, last_reads: list[Operation]) -> None:
     for violation in list_check.violations(operations, last_reads):
         raise Broken(violation)
     if parameters.cross_shard:
-        _note_shards(world)
+        if not parameters.orders_pipelines:
+            _note_shards(world)
         list_check.narrow_woken_pops(operations)
     verdict = check(list_check.without_abandoned_pops(operations, world.abandoned_pops), steps_max=CHECK_STEPS_MAX)
     world.event_log.counts["undecided"] += len(verdict.undecided)

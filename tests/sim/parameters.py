@@ -76,6 +76,12 @@ LOST_COPIES_FROM = 790_000_000  # the first of those seeds in which a record may
 COMBINED_FROM = 800_000_000  # the first seed that may combine any of these families, on either engine
 COLD_FROM = 900_000_000  # the first of those seeds with cold reads
 SLOW_LINKS_FROM = 1_000_000_000  # the first of those seeds with large responses on slow links
+ORDER_FROM = 1_100_000_000  # the first seed that checks a connection's order
+
+# The client tasks of those seeds (`tests.sim.connection_order`).
+MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
+CACHE_TASKS = ("caching writer", "caching reader")
+QUEUE_TASKS = ("worker", "worker")
 
 LARGE_VALUES: dict[str, Any] = {
     "mib": 100, "message_bytes": 100, "window_bytes": 800, "value_bytes": (1, 99, 100, 1500, 4000),
@@ -122,6 +128,8 @@ class Parameters:
     clocks_freeze: bool = False  # a pause freezes the clocks too, as in a virtual machine
     clients: int = 6
     think_s: float = 0.01
+    tasks: tuple[str, ...] = ()  # the client tasks that run beside the clients
+    task_think_s: float = 0.1
     keys: int = 3  # per kind of command
     pipeline_max: int = 4
     value_bytes: tuple[int, ...] = (1,)
@@ -159,6 +167,10 @@ class Parameters:
     steps: int = 24
     step_s: float = 0.5
     faults: dict[str, float] = field(default_factory=lambda: dict(FAULTS))
+
+    @property
+    def orders_pipelines(self) -> bool:
+        return bool(self.options.get("ordered_pipelines"))
 
 
 def small_tunables(parameters: Parameters) -> Tunables:
@@ -284,14 +296,19 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, inline_sync=True)
     if not bias:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})
-        parameters = _with_cold_reads(_with_rocksdb(_with_families(parameters, seed), seed), seed)
-        parameters = _with_slow_links(parameters, seed)
+        parameters = _with_client_tasks(_with_other_families(parameters, seed), seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
             merged["faults"] = parameters.faults | bias["faults"]
         parameters = replace(parameters, **merged)
     return _with_stable_leader(parameters) if parameters.leader_stays else parameters
+
+
+def _with_other_families(parameters: Parameters, seed: int) -> Parameters:
+    if checks_only_order(seed):
+        return parameters
+    return _with_slow_links(_with_cold_reads(_with_rocksdb(_with_families(parameters, seed), seed), seed), seed)
 
 
 def _with_families(parameters: Parameters, seed: int) -> Parameters:
@@ -534,6 +551,31 @@ def _with_slow_links(parameters: Parameters, seed: int) -> Parameters:
         kinds=(*parameters.kinds, "string"),
         value_bytes=(*parameters.value_bytes, 1500),
         faults=parameters.faults | {"slow link": 0.3 * sum(parameters.faults.values())},
+    )
+
+
+def checks_only_order(seed: int) -> bool:
+    """The 100 million seeds from `ORDER_FROM` on combine with no other family, which would leave them few requests."""
+    return ORDER_FROM <= seed < ORDER_FROM + CHANGES_FROM
+
+
+def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
+    """Checks a connection's order in those seeds, and in 16 of 53 higher ones."""
+    if seed < ORDER_FROM or not (checks_only_order(seed) or seed % 53 < 16) or parameters.loses_copies:
+        return parameters
+    rng = random.Random(f"order {seed}")
+    if not (parameters.requests or parameters.cross_shard or parameters.keeps_link_cut):
+        parameters = replace(parameters, shards=rng.choice((1, 2, 3, 3)))
+    return replace(
+        parameters,
+        tasks=MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS,
+        task_think_s=rng.choice((0.3, 0.6) if parameters.requests else (0.05, 0.15)),
+        clients=2,
+        think_s=max(parameters.think_s, 0.05),
+        kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
+        faults=parameters.faults | {name: 3 * parameters.faults[name] for name in ("heal", "start")},
+        step_s=max(parameters.step_s, 1.0),
+        inherits=False,
     )
 
 

@@ -13,6 +13,7 @@ from tests.sim.aimed_faults import AimedFaults
 from tests.sim.changes import Operator
 from tests.sim.clients import Client
 from tests.sim.cold_faults import CALM_S, ColdFaults
+from tests.sim.connection_order import OrderWorkload
 from tests.sim.corrupt_blocks import FILLERS
 from tests.sim.faults import inject_fault
 from tests.sim.invariants import Broken
@@ -98,11 +99,13 @@ def _run(world: World) -> None:
     if parameters.has_cold_reads:
         ColdFaults(world).start()
     world.start()
-    if parameters.cross_shard:
+    if parameters.cross_shard or parameters.tasks:
         _await_newest_version(world)
     world.clients = [Client(world, number) for number in range(parameters.clients)]
     if parameters.preloads:
         _preload(world)
+    if parameters.tasks:
+        world.order_workload = OrderWorkload(world)
     operator = Operator(world)
     _inject_faults(world, operator)
     final_checks.run(world, operator)

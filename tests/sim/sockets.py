@@ -63,7 +63,7 @@ class _FlowControlledTransport(Transport):
     """A transport that pauses reading, buffers output for a client that does not read, and reports its end."""
 
     def __init__(self, client: Socket, protocol: asyncio.Protocol) -> None:
-        super().__init__(client.received.extend, client.address)
+        super().__init__(client.receive, client.address)
         self.protocol = protocol
         self._loop = client.node.loop
         self._input: deque[bytes] = deque()  # an empty chunk is the client's FIN
@@ -135,15 +135,23 @@ class _FlowControlledTransport(Transport):
 class Socket:
     """The client's end of a connection, with the methods of a blocking socket. Simulated time passes while it waits.
 
-    `accept` returns the server's protocol for the connection. `address` is the client's own.
+    `accept` returns the server's protocol for the connection. `address` is the client's own. `on_output` is called
+    whenever `received` has grown.
     """
 
-    def __init__(self, node: SimNode, accept: Callable[[], asyncio.Protocol], address: Address = LOCAL) -> None:
+    def __init__(
+        self,
+        node: SimNode,
+        accept: Callable[[], asyncio.Protocol],
+        address: Address = LOCAL,
+        on_output: Callable[[], None] = lambda: None,
+    ) -> None:
         if not node.up:
             raise ConnectionRefusedError(f"{node.name} is down")
         self.node = node
         self.address = address
         self.received = bytearray()
+        self._on_output = on_output
         self._process_number = node.process_number
         self._timeout_s: float | None = REPLY_S
         self._transport = transport = _FlowControlledTransport(self, accept())
@@ -162,6 +170,10 @@ class Socket:
     def unread(self) -> bytes:
         """The output that has accumulated since `stop_reading`."""
         return bytes(self._transport.unsent or b"")
+
+    def receive(self, data: bytes) -> None:
+        self.received.extend(data)
+        self._on_output()
 
     def _at_server(self, action: Callable[[], None]) -> None:
         world = self.node.world

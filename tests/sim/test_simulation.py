@@ -32,6 +32,7 @@ from tests.sim.parameters import (
     LOST_BLOCKS_FROM,
     LOST_COPIES_FROM,
     MIGRATIONS_FROM,
+    ORDER_FROM,
     ROCKSDB_FROM,
     SLOW_LINKS_FROM,
     choose,
@@ -83,6 +84,11 @@ FAMILIES = {
     "lost blocks": (LOST_BLOCKS_FROM + 3, 30, ("corrupt copies", "damaged_files_kept")),
     "cold reads": (COLD_FROM + 52, 6, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
     "slow links": (SLOW_LINKS_FROM, 6, ("large response on a slow link",)),
+    "connection order": (
+        ORDER_FROM + 17,
+        12,
+        ("abandoned pop", "read after a message", "read after a write", "own write invalidated", "cache is current"),
+    ),
 }
 
 
@@ -133,7 +139,7 @@ def test_new_seeds_combine_the_families_on_both_engines() -> None:
     chosen = [choose(10**15 + offset) for offset in range(3000)]
     families = ("requests", "cross_shard", "migrates", "degrades", "fills_disks", "has_cold_reads")
     pairs = [*combinations((*families, "corrupts"), 2), *product(families, ["keeps_link_cut"])]
-    for pair in (*pairs, ("corrupts", "loses_copies"), ("mistakes", "requests")):
+    for pair in (*pairs, ("corrupts", "loses_copies"), ("mistakes", "requests"), *product(families, ["tasks"])):
         engines = {bool(each.rocksdb_nodes) for each in chosen if all(getattr(each, field) for field in pair)}
         assert engines == {False, True}, pair
 

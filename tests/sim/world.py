@@ -38,6 +38,7 @@ from tests.sim.workload import Workload
 
 if TYPE_CHECKING:
     from tests.sim.clients import Client
+    from tests.sim.connection_order import OrderWorkload
 
 INSTANT_STEPS_MAX = 1_000_000
 _EARLIER = 1 << 60
@@ -108,6 +109,7 @@ class World:
         self.network = Network(self)
         self.clients: list[Client] = []
         self.workload = Workload(parameters)
+        self.order_workload: OrderWorkload | None = None
         self.elected: Callable[[SimNode], None] = lambda _node: None  # called for each new leader
         self.steps = self._steps_before_now = 0
         self.faults_ended = False  # faults have ended; a node that dies of an earlier one is restarted

@@ -10,7 +10,6 @@ import pytest
 
 from respkv.raft.messages import ACK
 from tests.sim.cluster import Sim
-from tests.sim.mutations import finds
 from tests.sim.sockets import LATENCY_S, SimWire
 
 SYNC_S = 0.02  # the duration of a commit
@@ -135,7 +134,6 @@ def test_the_element_goes_to_a_client_that_has_blocked_meanwhile():
         assert waiting.reply() == [b"jobs", b"only"]
 
 
-@finds("pop_not_pushed_back")
 def test_the_element_returns_if_the_next_leader_commits_the_pop():
     with Sim() as sim:
         sim.call("a", "RPUSH jobs 1 2 3")
