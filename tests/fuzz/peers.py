@@ -377,6 +377,7 @@ class Listener:
     """A stub connection that only receives messages."""
 
     closing = False
+    reply_queue = ()
 
     def __init__(self, session: Session) -> None:
         self.session = session

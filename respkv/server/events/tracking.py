@@ -25,6 +25,7 @@ from respkv.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.server.events.outbox import Outbox
+from respkv.server.events.placement import Placement
 from respkv.server.session.subscriptions import TrackingState
 
 _CHANNEL: Final = b"__redis__:invalidate"
@@ -81,6 +82,7 @@ class Tracking:
         self._departed: set[int] = set()  # clients that have stopped tracking, and may still be in the tables
         self._items_at_tick = 0
         self._incarnation = incarnation.encode()
+        self._placement = Placement()
         self._prefixes: dict[bytes, dict[int, None]] = {}
         self._prefix_lengths: Counter[int] = Counter()  # the number of prefixes of each length
         self._fully_invalidated: set[int] = set()  # clients sent a full invalidation in this loop iteration
@@ -220,6 +222,7 @@ class Tracking:
                 self._invalidate_holders(shard, key, holders, mark)
             if self._prefix_lengths:
                 self._broadcast(key, mark)
+        self._placement.clear()
 
     def _invalidate_holders(self, shard: int, key: bytes, holders: set[int], mark: bytes) -> None:
         self.items -= len(holders)
@@ -233,7 +236,7 @@ class Tracking:
                 self._keys_of[shard][client].add(key)
                 self.items += 1
             else:
-                self._invalidate(client, [key])
+                self._invalidate(client, [key], written=key)
 
     def _broadcast(self, key: bytes, mark: bytes) -> None:
         for length in self._prefix_lengths:
@@ -282,8 +285,11 @@ class Tracking:
                 if keys:
                     self._invalidate(client, keys)
 
-    def _invalidate(self, client: int, keys: Keys) -> None:
-        """Sends an invalidation to the client or its REDIRECT target, if that connection can receive push messages."""
+    def _invalidate(self, client: int, keys: Keys, written: bytes | None = None) -> None:
+        """Sends an invalidation to the client or its REDIRECT target, if that connection can receive push messages.
+
+        `written` is its only key, if a write has caused it.
+        """
         tracker = self.trackers.get(client)
         if tracker is None:
             return
@@ -299,7 +305,9 @@ class Tracking:
             connection = target
         session = connection.session
         if session.protocol == 3:
-            self._outbox.push(connection, encode(Push([b"invalidate", keys]), 3))
+            data = encode(Push([b"invalidate", keys]), 3)
+            if written is None or tracker.redirect or not self._placement.place(connection, written, data):
+                self._outbox.push(connection, data)
         elif tracker.redirect and session.subscriptions is not None:
             items = [b"message", _CHANNEL, keys]
             self._outbox.push(connection, encode(Push(items), 2))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.raft.messages import ACK
 from respkv.server.events.peer_messages import CHANGED, EVENTS, PUBLISH
 from respkv.shard.cross_shard.messages import Outcome
 from tests.sim.cluster import Sim
@@ -176,3 +177,42 @@ def test_a_silent_subscriber_node_delays_only_the_first_script():
         assert client(["EVAL", SET_AND_PUBLISH, 1, "key"]) == 1
         client.send(["EVAL", SET_AND_PUBLISH, 1, "key"])
         assert client.socket.wait(0.05)
+
+
+@pytest.mark.parametrize("through", ["a", "b"])
+def test_an_invalidation_directly_follows_the_reply_to_a_pipelined_write(through):
+    with Sim() as sim:
+        large = "x" * 200_000
+        sim.connect("a")(["SET", "large", large])
+        client = tracking(sim, through, "first", "second", "third")
+        client.send("SET first 1", "PING", "GET large", "MSET second 1 third 1", "INCR other", "GET large")
+        assert client.replies(9) == [
+            *(b"OK", invalidation("first"), b"PONG", large.encode()),
+            *(b"OK", invalidation("second"), invalidation("third"), 1, large.encode()),
+        ]
+
+
+@pytest.mark.parametrize("before", [[], ["PING"]], ids=["alone", "in a pipeline"])
+def test_an_invalidation_does_not_wait_for_a_later_write_to_a_slow_shard(before):
+    with Sim(shards=2) as sim:
+        (key,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        client = tracking(sim, "a", key)
+        commits = [sim.hold(ACK, where=lambda message, shard=shard: message[1] == shard) for shard in (0, 1)]
+        client.send(*before, f"SET {key} 1")
+        sim.run(0.02)
+        client.send(f"SET {slow} 1")
+        release_later(sim, commits[0])
+        assert client.replies(len(before) + 2)[-2:] == [b"OK", invalidation(key)]
+        assert not client.socket.wait(0.05)
+
+
+@pytest.mark.parametrize(
+    "read", [["GET key"], ["MULTI", "GET key", "EXEC"], [["EVAL", "return redis.call('GET', KEYS[1])", 1, "key"]]]
+)
+def test_an_invalidation_follows_a_pipelined_read_of_its_key(read):
+    """The client caches what it reads, and the key is not tracked after the invalidation."""
+    with Sim(nodes=1) as sim:
+        client = tracking(sim, "a", "key")
+        client("SELECT 1")
+        client.send("CLIENT ID", "SET key 1", *read, "PING")
+        assert client.replies(len(read) + 4)[-3:] in ([value, invalidation("key"), b"PONG"] for value in (b"1", [b"1"]))

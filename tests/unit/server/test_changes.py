@@ -68,7 +68,7 @@ class Node:
         prefixes = options.pop("prefixes", [])
         session = Session(cluster_view=False, user=User(b"default"), authenticated=True)
         session.protocol = protocol
-        connection: Any = SimpleNamespace(session=session, closing=False)
+        connection: Any = SimpleNamespace(session=session, closing=False, reply_queue=())
         self.clients[session.id] = connection
         tracker = Tracker(connection, self.tracking.mark_of(session.id))
         for name, value in options.items():
