@@ -95,7 +95,9 @@ class StringOps(WriteTxn):
         if found is None:
             self.set_string(key, data)
             return len(data)
-        length = len(found) if isinstance(found, bytes) else self.string_length(key) or 0
+        if not isinstance(found, bytes) and found.type != STRING:
+            raise errors.wrong_type()
+        length = len(found) if isinstance(found, bytes) else length_of(found)
         if length + len(data) > length_max:
             raise errors.string_too_long()
         if not isinstance(found, bytes) or length >= self.tunables.large_string_bytes:

@@ -304,9 +304,13 @@ class BitcaskReader:
 
     @_fetching
     def sizes_of_deltas(self, key: bytes) -> list[int]:
-        """Returns the lengths of the values of the deltas of `key`, newest first."""
+        """Returns the lengths of the values of the deltas of `key`, newest first. It reads only the large ones."""
         entry = self.buckets[self.bucket_of(key)].get(key, 0)
-        return [self._measure_at(link, key)[1] for link in links(entry)[:-1]]
+        overhead_bytes = OVERHEAD_BYTES + len(key)
+        return [
+            size - overhead_bytes if (size := link & SIZE_MASK) < SIZE_MASK else self._measure_at(link, key)[1]
+            for link in links(entry)[:-1]
+        ]
 
     @_fetching
     def measure(self, key: bytes, bucket: int) -> Measure | None:
