@@ -24,10 +24,9 @@ _hyperloglog = partial(command, group="hyperloglog", since="2.8.9")
 
 def _value(db: Db, key: bytes) -> bytes | None:
     """Returns the validated HyperLogLog at `key`, or None if the key does not exist. Raises RespError."""
-    length = db.string_length(key)
-    if length is None:
+    value = db.string_part(key, 0, BYTES_MAX + 1)
+    if not (length := len(value)) and not db.exists(key):
         return None
-    value = db.string_part(key, 0, BYTES_MAX)
     if length < HEADER_BYTES or value[:4] != b"HYLL" or value[4] > 1 or (value[4] == 0 and length != DENSE_BYTES):
         raise errors.not_hyperloglog()
     if length > BYTES_MAX:

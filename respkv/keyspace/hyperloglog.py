@@ -28,8 +28,9 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import reduce
-from itertools import accumulate, islice
+from itertools import accumulate, islice, repeat
 from math import floor, inf, sqrt
+from operator import sub
 from struct import iter_unpack, unpack
 from typing import Final
 
@@ -124,11 +125,10 @@ class Sparse:
     """
 
     def __init__(self, value: bytes, bytes_max: int) -> None:
-        parts = _LONG_ZEROS.split(value[HEADER_BYTES:])  # two-byte runs are at the odd indexes
+        parts, long_zeros = _split_runs(value)
         spans = list(_NO_SPAN_TWICE.join(parts[::2]).translate(_SPANS))
-        long_runs = unpack(f">{len(parts) // 2}H", b"".join(parts[1::2]))
-        for end, run in zip(islice(accumulate(map(len, parts)), 1, None, 2), long_runs, strict=True):
-            spans[end - 1] = run - 0x3FFF  # as in `_long_zeros`
+        for end, count in zip(islice(accumulate(map(len, parts)), 1, None, 2), long_zeros, strict=True):
+            spans[end - 1] = count
         self.ends = [*range(1 - HEADER_BYTES, 1), *accumulate(spans)]
         self.data = bytearray(value)
         self.bytes_max = bytes_max
@@ -174,18 +174,22 @@ class Sparse:
         for _ in range(_MERGE_SCAN_RUNS):
             if at + 1 >= len(data):
                 return
-            one, other = data[at], data[at + 1]
-            count = (one & 3) + (other & 3) + 2
-            if one & 0x80 and one >> 2 == other >> 2 and count <= _EQUAL_MAX:
+            one = data[at]
+            if one < 0x80:  # a run of zeros, in one or two bytes
+                at += 1 + (one >> 6)
+            elif one >> 2 == data[at + 1] >> 2 and (count := (one & 3) + (data[at + 1] & 3) + 2) <= _EQUAL_MAX:
                 data[at : at + 2] = bytes((one & 0xFC | count - 1,))
                 del ends[at]
             else:
-                at += 2 if one & 0xC0 == 0x40 else 1
+                at += 1
 
 
-def _long_zeros(run: bytes) -> int:
-    """The number of registers in a two-byte run of zeros."""
-    return (int.from_bytes(run, "big") & 0x3FFF) + 1
+def _split_runs(value: bytes) -> tuple[list[bytes], list[int]]:
+    """Splits the runs of a sparse value into parts, of which those at odd indexes are the two-byte runs of zeros.
+    Returns the parts, and the number of registers in each of those runs."""
+    parts = _LONG_ZEROS.split(value[HEADER_BYTES:])
+    long_runs = unpack(f">{len(parts) // 2}H", b"".join(parts[1::2]))
+    return parts, list(map(sub, long_runs, repeat(0x4000 - 1)))
 
 
 def _encoded(start: int, runs: Iterable[tuple[int, int]]) -> tuple[bytearray, list[int]]:
@@ -208,24 +212,21 @@ def _encoded(start: int, runs: Iterable[tuple[int, int]]) -> tuple[bytearray, li
 
 def _sparse_registers(value: bytes) -> bytes:
     """Decodes the registers of a sparse value. Raises Corrupted if the encoding is invalid."""
-    parts, missing = [], REGISTERS
-    for at, part in enumerate(_LONG_ZEROS.split(value[HEADER_BYTES:])):
-        registers = bytes(_long_zeros(part)) if at % 2 else b"".join(map(_RUNS.__getitem__, part))
-        parts.append(registers)
-        missing -= len(registers)
-        if missing < 0:
-            break
-    if missing:
+    parts, long_zeros = _split_runs(value)
+    parts[::2] = [b"".join(map(_RUNS.__getitem__, part)) for part in parts[::2]]
+    if sum(map(len, parts[::2])) + sum(long_zeros) != REGISTERS:
         raise Corrupted
+    parts[1::2] = map(bytes, long_zeros)
     return b"".join(parts)
 
 
 def text(value: bytes) -> str:
     """The runs of a sparse value in the format of PFDEBUG DECODE."""
     words = []
-    for at, part in enumerate(_LONG_ZEROS.split(value[HEADER_BYTES:])):
+    parts, long_zeros = _split_runs(value)
+    for at, part in enumerate(parts):
         if at % 2:
-            words.append(f"Z:{_long_zeros(part)}")
+            words.append(f"Z:{long_zeros[at // 2]}")
         else:
             words += [f"v:{run[0]},{len(run)}" if run[0] else f"z:{len(run)}" for run in map(_RUNS.__getitem__, part)]
     return " ".join(words)
@@ -355,11 +356,12 @@ def _tau(x: float) -> float:
 
 def estimate(registers: bytes) -> int:
     """Estimates the number of distinct elements. Raises Corrupted if the encoding is invalid."""
-    counts = []
-    for value in range(_HASH_BITS + 2):
+    counts = [0] * (_HASH_BITS + 2)
+    for value in range(len(counts)):
         others = registers.translate(None, bytes((value,))) if value in registers else registers
-        counts.append(len(registers) - len(others))
-        registers = others
+        counts[value] = len(registers) - len(others)
+        if not (registers := others):
+            break
     z = REGISTERS * _tau((REGISTERS - counts[-1]) / REGISTERS)
     for count in counts[-2:0:-1]:
         z = (z + count) * 0.5
