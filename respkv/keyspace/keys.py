@@ -33,6 +33,7 @@ _HIDDEN_SAMPLED: Final = 2000
 _KEYS_PER_CHECK: Final = 2000
 _BUCKET_COST: Final = 125  # in keys
 _SCAN_STEP_KEYS: Final = 250  # listed from memory between two checks, even if each has a bucket of its own
+_LOOKUPS_MAX: Final = 8  # the expiries of more keys take longer to look up than the due keys of their buckets
 SCAN_PART_KEYS: Final = 512
 """The approximate minimum number of keys in a SCAN reply that covers part of a large bucket. Each such reply examines a
 few thousand keys, however few it returns."""
@@ -142,7 +143,7 @@ class Keys:
         # The last key must come from a single bucket, after which the next call continues.
         parts = engine.scan(buckets, joined_max=count - 1) if step_keys else self._records(buckets)
         found: list[bytes] = []
-        last = -1
+        first = last = buckets.start
         while len(found) < count:
             listed: list[bytes] = []
             wanted = min(count - len(found), step_keys)
@@ -151,8 +152,9 @@ class Keys:
                 if len(listed) >= wanted:
                     break
             else:
-                return 0, self._without_prefix([*found, *self._unexpired(listed)])
-            found += self._unexpired(listed)
+                return 0, self._without_prefix([*found, *self._unexpired_in(range(first, buckets.stop), listed)])
+            found += self._unexpired_in(range(first, last + 1), listed)
+            first = last
             db.suspender.check()
         number = last - self._buckets.start
         if engine.bucket_size(last) > max(count, SCAN_PART_KEYS) and may_split():
@@ -285,6 +287,14 @@ class Keys:
             return keys
         expiry, now_ms = db.engine.expiry if db.batch is None else db.batch.expire_of, db.now_ms
         return [key for key in keys if not 0 < (expiry(key) or 0) <= now_ms]
+
+    def _unexpired_in(self, buckets: range, keys: Collection[bytes]) -> Collection[bytes]:
+        """Works like `_unexpired` for keys of `buckets`, but looks up none if no key there can be due."""
+        db = self._db
+        if db.engine.expiring_count and db.engine.has_keys_in_memory and db.batch is None and len(keys) > _LOOKUPS_MAX:
+            is_none_due = next(db.deadlines.due_in(buckets, db.now_ms), None) is None
+            return keys if is_none_due else self._unexpired(keys)
+        return self._unexpired(keys)
 
     def _records(self, numbers: range) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, stored keys) for the buckets `numbers`, including the changes of the open transaction."""

@@ -171,6 +171,19 @@ def test_scan_of_nearly_empty_slots_stops_at_the_slot_that_reaches_count(shard: 
     assert shard(f"SCAN 0 COUNT {count}") == [b"%d" % end, expected]
 
 
+@pytest.mark.parametrize("count", [20, 1000])
+@pytest.mark.parametrize("position", [0, 19, 20, 250, 299])
+def test_scan_omits_one_expired_key_among_many_with_a_ttl(shard: OneShard, count: int, position: int) -> None:
+    keys = sorted((b"key%d" % i for i in range(300)), key=slot_of)
+    with shard.batch():
+        for key in keys:
+            shard.db.set_string(key, b"", NOW_MS + (1 if key == keys[position] else 60_000))
+    shard.db.now_ms = NOW_MS + 1
+    del keys[position]
+    cursor, found = shard.db.keys.scan(0, count)
+    assert found == [key for key in keys if not cursor or slot_of(key) < cursor]
+
+
 def test_scan_takes_whole_slots(shard: OneShard) -> None:
     for i in range(30):
         shard(f"SET {{tag}}{i} 1")
