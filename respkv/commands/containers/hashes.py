@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import chain
 from operator import itemgetter
 
 from respkv import errors
@@ -244,4 +245,4 @@ def hrandfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def hscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor, found = scan_members(db, HashValue, args)
-    return [cursor, [word for item in found for word in item]]
+    return [cursor, list(chain.from_iterable(found))]

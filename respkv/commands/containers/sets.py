@@ -159,7 +159,7 @@ def srandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def sscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor, found = scan_members(db, SetValue, args)
-    return [cursor, [member for member, *_ in found]]
+    return [cursor, [item[0] for item in found]]
 
 
 @command(

@@ -12,6 +12,7 @@ A HyperLogLog is sparse up to `hyperloglog_bytes`; OBJECT ENCODING does not show
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from itertools import takewhile
 from typing import Any, Final, NamedTuple, Protocol
@@ -19,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM
 
-_INTEGER_BYTES_MAX: Final = 20
+_match_integer: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
 _NAMES: Final = {HASH: ("listpack", "hashtable"), SET: ("intset", "hashtable"), SORTED_SET: ("listpack", "skiplist")}
 _ONLY_NAMES: Final = {LIST: "quicklist", STREAM: "stream", JSON: "raw"}
 
@@ -73,8 +74,11 @@ class Encodings(NamedTuple):
         """The `count` members in ascending order if Redis would keep them as an intset, otherwise None."""
         if count > self.set_items:
             return None
-        integers = list(takewhile(_is_integer, members))
-        return sorted(integers, key=int) if len(integers) == count else None
+        integers = list(takewhile(_match_integer, members))
+        if len(integers) < count:
+            return None
+        integers.sort(key=int)
+        return integers if all(map(_is_integer, integers[:1] + integers[-1:])) else None
 
     def is_large_with(self, record_type: int, count: int, field: bytes, value: Any) -> bool:
         """Whether a collection of `count` items that includes `field` with `value` needs the large encoding. The sizes
@@ -88,7 +92,4 @@ class Encodings(NamedTuple):
 
 def _is_integer(text: bytes) -> bool:
     """Whether `text` is the canonical spelling of a 64-bit integer."""
-    if len(text) > _INTEGER_BYTES_MAX or not text.removeprefix(b"-").isdigit():
-        return False
-    number = int(text)
-    return -(1 << 63) <= number < 1 << 63 and b"%d" % number == text
+    return _match_integer(text) is not None and -(1 << 63) <= int(text) < 1 << 63

@@ -11,7 +11,7 @@ from __future__ import annotations
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, filterfalse
+from itertools import chain, compress, filterfalse
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from respkv.fileio.checksum import crc32
@@ -351,7 +351,7 @@ class Mapping(Collection):
         node_bound = cursor
         while count > 0:
             page, following = self._page_from(root, node_bound)
-            items = [item for item in page.data.items() if crc32(item[0]) >= cursor]
+            items = list(compress(page.data.items(), map(cursor.__le__, map(crc32, page.data))))
             count -= len(items)
             items = select(items)
             if meter is not None:

@@ -191,3 +191,11 @@ def test_a_scan_of_a_large_hash_returns_every_field_that_exists_throughout(shard
         shard(b"HSET h new%d x" % calls)
     assert fields.items() <= found.items()
     assert calls > 5
+
+
+@pytest.mark.parametrize("member", [2**63 - 1, -(2**63), 0, 2**63, -(2**63) - 1, 10**19, "-0", "01", "+1", "1_0", "-"])
+def test_only_canonical_64_bit_integers_are_listed_in_order(shard: OneShard, member: int | str) -> None:
+    members = [7, member, -5, 3]
+    shard(f"SADD s {' '.join(map(str, members))}")
+    is_intset = member in (2**63 - 1, -(2**63), 0)
+    assert list(shard("SSCAN s 0")[1]) == [str(each).encode() for each in (sorted(members) if is_intset else members)]
