@@ -97,7 +97,7 @@ def _advance(stream: StreamValue, group: Group, entry_id: bytes, first: bytes) -
         read: int | None = min(group.entries_read + 1, INT_MAX)
     else:
         read = entries_up_to(stream, entry_id)
-    return group._replace(last_id=entry_id, entries_read=read)
+    return Group(group.name, group.number, entry_id, read)
 
 
 def touch_consumer(db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes, *, active: bool = False) -> None:
@@ -136,13 +136,13 @@ def note_poll(db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes
 )
 def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     reading = reading_of(args)
-    name = reading.group or b""
-    starts = group_read_starts(db, reading)
+    if len(reading.keys) > 1:
+        check_group_read(db, reading)
     found: list[tuple[bytes, list[Reply]]] = []
     meter = Meter(db.tunables)
-    for key, last in zip(reading.keys, starts, strict=True):
+    for key, text in zip(reading.keys, reading.ids, strict=True):
         db.suspender.check()
-        stream, group = find_group(db, key, name)
+        stream, group, last = _start_group_read(db, reading, key, text)
         if last is not None:
             history = _history(db, stream, group, reading, after(last), meter)
             (touch_consumer if history else note_poll)(db, stream, group, reading.consumer, key)
@@ -163,24 +163,25 @@ def xreadgroup(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return read_reply(found)
 
 
-def group_read_starts(db: Db, reading: Reading) -> list[bytes | None]:
-    """Returns, for each stream of an XREADGROUP, the ID after which to read, or None for `>` (new entries).
-
-    Raises RespError if a stream or group does not exist, or if an ID is invalid.
-    """
-    starts: list[bytes | None] = []
+def check_group_read(db: Db, reading: Reading) -> None:
+    """Raises RespError if a stream or group of an XREADGROUP does not exist, or if an ID is invalid."""
     for key, text in zip(reading.keys, reading.ids, strict=True):
-        find_group(db, key, reading.group or b"", " in XREADGROUP with GROUP option")
-        if text in (b"$", b"+"):
-            sign = text.decode()
-            raise errors.generic(
-                f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history of this "
-                f"consumer by specifying a proper ID, or use the > ID to get new messages. The {sign} ID would just "
-                "return an empty result set."
-            )
-        start = ID_MAX if text == b">" else parse_id(text)
-        starts.append(None if start == ID_MAX else start)
-    return starts
+        _start_group_read(db, reading, key, text)
+
+
+def _start_group_read(db: Db, reading: Reading, key: bytes, text: bytes) -> tuple[StreamValue, Group, bytes | None]:
+    """Returns one stream of an XREADGROUP, its group, and the ID `text` after which to read, or None for `>` (new
+    entries). Raises RespError."""
+    stream, group = find_group(db, key, reading.group or b"", " in XREADGROUP with GROUP option")
+    if text in (b"$", b"+"):
+        sign = text.decode()
+        raise errors.generic(
+            f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history of this "
+            f"consumer by specifying a proper ID, or use the > ID to get new messages. The {sign} ID would just "
+            "return an empty result set."
+        )
+    start = ID_MAX if text == b">" else parse_id(text)
+    return stream, group, None if start == ID_MAX else start
 
 
 def _idle_entries(

@@ -56,7 +56,7 @@ def metered(entries: Iterable[Entry], meter: Meter) -> Iterator[Entry]:
 
 def first_id(stream: StreamValue) -> bytes:
     """Returns the ID of the first entry, or the minimum ID if the stream is empty."""
-    return next((entry.id for entry in stream.entries()), ID_MIN)
+    return stream.id_at(0) if len(stream) else ID_MIN
 
 
 # --- adding and trimming ---

@@ -250,7 +250,8 @@ class StreamValue(Collection):
         self._remove_range(_ENTRIES, 0, count)
         return count
 
-    def _id_at(self, position: int) -> bytes:
+    def id_at(self, position: int) -> bytes:
+        """The id of the entry at `position`, which must exist."""
         path, offset = self.path_to(self.root, _ENTRIES, position)
         return cast("Rows", self._db.pages.child(self.root, _ENTRIES, *path[-1])).keys[offset]
 
@@ -399,14 +400,14 @@ class StreamValue(Collection):
         groups, kept, removed = list(self.groups()), 0, 0
         stop = min(stop, self.count_before(min((group.last_id for group in groups), default=ID_MAX) + b"\0"))
         while removed < count and kept + removed < stop:
-            first = self._id_at(kept)
+            first = self.id_at(kept)
             if any(self.pending_entry(group, first) for group in groups):
                 kept += 1
                 continue
             here = min(count, stop - kept) - removed
             if here > 1 and (ids := [each.id for group in groups for each in islice(self.pending(group, first), 1)]):
                 here = min(here, self.count_before(min(ids)) - kept)
-            last = self._id_at(kept + here - 1)
+            last = self.id_at(kept + here - 1)
             self._remove_range(_ENTRIES, kept, here)
             self.root.head[1] = max(self.max_deleted_id, last)
             removed += here
@@ -414,7 +415,7 @@ class StreamValue(Collection):
 
     def forget_oldest(self, count: int) -> None:
         """Does `forget` for the first `count` entries, of which it visits only the pending ones."""
-        first, last = self._id_at(0), self._id_at(count - 1)
+        first, last = self.id_at(0), self.id_at(count - 1)
         for group in list(self.groups()):
             for entry_id in [each.id for each in self.pending(group, first, last)]:
                 if self.entry(entry_id) is not None:

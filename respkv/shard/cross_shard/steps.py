@@ -20,7 +20,7 @@ from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.commands.documents.writes import plan_mset
 from respkv.commands.keys.sort import indirect_keys
 from respkv.commands.keys.transfer import payload_of, store_value
-from respkv.commands.streams.stream_groups import group_read_starts
+from respkv.commands.streams.stream_groups import check_group_read
 from respkv.commands.streams.stream_ids import format_id
 from respkv.commands.streams.streams import read_from, reading_of
 from respkv.keyspace import rdb
@@ -196,7 +196,7 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callab
             case IndirectKeys():
                 return list(indirect_keys(db, step.command))
             case CheckGroupRead():
-                group_read_starts(db, reading_of(step.command))
+                check_group_read(db, reading_of(step.command))
                 return None
             case CheckJsonMset():
                 plan_mset(db, step.command)
