@@ -1,6 +1,7 @@
 """Back-pressure for one connection: the reasons why it is paused, and the commands that wait meanwhile.
 
-Every pause also sets the reason `BUSY`, which is cleared last, when reading resumes.
+A pause that stops reading also sets the reason `BUSY`, which is cleared last, when reading resumes. A client that is
+`HELD` usually waits for its reply, so reading stops only once it has sent more.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-# The pause reasons, as bits. A paused connection does not read from its socket.
+# The pause reasons, as bits.
 HELD: Final = 1 << 0
 """The next command must wait for a command in flight, for the end of CLIENT PAUSE, or for a slot handover."""
 YIELDED: Final = 1 << 1
@@ -16,7 +17,7 @@ YIELDED: Final = 1 << 1
 WRITE_BLOCKED: Final = 1 << 2
 """The transport's write buffer is above its high-water mark."""
 BUSY: Final = 1 << 3
-"""The client has commands waiting or too much in flight. Every pause sets this bit, and it is cleared last."""
+"""The client has commands waiting or too much in flight."""
 
 READ_AHEAD_COMMANDS: Final = 512
 
@@ -30,20 +31,24 @@ class FlowControl:
         read_ahead_bytes: the size of the input that has arrived after a blocking command that is still waiting.
     """
 
-    __slots__ = ("_reads_ahead", "backlog", "read_ahead_bytes", "reasons", "transport")
+    __slots__ = ("_is_reading", "_reads_ahead", "backlog", "read_ahead_bytes", "reasons", "transport")
 
     def __init__(self) -> None:
         self.reasons = 0
         self.backlog: list[list[bytes]] = []
         self.read_ahead_bytes = 0
         self.transport: asyncio.Transport | None = None
+        self._is_reading = True
         self._reads_ahead = False
 
     def pause(self, reason: int) -> None:
-        """Adds a pause reason and stops reading."""
-        if not self.reasons and self.transport is not None:
-            self.transport.pause_reading()
+        """Adds a pause reason."""
+        if reason == HELD:
+            self.reasons |= HELD
+            return
         self.reasons |= reason | BUSY
+        if not self._reads_ahead:
+            self._set_reading(False)
 
     def clear(self, reason: int) -> None:
         """Removes a pause reason without executing anything.
@@ -54,25 +59,31 @@ class FlowControl:
         self.reasons &= ~reason
         if reason & HELD and self._reads_ahead:
             self._reads_ahead, self.read_ahead_bytes = False, 0
-            if self.transport is not None:
-                self.transport.pause_reading()
+            if self.reasons:
+                self._set_reading(False)
 
     def resume_reading(self) -> None:
         """Ends the pause if `BUSY` is its only remaining reason."""
         if self.reasons == BUSY and self.transport is not None:
             self.reasons = 0
-            self.transport.resume_reading()
+            self._set_reading(True)
 
     def read_ahead(self) -> None:
         """Keeps reading during a blocking command, up to `READ_AHEAD_COMMANDS`, so that a disconnect is noticed."""
         self._reads_ahead = True
-        if self.transport is not None:
-            self.transport.resume_reading()
+        if not self._is_reading:
+            self._set_reading(True)
 
     def defer(self, commands: list[list[bytes]]) -> None:
         """Appends commands that arrived during a pause to the backlog."""
         self.backlog += commands
+        self.pause(BUSY)
         if self._reads_ahead:
             self.read_ahead_bytes += sum(sum(map(len, args)) for args in commands)
-            if len(self.backlog) > READ_AHEAD_COMMANDS and self.transport is not None:
-                self.transport.pause_reading()
+            if len(self.backlog) > READ_AHEAD_COMMANDS:
+                self._set_reading(False)
+
+    def _set_reading(self, is_reading: bool) -> None:
+        if is_reading != self._is_reading and self.transport is not None:
+            self._is_reading = is_reading
+            (self.transport.resume_reading if is_reading else self.transport.pause_reading)()
