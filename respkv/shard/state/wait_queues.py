@@ -36,6 +36,7 @@ from typing import Any, Final, NamedTuple
 from respkv import errors
 from respkv.commands.waiting import (
     Condition,
+    Wait,
     conditions_of,
     demand_of,
     for_key,
@@ -117,6 +118,12 @@ def _keys_of(command: list[bytes]) -> Sequence[bytes]:
     return keys_of(without_peek(command_of(command)[1]))
 
 
+def _wait_of(words: list[bytes]) -> Wait:
+    wait = wait_of(words)
+    assert wait is not None
+    return wait
+
+
 def _has_moved(command: list[bytes], owns: Callable[[Sequence[bytes]], bool]) -> bool:
     """Whether a client that registers again names a key that has moved to another shard since it was routed."""
     return not owns(_keys_of(command))
@@ -186,10 +193,9 @@ class WaitQueues:
         demand = 0 if words is sent else demand_of(words)
         waits_for_turn = demand > 0 and not is_new  # otherwise a leader change would wake all peeks for one element
         reply = None if waits_for_turn else run(command)
-        wait = wait_of(words)
-        assert wait is not None
         has_waited = not is_new or known == REROUTED
-        stays = has_waited and isinstance(reply, RespError) and not wait.needs_group  # a key's type changed meanwhile
+        # The type of a key may have changed meanwhile.
+        stays = has_waited and isinstance(reply, RespError) and not _wait_of(words).needs_group
         if reply is not None and reply is not NULL_ARRAY and not stays:
             if not is_new:  # its node may register it more than once
                 self._now_served[name] = reply
@@ -199,7 +205,9 @@ class WaitQueues:
             words = resolve_stream_ids(db.database(database), words)
             command = wrap_like(command, words)
         if arrived_ms != DETACHED:
-            conditions = {prefix_of(database) + key: condition for key, condition in conditions_of(words, wait).items()}
+            conditions = {
+                prefix_of(database) + key: condition for key, condition in conditions_of(words, _wait_of(words)).items()
+            }
             self._add(Waiter(arrived_ms, name, command, conditions, Role.WAKE if demand else Role.EXECUTE, demand))
             if waits_for_turn:
                 db.ready.update(dict.fromkeys(conditions))
