@@ -318,4 +318,10 @@ def find_warnings(nodes: Collection[NodeStatus], omit: Collection[str] = ()) -> 
             f"strict-standalone is off only on {', '.join(lenient)}, so the mode that a client detects depends on its"
             " node: use the same value on all nodes"
         )
+    unordered = [node.node for node in nodes if not node.error and node.info.get("ordered_pipelines") != "1"]
+    if unordered and any(node.info.get("ordered_pipelines") == "1" for node in nodes):
+        found["ordered-pipelines"] = (
+            f"ordered-pipelines is off only on {', '.join(unordered)}, so the order of a client's commands depends on"
+            " its node: use the same value on all nodes"
+        )
     return [warning for option, warning in found.items() if option not in omit]

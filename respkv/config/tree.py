@@ -179,6 +179,9 @@ class Config:
     strict_standalone: bool = option(
         False, "strict-standalone", yes_no, "Refuse Redis Cluster's commands in the standalone view.", live=True
     )
+    ordered_pipelines: bool = option(
+        False, "ordered-pipelines", yes_no, "Keep a connection's commands in order across shards.", live=True
+    )
     databases: int = option(16, "databases", integer(1, 16), "Number of databases in the standalone view.")
     cluster_databases: int = option(1, "cluster-databases", integer(1, 16), "Number of databases in the cluster view.")
     maxclients: int = option(

@@ -99,6 +99,11 @@ def check_keys(keys: Iterable[bytes]) -> None:
             raise errors.reserved_key(RESERVED)
 
 
+def are_valid(keys: Sequence[bytes]) -> bool:
+    """Whether there are `keys`, and all certainly pass `check_keys`. It takes no Python step per key."""
+    return bool(keys) and min(keys) >= UNRESERVED and max(map(len, keys)) <= KEY_BYTES_MAX
+
+
 def page_key(collection_id: bytes, number: int) -> bytes:
     """The stored key of page `number` of a large collection."""
     return b"%b%b%b" % (_PAGES, collection_id, number.to_bytes(4, "big"))

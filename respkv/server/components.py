@@ -38,8 +38,8 @@ from respkv.server.clients.registry import ClientRegistry
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.commands.backup import BackupSnapshots
 from respkv.server.commands.client_lines import client_line
+from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import BatchedRoute
-from respkv.server.dispatch.batched.transactions import BatchedTransactions
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
@@ -47,6 +47,7 @@ from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
+from respkv.server.dispatch.order import Order
 from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.dispatch.stale_reads import StaleReads
 from respkv.server.events.changes import Feed
@@ -346,7 +347,9 @@ class ServerComponents:
         )
 
     def _make_runner(self) -> CommandRunner:
+        self.order = Order(self.router)
         general = GeneralRoute(
+            order=self.order,
             cross_shard=self.cross_shard_route,
             view=self.cluster_view,
             config=self.config,
@@ -362,10 +365,10 @@ class ServerComponents:
             stale_reads=self.stale_reads,
             documents=DocumentsCheck(self.capabilities, self.handles[0].timeout_s, self.clock),
         )
-        batched = BatchedRoute(self.router, self.cross_shard_route, self.hooks, self.timekeeper, self.renamed)
+        batched = BatchedRoute(self.cross_shard_route, self.order, self.hooks, self.timekeeper, self.renamed)
         self.maps.watch(batched.follow)
-        transactions = BatchedTransactions(batched, self.router, self.hooks, self.timekeeper, self.renamed)
-        return CommandRunner(batched, transactions, general, self.writer, self.shares, self.timekeeper, self._on_fault)
+        planner = Planner(batched, general, self.cross_shard_route, self.order, self.handlers, self.timekeeper)
+        return CommandRunner(batched, planner, general, self.writer, self.shares, self.timekeeper, self._on_fault)
 
     def _build_control(self, node: NodeParts) -> None:
         config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock

@@ -14,7 +14,7 @@ from respkv import errors
 from respkv.cluster.topology import Shard, Topology
 from respkv.commands.core.fanout import FanOut, Part
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.system import check_keys
+from respkv.keyspace.system import are_valid, check_keys
 from respkv.reply import RespError
 from respkv.server.session.session import Session
 from respkv.shard.cross_shard.ownership import Ownership
@@ -98,6 +98,19 @@ class SlotRouter:
             raise errors.cross_slot()
         handles = {self.handle_of_slot[slot] for slot in slots}
         return handles.pop() if len(handles) == 1 else None
+
+    def sole_owner(self, session: Session, keys: Sequence[bytes]) -> ShardHandle | None:
+        """Returns the shard that owns all of `keys`, or None if there is none or a client might get an error."""
+        if not are_valid(keys):
+            return None
+        if self.only_handle is not None and not session.cluster_view:
+            return self.only_handle
+        first = slot_of(keys[0])
+        handle = self.handle_of_slot[first]
+        for slot in map(slot_of, keys[1:]):
+            if slot != first and not (self.handle_of_slot[slot] is handle and self.may_span(session)):
+                return None
+        return handle if handle.leads or not session.cluster_view else None
 
     def owning_shard(
         self, session: Session, keys: Sequence[bytes], *, any_slot: bool = True, is_read: bool = False

@@ -55,6 +55,7 @@ class Server(ServerComponents):
         self.tracking.keys_max = config.tracking_table_max_keys
         self.tracking.evict()
         self.runner.pending_bytes_max = config.pending_bytes_max
+        self.order.ordered_pipelines = config.ordered_pipelines
         self.timekeeper.configure(config)
         for replica in self.replicas:
             self._configure_replica(replica, config)

@@ -26,10 +26,21 @@ SETBIT e 7 1|GETBIT e 7|GETBIT e 0|BITCOUNT e|BITPOS e 1|BITPOS none 1|incr lowe
 )
 
 
-def test_commands_with_keys_right_after_the_name_are_batchable() -> None:
+def test_commands_with_keys_at_any_position_are_batchable() -> None:
     found = keyed_commands((), has_documents=True)
-    assert {b"SET", b"set", b"INCR", b"MGET", b"EXPIRE", b"GETEX", b"SETBIT"} <= found.keys()
-    assert not {b"PING", b"SCAN", b"OBJECT", b"BITOP", b"RENAME", b"WATCH"} & found.keys()
+    assert {
+        b"SET",
+        b"set",
+        b"INCR",
+        b"MGET",
+        b"EXPIRE",
+        b"GETEX",
+        b"BITOP",
+        b"RENAME",
+        b"XREADGROUP",
+        b"BLMPOP",
+    } <= found.keys()
+    assert not {b"PING", b"SCAN", b"OBJECT", b"SORT", b"COPY", b"FT.SEARCH"} & found.keys()
     assert found.keys() <= COMMANDS.keys()
     assert b"INCR" not in keyed_commands({b"incr": b""}, has_documents=True)
 

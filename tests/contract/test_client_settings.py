@@ -14,21 +14,41 @@ from tests.support.seeds import seeds
 BATCHED, GENERAL = 10_000_000, 999  # a slow log threshold below one millisecond forces the general route
 KEYS = ("app:a", "app:b", "app:{t}1", "app:{t}2", "app:", "ap", "log:a", "log:b", "other", "\0low")
 KEY_RULES = ("~app:*", "%R~log:*", "%W~log:*", "~log:?", "%R~*", "~other", "~a*:b", "(~log:* +@write)", "(~* +get)")
-COMMAND_RULES = ("-@dangerous", "-@write", "-@hash", "-get", "-incr", "-eval", "db=0", "db=0,3", "-set +set|app:a")
+COMMAND_RULES = (
+    "-@dangerous",
+    "-@write",
+    "-@hash",
+    "-get",
+    "-incr",
+    "-eval",
+    "db=0",
+    "db=0,3",
+    "-set +set|app:a",
+    "-watch",
+    "-blpop",
+    "-publish",
+)
 TRANSACTION_RULES = ("-multi", "-exec", *[""] * 10)
 COMMANDS = """
 GET %k|GET %k|GET %k|get %k|SET %k 1|SET %k 2|set %k 3|SET %k 4 EX 1000|SET %k 5 GET|INCR %k|APPEND %k 0|STRLEN %k
 DEL %k|DEL %k %k|EXISTS %k %k|MGET %k %k|MSET %k 1 %k 2|HSET %k f v|HGETALL %k|GETDEL %k|XPENDING %k g|GET|INCR %k x
 EVAL redis.call('SET',KEYS[1],7) 1 %k|EVAL redis.call('GET',ARGV[1]) 1 %k %k
+RENAME %k %k|LMOVE %k %k LEFT RIGHT|RPUSH %k 1 2|lmpop 2 %k %k LEFT|BLPOP %k %k 0.01|BLMOVE %k %k LEFT LEFT 0.01
+BITOP OR %k %k|ZUNION 2 %k %k|ZUNION 3 %k|ZINTERSTORE %k 1 %k|LCS %k %k|PUBLISH news m|PUBLISH secret m|PUBLISH news
+XADD %k 1-* f v|XREAD STREAMS %k %k 0 0|XREAD BLOCK 10 STREAMS %k 0|XREAD STREAMS %k|XGROUP CREATE %k g 0 MKSTREAM
+XREADGROUP GROUP g c STREAMS %k >|XREADGROUP GROUP g c BLOCK 10 STREAMS %k >|EVAL redis.call('DEL',KEYS[2]) 2 %k %k
+WATCH %k %k|WATCH|UNWATCH|MULTI x|BRPOP %k x
 """.replace("\n", "|").strip("|").split("|")  # fmt: skip
 WRITES = ("SET %k 1", "set %k 2", "INCR %k")
+LOOKUPS = ("keyspace_hits", "keyspace_misses")
 TRACKING = ("ON", "ON NOLOOP", "ON OPTIN", "ON OPTOUT", "ON BCAST NOLOOP", "OFF")
 
 
 def set_user(rng):
     rules = [*rng.sample(KEY_RULES, rng.randint(0, 2)), *rng.sample(COMMAND_RULES, rng.randint(0, 2))]
     rules.append(rng.choice(TRANSACTION_RULES))
-    return f"ACL SETUSER app clearselectors resetkeys alldbs +@all ~app:* {' '.join(rules).strip()} +acl"
+    defaults = "clearselectors resetkeys resetchannels &news alldbs +@all ~app:*"
+    return f"ACL SETUSER app {defaults} {' '.join(rules).strip()} +acl"
 
 
 def fill(rng, template, keys=KEYS):
@@ -40,6 +60,8 @@ def transaction(rng):
     keys = rng.choice((KEYS, *([key] for key in KEYS[:4])))
     watch = [fill(rng, "WATCH %k", keys), *[fill(rng, "SET %k 9")] * rng.randint(0, 1)] * (rng.random() < 0.3)
     commands = [fill(rng, rng.choice(COMMANDS), keys) for _ in range(rng.randint(0, 3))]
+    commands += ["PUBLISH news m"] * (rng.random() < 0.3)
+    rng.shuffle(commands)
     return [*watch, rng.choice(("MULTI", "multi")), *commands, "EXEC", "DISCARD"]
 
 
@@ -52,7 +74,7 @@ def conversation(rng):
         lambda: [f"CLIENT CACHING {rng.choice(('YES', 'NO'))}"],
     )
     pipelines = [[set_user(rng)]]
-    for _ in range(80):
+    for _ in range(120):
         templates, pipeline = rng.choice((COMMANDS, COMMANDS, WRITES, WRITES[:2])), []
         for _ in range(rng.choice((1, 1, 3, 8))):
             pipeline += rng.choice(changes)() if rng.random() < 0.1 else [fill(rng, rng.choice(templates))]
@@ -91,8 +113,9 @@ def observe(pipelines, slower_than_us, nodes, shards, cluster_view):
             command: (found["calls"], found["rejected_calls"], found["failed_calls"])
             for command, found in sim.client(name).info("commandstats").items()
         }
+        lookups = [sum(int(sim.info(each)[field]) for each in sim.running) for field in LOOKUPS]
         clients = [sim.client(name, db=database) for database in (0, 3, 5)]
-        return replies, denials, stats, [client.mget(KEYS) for client in clients]
+        return replies, denials, stats, lookups, [(client.mget(KEYS), sorted(client.keys())) for client in clients]
 
 
 @pytest.mark.ci_cases(4)
@@ -112,9 +135,12 @@ def test_both_routes_agree_on_random_users_and_commands(seed, nodes, shards, clu
 @pytest.mark.parametrize("setting", ["PING", "SELECT 1", "CLIENT TRACKING ON OPTIN", "CLIENT TRACKING ON NOLOOP"])
 def test_a_restricted_user_takes_the_batched_route(setting, shards):
     script = "EVAL redis.call('INCR',KEYS[1]) 1 app:n"
+    two_keys = "EVAL redis.call('DEL',KEYS[2]) 2 app:{q}2 app:{q}3"
     with Sim(nodes=1, shards=shards) as sim:
-        wire = log_in(sim, "a", "~app:* +@all -@dangerous")
-        wire.pipeline(setting, script)  # with several shards, a script is batched once it has stayed on its shard
+        wire = log_in(sim, "a", "~app:* &news +@all -@dangerous")
+        wire.pipeline(
+            setting, script, two_keys
+        )  # with several shards, a script is batched once it has stayed on its shard
         with patch.object(GeneralRoute, "dispatch", autospec=True, side_effect=GeneralRoute.dispatch) as general:
             commands = "SET app:a 1", "INCR app:a", "GET app:a", "STRLEN app:a", script, "GET app:n"
             assert list(map(wire, commands)) == [b"OK", 2, b"2", 1, None, b"2"]
@@ -123,6 +149,18 @@ def test_a_restricted_user_takes_the_batched_route(setting, shards):
             replies = wire.pipeline("MULTI", "INCR app:c", "GET app:c", "EXEC", "MULTI", "GET app:c", "EXEC")
             assert replies == [b"OK", b"QUEUED", b"QUEUED", [4, b"4"], b"OK", b"QUEUED", [b"4"]]
             assert wire.pipeline("MULTI", "GET app:b", "EXEC") == [b"OK", b"QUEUED", [b"1"]]
+            replies = wire.pipeline("WATCH app:c", "GET app:c", "MULTI", "PUBLISH news m", "INCR app:c", "EXEC")
+            assert replies == [b"OK", b"4", b"OK", b"QUEUED", b"QUEUED", [0, 5]]
+            assert wire.pipeline("RPUSH app:{q} 1 2 3", "BLPOP app:{q} 0") == [3, [b"app:{q}", b"1"]]
+            assert wire("BLMOVE app:{q} app:{q}2 LEFT LEFT 0") == b"2"
+            assert wire("LMPOP 2 app:{q}0 app:{q} LEFT") == [b"app:{q}", [b"3"]]
+            assert wire.pipeline("XADD app:s 1 f v", "XREAD STREAMS app:s 1", "XREAD STREAMS app:s 1") == [
+                b"1-0",
+                None,
+                None,
+            ]
+            assert wire.pipeline("SET app:{q}3 1", two_keys) == [b"OK", None]
+            assert wire("MGET app:a app:b app:c app:n") == [b"2", b"1", b"5", b"2"]
             assert not general.called
             assert str(wire("GET other")).startswith("NOPERM")
 

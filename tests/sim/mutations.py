@@ -32,6 +32,7 @@ from respkv.raft.messages import ACK, Ack, Append
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.raft.replication import Replicator
 from respkv.server.dispatch import general, shards
+from respkv.server.dispatch.batched import planner
 from respkv.server.dispatch.batched import route as batched
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.applier import Applier
@@ -267,7 +268,7 @@ def log_not_reset(replace: Replace) -> None:
 
 @mutation("a read does not wait for earlier writes of its pipeline")
 def own_writes_unseen(replace: Replace) -> None:
-    for module in (general, batched, shards):
+    for module in (general, planner, shards):
         replace(module, "has_writes_in_flight", lambda connection, batch, handle: False)
 
 

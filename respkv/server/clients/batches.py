@@ -17,6 +17,7 @@ from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.session.session import REPLY_ON
+from respkv.shard.protocol.cross_shard import asks_for_coordinator
 
 
 class PipelineBatch(QueuedReplies):
@@ -27,6 +28,7 @@ class PipelineBatch(QueuedReplies):
     def __init__(self, connection: Connection, size: int, replies: list[bytes], commands: list[list[bytes]]) -> None:
         self.pending = 0
         self.expected_bytes = 0
+        self.is_tentative = False
         self._written = 0  # how many replies `_write_ready` has written and cleared
         self.size = size
         self.handles = []
@@ -59,6 +61,9 @@ class PipelineBatch(QueuedReplies):
         if large and not self._admit(token, size, is_read):
             value = backlog_full()
         if type(value) is RespError:
+            if self.is_tentative and asks_for_coordinator(value):
+                self.connection.executor.repeat(self.connection, self.commands[token])
+                return
             self.connection.executor.count_error(self.commands[token], value)
         # A large value stays unencoded until it is written, which avoids a copy.
         self.replies[token] = cast("bytes", value) if type(value) is LargeBulk else encode(value, self.protocol)
@@ -122,8 +127,8 @@ class CrossClientBatch(QueuedReplies):
 
     __slots__ = ("_protocols", "commands", "connections", "replies", "submitted")
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, *, is_tentative: bool = False) -> None:
+        super().__init__(is_tentative=is_tentative)
         self.connections: list[Connection] = []
         self.commands: list[list[bytes]] = []
         self.submitted: list[list[bytes]] = []  # `commands` in the form in which they are sent to the shard
@@ -153,7 +158,11 @@ class CrossClientBatch(QueuedReplies):
 
     def put(self, token: int, value: Reply) -> None:
         if type(value) is RespError:
-            self.connections[token].executor.count_error(self.commands[token], value)
+            connection = self.connections[token]
+            if self.is_tentative and asks_for_coordinator(value):
+                connection.executor.repeat(connection, self.commands[token])
+                return
+            connection.executor.count_error(self.commands[token], value)
         elif type(value) not in SCALARS and is_large(size := size_of(value)):
             self.connections[token].admit_reply(size, is_read=False)
         self.replies[token] = (

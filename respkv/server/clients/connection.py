@@ -32,7 +32,7 @@ from respkv.system import platform
 log = structlog.get_logger()
 
 WRITE_BUFFER_BYTES: Final = 1 << 20
-SMALL_READ_BYTES: Final = 4096  # a larger read is executed immediately
+SMALL_READ_BYTES: Final = 16 << 10  # a larger read is executed immediately
 KEPT_INPUT_BYTES: Final = 16 << 10  # the most that the parser of an idle client keeps allocated
 
 
@@ -55,6 +55,9 @@ class Executor(Protocol):
 
     def count_error(self, args: Sequence[bytes], error: RespError) -> None:
         """Records that a command was answered with an error."""
+
+    def repeat(self, connection: Connection, args: list[bytes]) -> None:
+        """Executes a tentative script again, which was rolled back, as the connection's next command."""
 
     def is_congested(self, batch: QueuedReplies) -> bool:
         """Returns whether a shard that the batch writes to has too many bytes in flight."""
@@ -120,6 +123,7 @@ class Connection(asyncio.Protocol):
         half_closed: the client has closed its side but is still owed replies.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
         is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).
+        publishing: the number of its messages that wait in `after_writes`, or for the other nodes.
     """
 
     def __init__(
@@ -148,6 +152,7 @@ class Connection(asyncio.Protocol):
         self.parser = Parser(limits, authenticated=self.session.authenticated)
         self.reply_queue = ReplyQueue()
         self.after_writes: list[tuple[object, Callable[[], None]]] = []
+        self.publishing = 0
         self.flow = FlowControl()
         self.transport: asyncio.Transport | None = None
         self.direct_fd = -1
@@ -366,6 +371,11 @@ class Connection(asyncio.Protocol):
         elif self.flow.reasons:
             self.resume()
 
+    def run_after_writes(self, batch: object, run: Callable[[], None]) -> None:
+        """Calls `run`, which publishes, once the writes of `batch` and of the earlier batches have completed."""
+        self.after_writes.append((batch, run))
+        self.publishing += 1
+
     def _run_after_writes(self) -> None:
         """Runs the commands in `after_writes`, batch by batch, until it reaches a batch with writes in flight."""
         for entry in list(self.reply_queue):
@@ -374,8 +384,11 @@ class Connection(asyncio.Protocol):
             if due := [run for batch, run in self.after_writes if batch is entry]:
                 del self.after_writes[: len(due)]
                 entry.handles = []  # it may become pending again, but not for a write
+                entry.pending += 1  # so that it is not written before all have run
                 for run in due:
                     run()
+                entry.pending -= 1
+                self.publishing -= len(due)
 
     def write(self, data: bytes | list[bytes]) -> None:
         """Writes bytes at the end of the loop iteration, or the chunks of a large reply immediately."""

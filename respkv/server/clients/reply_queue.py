@@ -16,9 +16,16 @@ class QueuedReplies(Caller):
 
     It is complete when `pending`, the number of results that it still waits for, is zero. `size` is the size of its
     commands in bytes. A batch with the commands of several clients is in the queue of each.
+
+    Attributes:
+        is_tentative: a client's last command in it is a tentative script, for which its later commands must wait.
     """
 
-    __slots__ = ()
+    __slots__ = ("is_tentative",)
+
+    def __init__(self, *, is_tentative: bool = False) -> None:
+        super().__init__()
+        self.is_tentative = is_tentative
 
     @property
     def command_bytes(self) -> int:

@@ -196,7 +196,7 @@ def publish(call: Call, router: SlotRouter, channels: Channels, messaging: Messa
     sharded = call.spec.name == "spublish"
     if sharded:
         _check_slot(call, router, call.args[1:2])
-    if call.in_transaction or not is_behind_writes(call):
+    if call.in_transaction or not is_behind_writes(call.connection, call.batch):
         return _publish(call, channels, messaging, outbox, sharded=sharded)
     return call.run_after_writes(partial(_publish, call, channels, messaging, outbox, sharded=sharded))
 
@@ -208,12 +208,13 @@ def _publish(call: Call, channels: Channels, messaging: Messaging, outbox: Outbo
     if messaging.has_no_peers:
         return Encoded(messages + encode(local, protocol)) if messages else local
     answer = call.later()
-    messaging.publish_to_peers(
-        channel,
-        message,
-        sharded=sharded,
-        done=lambda count: answer(Encoded(messages + encode(local + count, protocol))),
-    )
+    call.connection.publishing += 1
+
+    def done(count: int) -> None:
+        call.connection.publishing -= 1
+        answer(Encoded(messages + encode(local + count, protocol)))
+
+    messaging.publish_to_peers(channel, message, sharded=sharded, done=done)
     return LATER
 
 

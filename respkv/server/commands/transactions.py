@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from respkv import errors
 from respkv.commands.core.table import COMMANDS, command
@@ -30,11 +29,9 @@ from respkv.server.events.monitor import Monitors
 from respkv.server.limits.stalls import Stalls
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
-from respkv.server.session.transaction import Transaction
+from respkv.server.session.transaction import WATCHED_MAX, Transaction
 from respkv.shard.handle import ShardHandle
 from respkv.shard.protocol.transaction import WATCH_OP, Watched
-
-WATCHED_MAX: Final = 16_384
 
 _transaction = partial(command, kind="server", flags="noscript loading stale fast allow_busy", group="transactions")
 

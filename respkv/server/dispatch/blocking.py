@@ -122,8 +122,8 @@ def route_restore(router: SlotRouter, gate: Gate, command: list[bytes]) -> None:
 class BlockedCall:
     """A client's blocking command: the `BlockedCommand` in `Connection.blocked` until it is answered.
 
-    `arrived_ms` is a Unix time, `wait` holds its timeout, and `access` checks ACL permissions. `route` returns the
-    function that submits a call to the current owners of its keys. If it raises RespError, so does the constructor.
+    `arrived_ms` is a Unix time, `wait` holds its timeout, and `access` checks ACL permissions. `submit` sends it to
+    the owners of its keys. `route` returns such a function after they have changed, or raises RespError.
     """
 
     def __init__(
@@ -134,9 +134,10 @@ class BlockedCall:
         access: Access,
         gate: Gate,
         hooks: Hooks,
-        route: Callable[[Call], Submit],
+        submit: Submit,
+        route: Callable[[Call, Wait], Submit],
     ) -> None:
-        submit, connection = route(call), call.connection
+        connection = call.connection
         self.sequence = next(_sequence)
         self.is_overtaken = False
         self._call = call
@@ -144,6 +145,7 @@ class BlockedCall:
         self._gate = gate
         self._hooks = hooks
         self._route = route
+        self._wait = wait
         self._arrived_ms = arrived_ms
         self._answer = call.later_exclusive()
         self._timer: asyncio.TimerHandle | None = None
@@ -214,7 +216,7 @@ class BlockedCall:
         if self._call.connection.blocked is not self:
             return
         try:
-            submit = self._route(self._call)
+            submit = self._route(self._call, self._wait)
         except RespError as error:  # such as MOVED
             self._end(error.with_traceback(None))
         else:

@@ -80,7 +80,7 @@ class Call(Request, eq=False):
             if not isinstance(reply := handler(), Later):
                 self.batch.put(self.token, reply)
 
-        self.connection.after_writes.append((self.batch, run))
+        self.connection.run_after_writes(self.batch, run)
         return LATER
 
 

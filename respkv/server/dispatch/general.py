@@ -55,7 +55,7 @@ from respkv.server.dispatch.hooks import (
     is_restricted_script,
 )
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps
-from respkv.server.dispatch.order import waits_for_earlier
+from respkv.server.dispatch.order import Order
 from respkv.server.dispatch.scan import scan_owner_first
 from respkv.server.dispatch.scope import check_databases, check_sort_patterns, parse_database
 from respkv.server.dispatch.shards import (
@@ -98,6 +98,7 @@ class GeneralRoute:
         view: ViewRouter,
         access: Access,
         hooks: Hooks,
+        order: Order,
         timekeeper: Timekeeper,
         readiness: Readiness,
         renamed: Mapping[bytes, bytes],
@@ -114,6 +115,7 @@ class GeneralRoute:
         self._scripts = ClusterScripts(view, cross_shard)
         self._access = access
         self._hooks = hooks
+        self._order = order
         self._timekeeper = timekeeper
         self._now = timekeeper.clock.now
         self._readiness = readiness
@@ -140,7 +142,8 @@ class GeneralRoute:
         else:
             if batch.replies and call.spec.routing.may_block:  # earlier replies must not wait with it
                 return False
-            if (batch.pending or connection.reply_queue) and (waits_for_earlier(call) or self._is_cross_shard(call)):
+            is_idle = not (batch.pending or connection.reply_queue)
+            if not is_idle and (self._order.must_wait(call, batch) or self._is_cross_shard(call)):
                 return False  # it must follow the client's earlier commands on every shard
             if session.reply_mode and enables_replies(session, call):
                 session.reply_mode = REPLY_ON
@@ -322,13 +325,15 @@ class GeneralRoute:
         self._timekeeper.running = spec
         _normalize_name(args)
         wait = wait_of(args) if "blocking" in spec.flags else None
-        return self._route_by_keys(call) if wait is None else self._block(call, wait)
-
-    def _block(self, call: Call, wait: Wait) -> Later:
-        """Submits a command that may wait for its keys."""
-        route = partial(self._route_blocking, wait=wait)
-        BlockedCall(call, self._timekeeper.clock.unix_ms(), wait, self._access, self._gate, self._hooks, route)
+        if wait is None:
+            return self._route_by_keys(call)
+        self.block(call, wait, self._route_blocking(call, wait))
         return LATER
+
+    def block(self, call: Call, wait: Wait, submit: Submit) -> None:
+        """Submits a command that may wait for its keys, and routes it again if their owner changes."""
+        arrived_ms = self._timekeeper.clock.unix_ms()
+        BlockedCall(call, arrived_ms, wait, self._access, self._gate, self._hooks, submit, self._route_blocking)
 
     def _route_blocking(self, call: Call, wait: Wait) -> Submit:
         """Returns the function that submits a blocking command to the current owners of its keys. Raises RespError."""

@@ -10,20 +10,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import repeat
+from operator import attrgetter
 from typing import Any, Final
 
 from respkv.commands.core.table import find
 from respkv.reply import RespError
-from respkv.resp.encoder import encode_commands
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.dispatch.batched.keyed import KeyedCommand
+from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import REPLY_BYTES_MAX, BatchedRoute, UnpipelinedWrite
-from respkv.server.dispatch.batched.script_batch import ScriptBatch
-from respkv.server.dispatch.batched.transactions import BatchedTransactions
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -31,6 +30,7 @@ from respkv.server.metrics.timekeeper import Timekeeper
 BURST_COMMANDS: Final = 512
 BURSTS_IN_FLIGHT_MAX: Final = 2  # per client
 _STOP_REASONS: Final = HELD | WRITE_BLOCKED
+_IS_TENTATIVE: Final = attrgetter("is_tentative")
 
 
 class CommandRunner:
@@ -47,7 +47,7 @@ class CommandRunner:
     def __init__(
         self,
         batched: BatchedRoute,
-        transactions: BatchedTransactions,
+        planner: Planner,
         general: GeneralRoute,
         writer: ReplyWriter,
         shares: TimeSlices,
@@ -57,7 +57,7 @@ class CommandRunner:
         self.arrived: list[Connection] = []
         self.pending_bytes_max = 0
         self._batched = batched
-        self._transactions = transactions
+        self._planner = planner
         self._general = general
         self._writer = writer
         self._shares = shares
@@ -69,6 +69,12 @@ class CommandRunner:
     def count_error(self, args: Sequence[bytes], error: RespError) -> None:
         """Records that a shard has answered a command with an error."""
         self._timekeeper.failed(args, error)
+
+    def repeat(self, connection: Connection, args: list[bytes]) -> None:
+        """Executes a tentative script again, which was rolled back, as the connection's next command."""
+        self._planner.forget_script(args)
+        connection.flow.backlog.insert(0, args)
+        connection.flow.pause(BUSY)
 
     def is_congested(self, batch: QueuedReplies) -> bool:
         """Returns whether a shard that the commands in `batch` write to has too many bytes in flight."""
@@ -100,7 +106,7 @@ class CommandRunner:
             if connection.batchable and not (connection.flow.reasons or connection.reply_queue or connection.closing):
                 idle.append(read)
             else:
-                self._submit(connection, [args], len(encode_commands([args])))
+                self._submit(connection, [args], sum(map(len, args)))
         if idle:
             connections, resolved, reads = map(list, zip(*idle, strict=True))
             self._run_unpipelined_reads(connections, resolved, reads, began_at)
@@ -111,7 +117,7 @@ class CommandRunner:
 
         Replies are only queued, so the caller must ensure that they are sent afterwards.
         """
-        lookup, parked = self._batched.commands.get, self._batched.parked
+        lookup, parked = self._batched.unpipelined.get, self._batched.parked
         while arrived := self.arrived:
             self.arrived = []
             began_at = self._now()  # no shard changes its state during this pass, so all reads are as of this time
@@ -181,7 +187,7 @@ class CommandRunner:
                     writer.queued.append((connection, reply))
             else:
                 handled -= 1
-                self._submit(connection, [args], len(encode_commands([args])))
+                self._submit(connection, [args], sum(map(len, args)))
         self._stats.reads += handled
         self._stats.commands += handled
 
@@ -196,7 +202,7 @@ class CommandRunner:
         self._stats.reads += handled
         self._stats.commands += handled
         for connection, _, args in declined:
-            self._submit(connection, [args], len(encode_commands([args])))
+            self._submit(connection, [args], sum(map(len, args)))
 
     # -- one client
 
@@ -220,7 +226,7 @@ class CommandRunner:
                 burst_size = size * BURST_COMMANDS // max(len(commands), BURST_COMMANDS)
                 rest = self.execute_burst(connection, commands[:BURST_COMMANDS], burst_size, until)
                 commands = rest + commands[BURST_COMMANDS:]
-                if not commands or (rest and connection.reply_queue) or _has_many_bursts_in_flight(connection):
+                if not commands or (connection.reply_queue and (rest or _ends_execution(connection))):
                     break
                 self._writer.send_queued()
         finally:
@@ -239,37 +245,55 @@ class CommandRunner:
         self, connection: Connection, commands: list[list[bytes]], size: int, until: float
     ) -> list[list[bytes]]:
         """Executes one burst of `size` bytes, stopping at the deadline `until`. Returns the commands that remain."""
-        batched, general, session, now = self._batched, self._general, connection.session, self._now()
+        batched, planner, session, now = self._batched, self._planner, connection.session, self._now()
         session.last_at, session.last_args = now, commands[-1][:2]
         replies: list[Any] = []
         resolved = batched.resolve(commands)
         first = resolved[0] if connection.batchable else None
-        if first is not None and first.spec.is_write:
-            batch = PipelineBatch(connection, size, replies, commands)
-            if batched.submit_all(batch, resolved):
-                connection.enqueue(batch)
-                return []
-        elif first is not None and not connection.reply_queue:
-            replies = batched.read(repeat(connection), resolved, commands, now, until, in_order=True)
-        if len(replies) == len(commands):
-            connection.write(replies[0] if len(replies) == 1 else b"".join(replies))
-            return []
+        if first is not None:
+            if first.may_block and planner.block(connection, first, commands[0]):
+                return commands[1:]
+            if first.spec.is_write:
+                batch = PipelineBatch(connection, size, replies, commands)
+                if batched.submit_all(batch, resolved):
+                    connection.enqueue(batch)
+                    return []
+            elif first.spec.is_readonly and not connection.reply_queue:
+                replies += batched.read(repeat(connection), resolved, commands, now, until, in_order=True)
+                if len(replies) == len(commands):
+                    connection.write(replies[0] if len(replies) == 1 else b"".join(replies))
+                    return []
         batch = PipelineBatch(connection, size, replies, commands)
-        reply_bytes = sum(map(len, replies))
-        while len(replies) < len(commands) and not connection.closing:
-            if reply_bytes + batch.expected_bytes >= REPLY_BYTES_MAX or (replies and self._now() >= until):
-                break
-            if session.transaction is not None:
-                is_taken = general.queue_next(batch)
-            elif resolved[len(replies)] is None:
-                is_taken = self._transactions.submit_next(batch, resolved)
-            else:
-                is_taken = batched.submit_next(batch, resolved)
-            if not (is_taken or general.dispatch(batch, commands[len(replies)])):
-                break
-            reply_bytes += len(replies[-1])
+        command = self._fill(batch, resolved, until)
         connection.enqueue(batch)
-        return commands[len(replies) :]
+        done = len(replies)
+        if command is not None and planner.block(connection, command, commands[done]):
+            done += 1
+        return commands[done:]
+
+    def _fill(self, batch: PipelineBatch, resolved: list[KeyedCommand | None], until: float) -> KeyedCommand | None:
+        """Executes the batch's commands until one has to wait. Returns that one if it may block."""
+        connection, replies, commands = batch.connection, batch.replies, batch.commands
+        general, done, counted, reply_bytes = self._general, len(replies), 0, 0
+        while not connection.closing:
+            if done:
+                reply_bytes += sum(map(len, replies[counted:done]))
+                if reply_bytes + batch.expected_bytes >= REPLY_BYTES_MAX or self._now() >= until:
+                    break
+            counted, command = done, resolved[done]
+            if connection.batchable:
+                is_taken = command is not None and self._planner.plan(batch, command, resolved, until)
+            else:
+                is_taken = connection.session.transaction is not None and general.queue_next(batch)
+            if not is_taken:
+                if done and command is not None and command.may_block:  # earlier replies must not wait with it
+                    return command
+                if not general.dispatch(batch, commands[done]):
+                    break
+            done = len(replies)
+            if done == len(commands) or batch.is_tentative or connection.flow.reasons & HELD:
+                break
+        return None
 
 
 def _may_block(args: list[bytes]) -> bool:
@@ -286,14 +310,19 @@ def _has_many_bursts_in_flight(connection: Connection) -> bool:
     return isinstance(last, PipelineBatch) and last.replies[-1:] == [b""]
 
 
+def _ends_execution(connection: Connection) -> bool:
+    """Returns whether a client that has commands in flight must wait before its next burst."""
+    return connection.reply_queue[-1].is_tentative or _has_many_bursts_in_flight(connection)
+
+
 def _must_wait(connection: Connection, count: int) -> bool:
     """Returns whether `count` new commands of a client that has commands in flight must wait.
 
-    They wait while a script is in flight that may be rolled back and resubmitted as a cross-shard transaction, because
-    they could overtake it. They also wait if they would exceed the limit on commands in flight. That limit counts
-    commands, not bursts, so a few short pipelines may be in flight together.
+    They wait for a tentative script, because they could overtake its repetition. They also wait if they would exceed
+    the limit on commands in flight. That limit counts commands, not bursts, so a few short pipelines may be in flight
+    together.
     """
-    if type(connection.reply_queue[0]) is ScriptBatch:
+    if any(map(_IS_TENTATIVE, connection.reply_queue)):
         return True
     if count == 1 or not _has_many_bursts_in_flight(connection):
         return False

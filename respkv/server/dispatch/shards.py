@@ -14,10 +14,12 @@ from respkv import errors
 from respkv.commands.core.table import Growth, Spec
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
 from respkv.reply import Reply, RespError
+from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import Caller, Entrance
+from respkv.shard.state.settings import LookupCounts
 from respkv.storage.engine import LargeValueReader
 from respkv.storage.errors import Damaged
 
@@ -97,3 +99,27 @@ def read_local(
         raise
     except (Damaged, ReadNeedsLog):
         return NOT_LOCAL
+
+
+def read_together(reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: float) -> list[Reply] | None:
+    """Executes reads of plain keys, which are in their stored form, at one instant on this node's replicas.
+
+    Returns None, having counted no lookups, if one fails or cannot be answered now, or the replies are large.
+    """
+    replies: list[Reply] = []
+    counted: dict[LookupCounts, tuple[int, int]] = {}
+    for handle, spec, args in reads:
+        machine = handle.machine
+        if machine is None or handle.lease.lease_until <= now:
+            break
+        counted.setdefault(machine.lookups, (machine.lookups.hits, machine.lookups.misses))
+        try:
+            replies.append(machine.answer(spec, args, args[spec.key_slice], now))
+        except (Damaged, ReadNeedsLog, RespError):
+            break
+    else:
+        if size_of(replies) <= handle.tunables.reply_part_bytes_max:
+            return replies
+    for lookups, before in counted.items():
+        lookups.hits, lookups.misses = before
+    return None

@@ -107,6 +107,7 @@ def respkv(sources: MetricSources) -> Fields:
         "appendfsync": config.appendfsync,
         "read_mode": config.read_mode,
         "strict_standalone": int(config.strict_standalone),
+        "ordered_pipelines": int(config.ordered_pipelines),
         "journal_bytes": sources.journal.file_bytes,
         "journal_sequence": sources.journal.sequence,
         "journal_synced": sources.journal.synced,

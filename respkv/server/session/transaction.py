@@ -9,6 +9,7 @@ from respkv.server.session.request import Request
 
 BYTES_MAX: Final = 256 << 20  # a transaction is one log entry, which is applied without interruption
 COMMANDS_MAX: Final = 1 << 20
+WATCHED_MAX: Final = 16_384
 ARGUMENT_BYTES: Final = 57  # the memory overhead of one argument
 
 

@@ -72,7 +72,7 @@ class MachineSettings:
         )
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class LookupCounts:
     """The `keyspace_hits` and `keyspace_misses` of one replica."""
 

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from respkv.server.dispatch.batched.script_batch import ScriptBatch
+from respkv.server.clients.batches import CrossClientBatch
 from respkv.server.dispatch.cross_shard.spanning_scripts import LOCAL_EXECUTIONS_TO_FORGET
 from respkv.shard.cross_shard.messages import CoordinatorAlive, Executed, Outcome
 from respkv.shard.cross_shard.round import HOLD_S_MAX
@@ -49,7 +49,7 @@ def test_only_the_scripts_of_a_batch_that_need_another_shard_are_resubmitted(nod
 
 def test_a_script_is_batched_only_after_it_has_stayed_on_its_shard(node: Node) -> None:
     counts = []
-    with patch.object(ScriptBatch, "add", autospec=True, side_effect=ScriptBatch.add) as submitted:
+    with patch.object(CrossClientBatch, "add", autospec=True, side_effect=CrossClientBatch.add) as submitted:
         for key in (node.b, node.b, node.c, node.b):
             node.client.eval("return redis.call('INCR', ARGV[1])", 1, node.b, key)
             counts.append(submitted.call_count)

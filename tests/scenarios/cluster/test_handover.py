@@ -157,6 +157,9 @@ def test_commands_between_two_steps_continue_on_the_new_shard(two_shards: Sim) -
     admin, handovers, source = sim.client("a"), Handovers(sim, "REMOVE-SHARD 1"), sim.handle("a", 1)
     (moving, counter, queue), [staying] = handovers.keys(3), sim.keys_of_shard(0)
     admin.mset({moving: "moved", staying: "stayed"})
+    admin.config_set(
+        "slowlog-log-slower-than", 999
+    )  # so that the read takes the general route, as it does on a follower
     sim.run(0.1)
     with delaying_outcomes(source, "read", "write") as delayed:
         reader = sim.send("a", f"MGET {staying} {moving}")

@@ -23,7 +23,9 @@ from respkv.server.clients.flow_control import BUSY
 from respkv.server.clients.reply_queue import PushedMessages
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.slow_path import MONITORED
+from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import BatchedRoute
+from respkv.server.dispatch.order import Order
 from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.stats import Stats
@@ -120,10 +122,11 @@ class World:
         self.ran: list[tuple[Client, list[bytes]]] = []
         self.faults: list[tuple[Connection, Exception]] = []
         self.writer = Writer(self.stats, self.wake)
-        batched, general = BatchedRoute(self.router, Mock(), Mock(), self.timekeeper, ()), cast("Any", None)
+        cross_shard, order, general = Mock(router=self.router), Order(self.router), cast("Any", None)
+        batched = BatchedRoute(cross_shard, order, Mock(), self.timekeeper, ())
         self.runner = CommandRunner(
             batched,
-            Mock(submit_next=lambda *_: False),
+            Planner(batched, general, cross_shard, order, Mock(), self.timekeeper),
             general,
             self.writer,
             TimeSlices(self.wake),
@@ -528,7 +531,7 @@ class CountedLookups(dict[bytes, Any]):
 )
 def test_each_command_is_looked_up_once_and_counted_once(world: World, lines: str, is_pipelined: bool) -> None:
     route = world.runner._batched
-    route.commands = table = CountedLookups(route.commands)
+    route.commands = route.unpipelined = table = CountedLookups(route.commands)
     commands = [line.encode().split() for line in lines.split("|")]
     names = [args[0] for args in commands]
     world.shard(b"a").stored[b"a"] = world.shard(b"b").stored[b"b"] = b"1"

@@ -9,31 +9,54 @@ from typing import Final
 from respkv.commands.core.table import COMMANDS, Spec
 
 _UNLIMITED: Final = 1 << 62
+_OF_TRANSACTIONS: Final = frozenset(("watch", "multi", "publish", "exec"))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class KeyedCommand:
-    """A command that the batched route can handle, with the positions of its keys.
+    """A command that the batched route can handle: one with keys, or a server command that occurs in transactions.
 
     Attributes:
         name: the name in upper case, as shards expect it.
-        args_min, args_max: the valid numbers of arguments, including the name.
-        key_step: the distance between keys, or 0 if the command has one key.
-        key_index: the index of the first key. For a script, the argument before it is the key count and must be 1.
+        counts: the valid numbers of arguments, including the name. It is empty for a server command.
+        one_key_max: the most arguments with which the only key directly follows the name, or 0.
+        has_plain_keys: its keys are at fixed positions and not in its reply, so they may be put in their stored form.
     """
 
     spec: Spec
     name: bytes
-    args_min: int
-    args_max: int
-    key_step: int
-    key_index: int = 1
-    is_script: bool = False
+    counts: range
+    one_key_max: int
+    has_plain_keys: bool
+    is_script: bool
+    may_block: bool
 
-    def has_one_key(self, count: int) -> bool:
-        """Returns whether `count` arguments are valid and contain exactly one key, directly after the name."""
-        has_more_keys = self.key_step and count > 1 + self.key_step
-        return not self.is_script and self.args_min <= count <= self.args_max and not has_more_keys
+    @classmethod
+    def of(cls, spec: Spec) -> KeyedCommand:
+        is_data = spec.kind == "data"
+        has_plain_keys = is_data and spec.first == 1 and spec.last in (1, -1) and spec.keys_of is None
+        return cls(
+            spec=spec,
+            name=spec.name.upper().encode(),
+            counts=range(abs(spec.arity), spec.arity + 1 if spec.arity > 0 else _UNLIMITED) if is_data else range(0),
+            one_key_max=0 if not has_plain_keys else _UNLIMITED if spec.last == 1 else 1 + spec.step,
+            has_plain_keys=has_plain_keys,
+            is_script=spec.routing.uses_scripts,
+            may_block=spec.routing.may_block,
+        )
+
+    def asks_to_block(self, args: list[bytes]) -> bool:
+        """Returns whether a command that `may_block` does so with `args`. It errs on the side of True."""
+        return not self.spec.routing.reads_streams or b"BLOCK" in map(bytes.upper, args)
+
+
+def _is_keyed(spec: Spec) -> bool:
+    routing = spec.routing
+    if spec.kind != "data":
+        return spec.name in _OF_TRANSACTIONS
+    if spec.subcommands or routing.names_database or routing.derives_keys or routing.uses_indexes:
+        return False
+    return bool(spec.key_specs) and spec.fn is not None and (spec.is_write or not routing.uses_scripts)
 
 
 def keyed_commands(renamed: Container[bytes], *, has_documents: bool) -> dict[bytes, KeyedCommand]:
@@ -42,21 +65,8 @@ def keyed_commands(renamed: Container[bytes], *, has_documents: bool) -> dict[by
     `renamed` holds the lower-case names that `rename-command` affects, which are left out. So are the JSON commands
     until the cluster version allows them (`has_documents`), which the general route then refuses.
     """
-    scripts = {
-        name: KeyedCommand(spec, name.upper(), 4, _UNLIMITED, 0, key_index=3, is_script=True)
+    return {
+        name: KeyedCommand.of(spec)
         for name, spec in COMMANDS.items()
-        if spec.routing.uses_scripts and spec.key_specs and spec.is_write and name.lower() not in renamed
-    }
-    return scripts | {
-        name: KeyedCommand(
-            spec=spec,
-            name=name.upper(),
-            args_min=abs(spec.arity),
-            args_max=spec.arity if spec.arity > 0 else _UNLIMITED,
-            key_step=0 if spec.last == 1 else spec.step,
-        )
-        for name, spec in COMMANDS.items()
-        if spec.kind == "data" and spec.fn is not None and spec.first == 1 and spec.last in (1, -1)
-        if "movablekeys" not in spec.flags and not spec.subcommands and not spec.routing.names_database
-        if name.lower() not in renamed and (has_documents or not spec.needs_documents)
+        if _is_keyed(spec) and name.lower() not in renamed and (has_documents or not spec.needs_documents)
     }

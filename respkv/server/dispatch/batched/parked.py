@@ -32,7 +32,7 @@ class ParkedReads:
 
     def park(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> bool:
         """Parks the read of an idle client if its first key is small and cold. Returns whether it did."""
-        if len(args) < 2 or command.spec.group == "generic":  # most of those read no value
+        if len(args) < 2 or not command.has_plain_keys or command.spec.group == "generic":  # most read no value
             return False
         handle = self._router.only_handle or self._router.handle_of(args[1])
         machine, key = handle.machine, _PREFIXES[connection.session.database] + args[1]

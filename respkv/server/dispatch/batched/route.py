@@ -1,17 +1,16 @@
 """The batched route: answers reads immediately and adds writes to their shard's next batch, many commands per call.
 
-The route handles commands that execute on a shard and whose keys directly follow the name, and scripts with one key
-(unless they are pipelined and there are several shards). It never reports a routing error or a refusal such as OOM: it
+The route handles commands whose keys are on one shard. It never reports a routing error or a refusal such as OOM: it
 declines the command, and the general route then produces the error. That includes a command that the client's ACL user
 may not run. Times are monotonic seconds.
 
-The caller resolves each command name to a `KeyedCommand` once, and passes it along with the arguments. Writes are
-grouped in three ways, which all end in `_submit`:
+The caller resolves each command name to a `KeyedCommand` once, and passes it along with the arguments. `planner` takes
+any pipeline. This module has the steps that it uses, and shortcuts for the most common cases:
 
-| method               | groups                                                                  |
+| method               | takes                                                                   |
 | -------------------- | ----------------------------------------------------------------------- |
+| `read`               | one read from each of several clients, or a pipeline's leading reads    |
 | `submit_unpipelined` | one write from each of several clients                                  |
-| `submit_next`        | consecutive commands of any pipeline, checked one at a time             |
 | `submit_all`         | a pipeline of only single-key writes, checked all at once               |
 """
 
@@ -23,43 +22,42 @@ from operator import itemgetter
 from typing import Any, Final, Literal, cast
 
 from respkv.cluster.map import DOCUMENTS_VERSION, ClusterMap
-from respkv.commands.core.table import COMMANDS
+from respkv.commands.core.table import COMMANDS, Spec, spec_keys
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.prefetch import without_waiting
-from respkv.keyspace.system import DATABASES_MAX, UNRESERVED, bucket_of, prefix_of
+from respkv.keyspace.system import DATABASES_MAX, UNRESERVED, are_valid, bucket_of, prefix_of
 from respkv.keyspace.values import KEY_BYTES_MAX, ColdRead
-from respkv.reply import RespError
+from respkv.reply import Reply, RespError
 from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.batched.keyed import KeyedCommand, keyed_commands
 from respkv.server.dispatch.batched.parked import ParkedReads
-from respkv.server.dispatch.batched.script_batch import ScriptBatch
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks, for_shard
-from respkv.server.dispatch.shards import NOT_LOCAL, admits, has_oversized_value, has_writes_in_flight, read_local
-from respkv.server.limits.fairness import FOREVER
+from respkv.server.dispatch.order import Order
+from respkv.server.dispatch.shards import NOT_LOCAL, NotLocal, admits, has_oversized_value, read_local, read_together
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
-from respkv.server.routing import SlotRouter
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
-from respkv.shard.protocol.runs import TENTATIVE
+from respkv.shard.protocol.runs import TENTATIVE, sent_by
 from respkv.storage.errors import Damaged
 
 REPLY_BYTES_MAX: Final = 1 << 20  # a burst ends here, so that the client consumes large replies before more are made
+SPANNING_KEYS_MAX: Final = 128  # the general route measures the parts of a longer read before it loads them
 _CACHED_HEADERS: Final = len(BULK_HEADERS)
 _GET: Final = COMMANDS[b"GET"]
 _SET: Final = COMMANDS[b"SET"]
 _PREFIXES: Final = tuple(map(prefix_of, range(DATABASES_MAX)))
 _NAME: Final = itemgetter(0)
 _KEY: Final = itemgetter(1)
-_Kind = Literal["plain", "script", "other"]  # a plain SET, a script that may need other shards, or any other write
+_Kind = Literal["plain", "script", "other"]  # a plain SET, a tentative script, or any other write
 UnpipelinedWrite = tuple[Connection, KeyedCommand, list[bytes]]
 
 
-def _may_run(session: Session, command: KeyedCommand, args: list[bytes]) -> bool:
+def may_run(session: Session, command: KeyedCommand, args: list[bytes]) -> bool:
     """Returns whether the client's user may run the command, and no CLIENT CACHING applies to it.
 
     Only the general route ends the effect of CLIENT CACHING.
@@ -69,60 +67,88 @@ def _may_run(session: Session, command: KeyedCommand, args: list[bytes]) -> bool
     return session.user.everything or session.user.check(command.spec, args, session.database) is None
 
 
+def _admits_all(handle: ShardHandle, session: Session, specs: list[Spec], commands: list[list[bytes]]) -> bool:
+    if handle.value_bytes_max and max(map(len, chain.from_iterable(commands))) > handle.value_bytes_max:
+        return False
+    return (handle.leads or not session.cluster_view) and all(map(admits, repeat(handle), specs))
+
+
 class BatchedRoute:
-    """Executes simple key commands in bulk. `commands` maps the names that it handles to their descriptions."""
+    """Executes keyed commands in bulk.
+
+    Attributes:
+        commands: the names that it handles, with their descriptions.
+        unpipelined: those of `commands` that several clients may share a step for.
+    """
 
     def __init__(
         self,
-        router: SlotRouter,
         cross_shard: CrossShardRoute,
+        order: Order,
         hooks: Hooks,
         timekeeper: Timekeeper,
         renamed: Container[bytes],
     ) -> None:
-        self.commands = keyed_commands(renamed, has_documents=False)
+        router = cross_shard.router
+        self.commands: dict[bytes, KeyedCommand] = {}
+        self.unpipelined: dict[bytes, KeyedCommand] = {}
         self.parked = ParkedReads(router)
         self._renamed = renamed
         self._has_documents = False
         self._router = router
         self._cross_shard = cross_shard
+        self._order = order
         self._hooks = hooks
         self._timekeeper = timekeeper
         self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
         self._large_bytes = router.handles[0].tunables.large_value_bytes
+        self._add_commands()
+
+    def _add_commands(self) -> None:
+        self.commands.update(keyed_commands(self._renamed, has_documents=self._has_documents))
+        self.unpipelined.update(
+            (name, each) for name, each in self.commands.items() if each.counts and not each.may_block
+        )
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Adds the commands that the map's cluster version allows."""
         if cluster_map.version >= DOCUMENTS_VERSION and not self._has_documents:
             self._has_documents = True
-            self.commands.update(keyed_commands(self._renamed, has_documents=True))
+            self._add_commands()
 
     def resolve(self, commands: list[list[bytes]]) -> list[KeyedCommand | None]:
         """Returns the `KeyedCommand` for each command, or None for one that this route does not handle."""
         return list(map(self.commands.get, map(_NAME, commands)))
 
-    def target(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> ShardHandle | None:
-        """Returns the shard that owns the command's keys, or None if the command needs the general route."""
-        count, step, router, session = len(args), command.key_step, self._router, connection.session
-        if not command.args_min <= count <= command.args_max:
+    def target(
+        self, connection: Connection, command: KeyedCommand, args: list[bytes], *, may_block: bool = False
+    ) -> ShardHandle | None:
+        """Returns the shard that owns the command's keys, or None if the command needs the general route.
+
+        Unless `may_block` is true, it also returns None for a command that may wait for data.
+        """
+        count, router, session = len(args), self._router, connection.session
+        if count not in command.counts:
             return None
-        key = args[command.key_index]
-        if step and count > 1 + step:
-            if router.only_handle is None or session.cluster_view:
+        if count <= command.one_key_max:
+            key = args[1]
+            if len(key) > KEY_BYTES_MAX or key < UNRESERVED:
                 return None
-            keys = args[1::step]
-            key = min(keys)
-            if max(map(len, keys)) > KEY_BYTES_MAX:
+            handle = router.only_handle or router.handle_of_slot[slot_of(key)]
+            if session.cluster_view and not handle.leads:
                 return None
-        elif command.is_script and (args[2] != b"1" or session.cluster_view):
-            return None
-        if len(key) > KEY_BYTES_MAX or key < UNRESERVED:
-            return None
-        if not (connection.has_defaults or _may_run(session, command, args)):
-            return None
-        handle = router.only_handle or router.handle_of_slot[slot_of(key)]
-        if session.cluster_view and not handle.leads:
+        else:
+            if command.is_script:
+                keys = () if session.cluster_view else args[3:4] if args[2] == b"1" else spec_keys(command.spec, args)
+            elif command.may_block and not may_block and command.asks_to_block(args):
+                return None
+            else:
+                keys = spec_keys(command.spec, args)
+            if (owner := router.sole_owner(session, keys)) is None:
+                return None
+            handle = owner
+        if not (connection.has_defaults or may_run(session, command, args)):
             return None
         if handle.restriction is not None and command.spec.is_write and not admits(handle, command.spec):
             return None
@@ -130,11 +156,11 @@ class BatchedRoute:
             return None
         return handle
 
-    def _prepare(self, session: Session, command: KeyedCommand, args: list[bytes], flags: int = 0) -> list[bytes]:
+    def prepare(self, session: Session, command: KeyedCommand, args: list[bytes], flags: int = 0) -> list[bytes]:
         """Returns what the shard executes for a command, and tracks the keys that it reads.
 
-        Keys are put in their stored form, which identifies the database. That is cheaper for the shard than the wrapper
-        of `for_shard`, which only scripts and the writes of NOLOOP clients need. `flags` is as for `for_shard`.
+        Plain keys are put in their stored form, which identifies the database. That is cheaper for the shard than the
+        wrapper of `for_shard`, which other commands and the writes of NOLOOP clients need, and which takes `flags`.
         With `Connection.has_defaults` and no flags, the result is the command itself, so callers skip this step.
 
         The result must not be forwarded as a read request, because the leader takes the keys of those as client keys.
@@ -142,16 +168,22 @@ class BatchedRoute:
         tracker = session.tracker
         if tracker is not None:
             self._hooks.track_keys(session, Request(command.spec, args))
-        if command.is_script or (tracker is not None and tracker.noloop and command.spec.is_write):
+        if not command.has_plain_keys or (tracker is not None and tracker.noloop and command.spec.is_write):
             return for_shard(session, args, flags=flags)
         if not session.database:
             return args
-        prefix, step, stored = _PREFIXES[session.database], command.key_step, args.copy()
-        if step:
-            stored[1::step] = map(prefix.__add__, args[1::step])
-        else:
+        prefix, stored = _PREFIXES[session.database], args.copy()
+        if len(args) <= command.one_key_max:
             stored[1] = prefix + args[1]
+        else:
+            stored[command.spec.key_slice] = map(prefix.__add__, args[command.spec.key_slice])
         return stored
+
+    def prepare_queued(self, session: Session, command: KeyedCommand, args: list[bytes]) -> list[bytes]:
+        """Works like `prepare` for a command of a transaction, which as a whole gets the wrapper of `for_shard`."""
+        if session.tracker is not None:
+            self._hooks.track_keys(session, Request(command.spec, args))
+        return sent_by(session.database, b"", args)
 
     # -- reads
 
@@ -228,16 +260,19 @@ class BatchedRoute:
     ) -> bytes:
         """Submits the cold read of a client that has nothing else in flight."""
         assert command is not None
-        handle, batch = self._router.handle_of(args[1]), PipelineBatch(connection, sum(map(len, args)), [b""], [args])
-        handle.reads.add_cold(batch, 0, self._as_pending_read(connection.session, command, args, handle), cold.fetch)
+        handle = self._router.handle_of(spec_keys(command.spec, args)[0])
+        batch = PipelineBatch(connection, sum(map(len, args)), [b""], [args])
+        handle.reads.add_cold(batch, 0, self.as_pending_read(connection.session, command, args, handle), cold.fetch)
         connection.enqueue(batch)
         self.parked.is_active = True
         return b""
 
-    def _as_pending_read(
+    def as_pending_read(
         self, session: Session, command: KeyedCommand, args: list[bytes], handle: ShardHandle
     ) -> list[bytes]:
-        """Counts a read that has to wait, and returns it in a form that can be forwarded to another leader."""
+        """Counts and tracks a read that has to wait, and returns it in a form that can be forwarded to the leader."""
+        if session.tracker is not None:
+            self._hooks.track_keys(session, Request(command.spec, args))
         handle.command_counts[session.cluster_view] += 1
         self._stats.batched[command.spec] += 1
         args[0] = command.name
@@ -245,7 +280,7 @@ class BatchedRoute:
 
     def _prepare_get(self, session: Session, command: KeyedCommand, args: list[bytes]) -> bytes:
         """Prepares a GET and returns its stored key, or b"" if the command needs the general route."""
-        return self._prepare(session, command, args)[1] if _may_run(session, command, args) else b""
+        return self.prepare(session, command, args)[1] if may_run(session, command, args) else b""
 
     def _get_uncached(
         self, connection: Connection, args: list[bytes], key: bytes, handle: ShardHandle, began_at: float
@@ -278,30 +313,56 @@ class BatchedRoute:
             return None, 0.0
         session, spec = connection.session, command.spec
         handle = self.target(connection, command, args)
-        if handle is None:
-            return None, 0.0
-        stored = args if connection.has_defaults else self._prepare(session, command, args)
         began_at = began_at or self._now()
         try:
-            reply: Any = read_local(handle, spec, stored, stored[spec.key_slice], now)
+            if handle is None:
+                reply: Any = self._read_across_shards(connection, command, args, now)
+            elif command.has_plain_keys:
+                stored = args if connection.has_defaults else self.prepare(session, command, args)
+                reply = read_local(handle, spec, stored, stored[spec.key_slice], now)
+            else:
+                args[0] = command.name
+                reply = read_local(handle, spec, self.prepare(session, command, args), None, now)
         except RespError as error:
             reply = error.with_traceback(None)
-            self._timekeeper.failed(args, reply)
         except ColdRead:
             raise
         except Exception:  # noqa: BLE001 - the general route executes the command again and reports the failure
             return None, 0.0
         if reply is NOT_LOCAL:
             return None, 0.0
+        if type(reply) is RespError:
+            self._timekeeper.failed(args, reply)
         encoded = encode(reply, session.protocol)  # timed too, so that a large reply ends the client's time slice
         if len(encoded) > LARGE_REPLY_BYTES:
             encoded = self._admitted(connection, args, encoded)
         ended_at = self._now()
         if ended_at - began_at >= COSTLY_S:
             self._timekeeper.took(connection, spec, args, ended_at - began_at)
-        handle.command_counts[session.cluster_view] += 1
+        if handle is not None:
+            handle.command_counts[session.cluster_view] += 1
         self._stats.batched[spec] += 1
         return encoded, ended_at
+
+    def _read_across_shards(
+        self, connection: Connection, command: KeyedCommand, args: list[bytes], now: float
+    ) -> Reply | NotLocal:
+        """Answers a read such as MGET at one instant, if this node holds the leases of all its shards."""
+        router, session, spec = self._router, connection.session, command.spec
+        if spec.fan_out is None or not (command.has_plain_keys and router.may_span(session)):
+            return NOT_LOCAL
+        if not (1 < len(args) <= SPANNING_KEYS_MAX and are_valid(args[1:])):
+            return NOT_LOCAL
+        if not (connection.has_defaults or may_run(session, command, args)):
+            return NOT_LOCAL
+        parts = router.split(spec.fan_out, args, router.owning_handles)
+        reads = [(router.handles[shard], spec, self.prepare(session, command, part)) for shard, part in parts]
+        if (replies := read_together(reads, now)) is None:
+            return NOT_LOCAL
+        for handle, _, _ in reads:
+            handle.command_counts[0] += 1
+        self._cross_shard.stats.commands += 1
+        return spec.fan_out.merge(args, parts, replies, slot_of)
 
     def _admitted(self, connection: Connection, args: list[bytes], encoded: bytes) -> bytes:
         """Returns the reply to a read, or an error if it exceeds the node's limit on undelivered replies."""
@@ -311,61 +372,6 @@ class BatchedRoute:
         return encode(error, connection.session.protocol)
 
     # -- writes
-
-    def submit_next(self, batch: PipelineBatch, resolved: list[KeyedCommand | None]) -> bool:
-        """Submits the longest possible sequence of a pipeline's next commands to one shard.
-
-        The sequence consists of writes and of reads that must follow a write in flight. If the next command is any
-        other read, only that read is answered. Returns False if the next command needs the general route. `resolved`
-        holds the `KeyedCommand` of each of `batch.commands`.
-        """
-        connection, first = batch.connection, len(batch.replies)
-        if not connection.batchable:
-            return False
-        session = connection.session
-        commands: list[list[bytes]] = []
-        target, is_plain = None, True
-        for index in range(first, len(resolved)):
-            command, args = resolved[index], batch.commands[index]
-            if command is None or (handle := self.target(connection, command, args)) is None:
-                break
-            if command.is_script and (self._router.only_handle is None or connection.after_writes):
-                break
-            # A large plain SET is submitted alone, so that its value is not copied.
-            is_large = command.spec is _SET and len(args) == 3 and len(args[2]) >= self._large_bytes
-            if target is None:
-                if not (command.spec.is_write or has_writes_in_flight(connection, batch, handle)):
-                    return self._read_next(batch, command, args, handle)
-                target = handle
-            elif handle is not target or is_large:
-                break
-            args[0] = command.name
-            if not connection.has_defaults:
-                args = self._prepare(session, command, args)
-            is_plain = is_plain and command.spec is _SET and len(args) == 3
-            commands.append(args)
-            if is_large:
-                break
-        if target is None:
-            return False
-        end = first + len(commands)
-        batch.replies += [b""] * len(commands)
-        self._count(resolved[first:end])
-        self._submit(batch, target, range(first, end), commands, session, is_plain=is_plain)
-        return True
-
-    def _read_next(self, batch: PipelineBatch, command: KeyedCommand, args: list[bytes], handle: ShardHandle) -> bool:
-        """Answers a pipeline's next read, or queues it behind cold ones. Returns False for the general route."""
-        if not handle.serves_reads:
-            session = batch.connection.session
-            if not (handle.batcher.is_cold and command.spec.is_readonly) or session.tracker is not None:
-                return False
-            handle.reads.wait(batch, len(batch.replies), self._as_pending_read(session, command, args, handle))
-            batch.replies.append(b"")
-            return True
-        replies = self.read([batch.connection], [command], [args], self._now(), FOREVER, in_order=True)
-        batch.replies += cast("list[bytes]", replies)
-        return bool(replies)
 
     def submit_all(self, batch: PipelineBatch, resolved: list[KeyedCommand | None]) -> bool:
         """Submits a whole pipeline of single-key writes. Returns False, having done nothing, for any other pipeline.
@@ -379,34 +385,36 @@ class BatchedRoute:
         specs = []
         is_plain = session.tracker is None or not session.tracker.noloop  # a plain SET cannot name its client
         for command, count in set(zip(resolved, map(len, commands), strict=True)):
-            if command is None or not (command.spec.is_write and command.has_one_key(count)):
+            if command is None or not (
+                command.spec.is_write and count <= command.one_key_max and count in command.counts
+            ):
                 return False
             specs.append(command.spec)
             is_plain = is_plain and command.spec is _SET and count == 3
         keys = list(map(_KEY, commands))
-        if max(map(len, keys)) > KEY_BYTES_MAX or min(keys) < UNRESERVED:
+        if not are_valid(keys):
             return False
-        if not (connection.has_defaults or all(map(_may_run, repeat(session), keyed, commands))):
+        if not (connection.has_defaults or all(map(may_run, repeat(session), keyed, commands))):
             return False
         if batch.size >= self._large_bytes and not is_plain:
             return False
         indexes = self._by_shard(keys)
+        if (len(indexes) > 1 or connection.reply_queue) and not self._order.allows(batch, indexes):
+            return False
         for handle in indexes:
-            if handle.value_bytes_max and max(map(len, chain.from_iterable(commands))) > handle.value_bytes_max:
+            is_limited = handle.value_bytes_max or handle.restriction is not None or session.cluster_view
+            if is_limited and not _admits_all(handle, session, specs, commands):
                 return False
-            for spec in specs:
-                if not admits(handle, spec) or (session.cluster_view and not handle.leads):
-                    return False
         if not (is_plain and connection.has_defaults):  # plain SETs are submitted without their names
             for command, args in zip(keyed, commands, strict=True):
                 args[0] = command.name
         if not connection.has_defaults:
-            commands = list(map(self._prepare, repeat(session), keyed, commands))
+            commands = list(map(self.prepare, repeat(session), keyed, commands))
         batch.replies += [b""] * len(commands)
         self._count(resolved)
         for handle, own in indexes.items():
             chosen = commands if len(indexes) == 1 else [commands[index] for index in own]
-            self._submit(batch, handle, own, chosen, session, is_plain=is_plain)
+            self.submit(batch, handle, own, chosen, session, is_plain=is_plain)
         return True
 
     def _by_shard(self, keys: list[bytes]) -> dict[ShardHandle, list[int]]:
@@ -424,7 +432,7 @@ class BatchedRoute:
     ) -> tuple[list[CrossClientBatch], list[UnpipelinedWrite]]:
         """Submits one write for each of several clients, grouped by shard and kind of write.
 
-        The kinds are plain SETs, scripts that may need other shards, and all other writes. Returns the groups, which
+        The kinds are plain SETs, tentative scripts, and all other writes. Returns the groups, which
         collect the replies, and the writes that need the general route.
         """
         cross_shard, is_sharded = self._cross_shard, self._router.only_handle is None
@@ -444,14 +452,14 @@ class BatchedRoute:
                 continue
             args[0], prepared = command.name, args
             if may_span or not connection.has_defaults:
-                prepared = self._prepare(session, command, args, TENTATIVE if may_span else 0)
+                prepared = self.prepare(session, command, args, TENTATIVE if may_span else 0)
             if handle.batcher.is_cold and not handle.prefetcher.commands([prepared]).is_done:
                 declined.append((connection, command, args))  # so that the other clients do not wait with it
                 continue
             kind: _Kind = "plain" if command.spec is _SET and len(prepared) == 3 else "script" if may_span else "other"
             batch = groups.get((handle, kind))
             if batch is None:
-                batch = groups[handle, kind] = ScriptBatch(cross_shard) if may_span else CrossClientBatch()
+                batch = groups[handle, kind] = CrossClientBatch(is_tentative=may_span)
             batch.add(connection, args, prepared)
             accepted.append(command)
             session.last_at, session.last_args = now, [command.name]
@@ -460,7 +468,7 @@ class BatchedRoute:
             count = len(batch.commands)
             batch.replies = [b""] * count
             session = batch.connections[-1].session  # one client stands for all in the leader placement statistics
-            self._submit(batch, handle, range(count), batch.submitted, session, is_plain=kind == "plain")
+            self.submit(batch, handle, range(count), batch.submitted, session, is_plain=kind == "plain")
         return list(groups.values()), declined
 
     def _count(self, submitted: list[KeyedCommand | None]) -> None:
@@ -469,7 +477,7 @@ class BatchedRoute:
             assert command is not None
             self._stats.batched[command.spec] += submitted.count(command)
 
-    def _submit(
+    def submit(
         self,
         batch: PipelineBatch | CrossClientBatch,
         handle: ShardHandle,
@@ -481,7 +489,7 @@ class BatchedRoute:
     ) -> None:
         """Adds `commands` to the shard's next batch. Their replies go to `batch.replies` at `indexes`.
 
-        Every write of this route passes through here. `is_plain` says that all commands are SETs without options.
+        `is_plain` says that all commands are SETs without options.
         """
         handle.command_counts[session.cluster_view] += len(commands)
         if not is_plain:

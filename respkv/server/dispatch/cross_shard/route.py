@@ -145,19 +145,35 @@ class CrossShardRoute:
 
     def check_admission(self, spec: Spec, args: list[bytes]) -> None:
         """Raises an admission error, such as OOM, if one of the shards that a command is known to use refuses it."""
-        for shard in self.router.ownership.shards_of(spec, args):
-            check_admission(self.router.handles[shard], spec, args)
+        handles = self.router.handles
+        if any(handle.restriction is not None or handle.value_bytes_max for handle in handles):
+            for shard in self.router.ownership.shards_of(spec, args):
+                check_admission(handles[shard], spec, args)
 
     def execute(self, call: Call) -> Later:
         """Executes a single command that does not block. Raises RespError."""
         if call.spec.is_write:
             self.check_admission(call.spec, call.args)
-        return self.start(call)
-
-    def start(self, call: Call) -> Later:
-        """Executes a single command that has been admitted."""
         call = MultiStepCall.of(call, self.router, self.gate)
         return call.start(self.run_command(call, call.args))
+
+    def execute_in_order(self, first: Call, commands: list[list[bytes]]) -> None:
+        """Executes a pipeline's `commands`, from that of `first` on, as one transaction. Each gets its own reply."""
+        call = MultiStepCall.of(first, self.router, self.gate)
+
+        def steps() -> Steps[Reply]:
+            replies = yield from self.transact(call, commands)
+            if errors.failure_of(replies) in (errors.Failure.TIMEOUT, errors.Failure.UNAVAILABLE):
+                replies = [replies] * len(commands)
+            elif type(replies) is not list:  # a refusal, such as OOM, may not apply to each command by itself
+                replies = []
+                for command in commands:
+                    replies.append(only_reply((yield from self.transact(call, [command]))))
+            for index in range(1, len(commands)):
+                call.batch.put(call.token + index, replies[index])
+            return only_reply(replies)
+
+        call.start(steps())
 
     def run_command(self, call: MultiStepCall, args: list[bytes], on_overdue: Overdue | None = None) -> Steps[Reply]:
         """Executes one command atomically in the client's database, and returns its reply."""

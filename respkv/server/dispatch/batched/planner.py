@@ -1,0 +1,430 @@
+"""Plans the keyed commands of a pipeline: decides from the command table how each gets to its shard.
+
+| next command                | plan                                                                            |
+| --------------------------- | ------------------------------------------------------------------------------- |
+| a read, or WATCH            | answered under the leader lease; a read otherwise waits for the shard's leader  |
+| a write, or a read after it | submitted with all following commands for the same shard                        |
+| MULTI                       | if the burst holds its EXEC, and all keys are on one shard: one operation       |
+| a blocking command          | submitted in a batch of its own, so that it shares the log entry of the writes  |
+
+With several shards, a script is *tentative*, because it may use undeclared keys of any shard. If it does, its shard
+rolls it back, and the general route repeats it. The client's later commands wait meanwhile. A rollback executes the
+shard's whole batch again, so only scripts that are known to have stayed on their shard are planned.
+
+The planner declines whatever it would have to refuse, and the general route then produces the error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import chain, islice, repeat
+from typing import Any, Final, cast
+
+from respkv import errors
+from respkv.commands.core.table import COMMANDS, spec_keys
+from respkv.commands.waiting import wait_of
+from respkv.keyspace.system import client_key, prefix_of
+from respkv.keyspace.values import ColdRead
+from respkv.reply import QUEUED, Reply, RespError
+from respkv.resp.encoder import OK, encode
+from respkv.server.clients.batches import PipelineBatch
+from respkv.server.clients.connection import Connection
+from respkv.server.dispatch.batched.keyed import KeyedCommand
+from respkv.server.dispatch.batched.route import BatchedRoute, may_run
+from respkv.server.dispatch.blocking import ShardWait
+from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
+from respkv.server.dispatch.general import GeneralRoute
+from respkv.server.dispatch.handlers import Handlers
+from respkv.server.dispatch.hooks import for_shard
+from respkv.server.dispatch.order import Order, stays_on
+from respkv.server.dispatch.shards import has_writes_in_flight, read_local, read_together
+from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
+from respkv.server.routing import SlotRouter
+from respkv.server.session.transaction import WATCHED_MAX
+from respkv.shard.handle import ShardHandle
+from respkv.shard.pipeline.callers import Caller, Entrance, finish, gather
+from respkv.shard.protocol.runs import TENTATIVE
+from respkv.shard.protocol.transaction import WATCH_OP, Watched, exec_args
+
+COMMITS_MAX: Final = 2
+"""With `ordered-pipelines`, commands that would wait more often than this are one cross-shard transaction instead."""
+READS_AT_ONCE_MAX: Final = 16  # a longer transaction needs one time limit for all its reads
+_SET: Final = COMMANDS[b"SET"]
+_WATCH: Final = COMMANDS[b"WATCH"]
+_MULTI: Final = COMMANDS[b"MULTI"]
+_PUBLISH: Final = COMMANDS[b"PUBLISH"]
+_EXEC: Final = COMMANDS[b"EXEC"]
+_QUEUED: Final = encode(QUEUED, 2)
+
+Resolved = Sequence[KeyedCommand | None]
+"""The `KeyedCommand` of each command of a batch."""
+
+
+class Planner:
+    """Plans the pipelines of all connections of a node."""
+
+    def __init__(
+        self,
+        route: BatchedRoute,
+        general: GeneralRoute,
+        cross_shard: CrossShardRoute,
+        order: Order,
+        handlers: Handlers,
+        timekeeper: Timekeeper,
+    ) -> None:
+        self._route = route
+        self._general = general
+        self._cross_shard = cross_shard
+        self._router: SlotRouter = cross_shard.router
+        self._order = order
+        self._handlers = handlers
+        self._timekeeper = timekeeper
+        self._now = timekeeper.clock.now
+        self._stats = timekeeper.stats
+
+    def plan(self, batch: PipelineBatch, command: KeyedCommand, resolved: Resolved, until: float) -> bool:
+        """Takes a pipeline's next `command`, and those that go with it. Returns False if it needs the general route.
+
+        Reads end at the deadline `until`.
+        """
+        connection, spec, args = batch.connection, command.spec, batch.commands[len(batch.replies)]
+        if spec is _MULTI:
+            return self._plan_transaction(batch, resolved)
+        if spec is _WATCH:
+            return self._watch(batch, command, args)
+        handle = self._route.target(connection, command, args)
+        if handle is None:
+            return False
+        is_idle = not (batch.pending or connection.reply_queue)
+        if not (is_idle or self._order.allows(batch, [handle])):
+            return False
+        is_read = not (spec.is_write or has_writes_in_flight(connection, batch, handle))
+        if is_read and handle.serves_reads:
+            return self._read(batch, resolved, None if is_idle else 1, until)
+        if is_idle and self._order.ordered_pipelines and self._submit_atomically(batch, resolved):
+            return True
+        return self._submit_reads(batch, resolved, handle) if is_read else self._submit_writes(batch, resolved, handle)
+
+    def _read(self, batch: PipelineBatch, resolved: Resolved, count: int | None, until: float) -> bool:
+        """Answers the next reads from this node's replicas, at most `count`."""
+        first = len(batch.replies)
+        chosen = slice(first, count and first + count)
+        replies = self._route.read(
+            repeat(batch.connection), resolved[chosen], batch.commands[chosen], self._now(), until, in_order=True
+        )
+        batch.replies += cast("list[bytes]", replies)
+        return bool(replies)
+
+    def _submit_reads(self, batch: PipelineBatch, resolved: Resolved, handle: ShardHandle) -> bool:
+        """Queues the next reads of a shard, which wait for its leader or behind other reads."""
+        connection, route, first = batch.connection, self._route, len(batch.replies)
+        for index in range(first, len(resolved)):
+            command, args = resolved[index], batch.commands[index]
+            if command is None or command.spec.is_write:
+                break
+            if index > first and route.target(connection, command, args) is not handle:
+                break
+            batch.replies.append(b"")
+            handle.reads.wait(batch, index, route.as_pending_read(connection.session, command, args, handle))
+        return True
+
+    def _submit_writes(self, batch: PipelineBatch, resolved: Resolved, handle: ShardHandle) -> bool:
+        """Submits the next commands that use one shard to its log."""
+        connection, route, first = batch.connection, self._route, len(batch.replies)
+        session, large_bytes, is_plain = connection.session, handle.tunables.large_value_bytes, True
+        operations: list[list[bytes]] = []
+        for index in range(first, len(resolved)):
+            command, args = resolved[index], batch.commands[index]
+            if command is None or (operations and route.target(connection, command, args) is not handle):
+                break
+            is_set = command.spec is _SET and len(args) == 3
+            is_large = is_set and len(args[2]) >= large_bytes  # it is submitted alone, so that it is not copied
+            if (is_large and operations) or (command.is_script and not self._may_run_script(batch, args, handle)):
+                break
+            args[0] = command.name
+            if command.is_script and self._router.only_handle is None:
+                args, batch.is_tentative = route.prepare(session, command, args, TENTATIVE), True
+            elif not connection.has_defaults:
+                args = route.prepare(session, command, args)
+            is_plain = is_plain and is_set and len(args) == 3
+            operations.append(args)
+            self._stats.batched[command.spec] += 1
+            if is_large or batch.is_tentative:
+                break
+        if not operations:
+            return False
+        batch.replies += [b""] * len(operations)
+        route.submit(batch, handle, range(first, len(batch.replies)), operations, session, is_plain=is_plain)
+        return True
+
+    # -- scripts
+
+    def _may_run_script(self, batch: PipelineBatch, args: list[bytes], handle: ShardHandle) -> bool:
+        """A script may publish, so it must follow the client's messages, and its writes to other shards."""
+        if batch.connection.publishing:
+            return False
+        is_sharded = self._router.only_handle is None
+        return not is_sharded or (hash(args[1]) in self._cross_shard.spanning_scripts.local and stays_on(batch, handle))
+
+    def forget_script(self, args: list[bytes]) -> None:
+        """Leaves a tentative script that was rolled back to the general route, which counts it again."""
+        self._cross_shard.spanning_scripts.note_spanning([hash(args[1])])
+        self._stats.by_command[COMMANDS[args[0]]].calls -= 1
+
+    # -- blocking commands
+
+    def block(self, connection: Connection, command: KeyedCommand, args: list[bytes]) -> bool:
+        """Submits a command that waits unless its keys have data. Returns False if it needs the general route."""
+        if not (connection.batchable and command.asks_to_block(args)) or connection.publishing:
+            return False
+        handle = self._route.target(connection, command, args, may_block=True)
+        batch = PipelineBatch(connection, 0, [b""], [args])
+        if handle is None or (connection.reply_queue and not stays_on(batch, handle)):
+            return False
+        try:
+            wait = wait_of(args)
+        except RespError:
+            return False
+        if wait is None:
+            return False
+        args[0] = command.name
+        operation = args if connection.has_defaults else self._route.prepare(connection.session, command, args)
+        self._stats.batched[command.spec] += 1
+        call = Call(command.spec, args, connection, batch, 0)
+        self._general.block(call, wait, partial(ShardWait, connection, handle, operation))
+        connection.enqueue(batch)
+        return True
+
+    # -- transactions
+
+    def _watch(self, batch: PipelineBatch, command: KeyedCommand, args: list[bytes]) -> bool:
+        connection, session = batch.connection, batch.connection.session
+        if not 0 < len(args) - 1 <= WATCHED_MAX - len(session.watched) or batch.pending or connection.reply_queue:
+            return False
+        handle = self._router.sole_owner(session, args[1:])
+        if handle is None or not (connection.has_defaults or may_run(session, command, args)):
+            return False
+        keys = list(map(prefix_of(session.database).__add__, args[1:]))
+        try:
+            found: Any = read_local(handle, _WATCH, [WATCH_OP, *keys], None, self._now())
+        except ColdRead:
+            return False
+        if type(found) is not list:
+            return False
+        for key, fingerprint, version in zip(keys, found[::2], found[1::2], strict=True):
+            session.watched.setdefault(key, Watched(key, fingerprint, version))
+        self._stats.batched[_WATCH] += 1
+        batch.replies.append(OK)
+        return True
+
+    def _plan_transaction(self, batch: PipelineBatch, resolved: Resolved) -> bool:
+        """Takes the commands from MULTI to EXEC. The shard gets the same operation as from the general route."""
+        connection, commands, first = batch.connection, batch.commands, len(batch.replies)
+        session, target, handle = connection.session, self._route.target, None
+        keyed: list[KeyedCommand] = []
+        queued: list[list[bytes]] = []
+        messages: dict[int, list[bytes]] = {}  # the PUBLISH commands, by position in the transaction
+        for index in range(first + 1, len(resolved)):
+            command, args = resolved[index], commands[index]
+            if command is None:
+                return False
+            if command.spec is _EXEC:
+                break
+            if command.spec is _PUBLISH and len(args) == 3:
+                messages[index - first - 1] = args
+                continue
+            owner = target(connection, command, args, may_block=True)
+            if owner is None or (keyed and owner is not handle):
+                return False
+            if command.is_script and (self._router.only_handle is None or connection.publishing):
+                return False
+            handle, args[0] = owner, command.name
+            keyed.append(command)
+            queued.append(args)
+        else:
+            return False
+        if handle is None or len(commands[first]) != 1 or len(args) != 1 or handle.restriction is not None:
+            return False
+        if messages and session.subscriptions is not None:
+            return False
+        if (batch.pending or connection.reply_queue) and not self._order.allows(batch, [handle]):
+            return False
+        if sum(map(len, chain.from_iterable(commands[first:index]))) >= handle.tunables.large_value_bytes:
+            return False  # the general route enforces the size limit of a transaction, which is far above this
+        if (session.watched or session.cluster_view) and not self._has_one_owner(connection, keyed, queued, handle):
+            return False
+        whole = cast("list[KeyedCommand]", resolved[first : index + 1])
+        if not (connection.has_defaults or all(map(may_run, repeat(session), whole, commands[first : index + 1]))):
+            return False
+        batch.replies += [OK, *[_QUEUED] * (index - first - 1), b""]
+        self._submit_transaction(batch, handle, keyed, queued, messages)
+        return True
+
+    def _has_one_owner(
+        self, connection: Connection, keyed: list[KeyedCommand], queued: list[list[bytes]], handle: ShardHandle
+    ) -> bool:
+        """Whether the watched keys are on the transaction's shard, and in the cluster view its keys in one slot."""
+        session, router = connection.session, self._router
+        if router.only_handle is None and any(
+            router.handle_of(client_key(key)[1]) is not handle for key in session.watched
+        ):
+            return False
+        if not session.cluster_view:
+            return True
+        keys = [spec_keys(command.spec, args)[0] for command, args in zip(keyed, queued, strict=True)]
+        return router.sole_owner(session, keys) is handle
+
+    def _submit_transaction(
+        self,
+        batch: PipelineBatch,
+        handle: ShardHandle,
+        keyed: list[KeyedCommand],
+        queued: list[list[bytes]],
+        messages: dict[int, list[bytes]],
+    ) -> None:
+        connection, session, counts = batch.connection, batch.connection.session, self._stats.batched
+        transaction = _Exec(batch, keyed, queued, self._timekeeper)
+        watched = list(session.watched.values()) if session.watched else []
+        session.end_transaction()
+        counts[_MULTI] += 1
+        counts[_EXEC] += 1
+        handle.command_counts[session.cluster_view] += 1
+        needs_log = watched or messages or transaction.is_write or has_writes_in_flight(connection, batch, handle)
+        began_at = 0.0 if needs_log else self._now()
+        if not needs_log and (replies := self._read_at_once(connection, handle, keyed, queued, began_at)) is not None:
+            transaction.put(0, replies)
+        else:
+            if not connection.has_defaults:
+                queued = list(map(self._route.prepare_queued, repeat(session), keyed, queued))
+            operation = exec_args(watched, queued)
+            if messages:
+                transaction.publish_afterwards(messages, self._handlers)
+            if needs_log:
+                transaction.submit(
+                    handle.write, operation if connection.has_defaults else for_shard(session, operation, 0)
+                )
+                return
+            transaction.submit(handle.read, operation)
+        if batch.replies[-1] or not handle.leads:  # otherwise it runs, and is timed, as a log entry
+            self._timekeeper.log(connection, TRANSACTION, self._now() - began_at)
+
+    def _read_at_once(
+        self,
+        connection: Connection,
+        handle: ShardHandle,
+        keyed: list[KeyedCommand],
+        queued: list[list[bytes]],
+        now: float,
+    ) -> list[Reply] | None:
+        """Returns the replies to a transaction that only reads, unless it has to be submitted as an operation."""
+        if len(keyed) > READS_AT_ONCE_MAX or handle.reads.waiting:
+            return None
+        reads = []
+        for command, args in zip(keyed, queued, strict=True):
+            if not command.has_plain_keys:
+                return None
+            stored = args if connection.has_defaults else self._route.prepare(connection.session, command, args)
+            reads.append((handle, command.spec, stored))
+        return read_together(reads, now)
+
+    # -- `ordered-pipelines`
+
+    def _submit_atomically(self, batch: PipelineBatch, resolved: Resolved) -> bool:
+        """Submits the next commands as one cross-shard transaction, if they would otherwise wait too often."""
+        connection, route, first = batch.connection, self._route, len(batch.replies)
+        if not self._router.may_span(connection.session):
+            return False
+        keyed: list[KeyedCommand] = []
+        size = waits = 0
+        last, is_pending = None, False
+        for command, args in islice(zip(resolved, batch.commands, strict=True), first, None):
+            if command is None or command.is_script or (handle := route.target(connection, command, args)) is None:
+                break
+            size += sum(map(len, args))
+            if size >= handle.tunables.large_value_bytes:
+                break
+            if handle is not last:
+                waits, last, is_pending = waits + is_pending, handle, False
+            is_pending = is_pending or command.spec.is_write or not handle.serves_reads
+            keyed.append(command)
+        if waits <= COMMITS_MAX:
+            return False
+        commands = batch.commands[first : first + len(keyed)]
+        for command, args in zip(keyed, commands, strict=True):
+            args[0] = command.name
+            self._stats.batched[command.spec] += 1
+        stored = list(map(route.prepare_queued, repeat(connection.session), keyed, commands))
+        batch.replies += [b""] * len(keyed)
+        self._cross_shard.execute_in_order(Call(keyed[0].spec, commands[0], connection, batch, first), stored)
+        return True
+
+
+class _Exec(Caller):
+    """Receives the outcome of a planned transaction, whose EXEC is the last command of `batch` so far."""
+
+    __slots__ = ("_batch", "_keyed", "_queued", "_replies", "_timekeeper", "_token", "is_write")
+
+    def __init__(
+        self, batch: PipelineBatch, keyed: list[KeyedCommand], queued: list[list[bytes]], timekeeper: Timekeeper
+    ) -> None:
+        self._batch, self._token, self._keyed, self._queued = batch, len(batch.replies) - 1, keyed, queued
+        self._timekeeper = timekeeper
+        self._replies: list[Reply] | None = None  # a list if messages are to be sent: empty unless it was executed
+        self.is_write = False
+        for command in keyed:
+            self.is_write |= command.spec.is_write
+
+    @property
+    def client(self) -> Connection:
+        return self._batch.connection
+
+    def submit(self, enter: Entrance, operation: list[bytes]) -> None:
+        self.handles, self.size, self.pending = self._batch.handles, len(operation[-1]), 1
+        self._batch.pending += 1
+        enter(self, 0, operation)
+        finish(self)
+
+    def put(self, token: int, value: Reply) -> None:
+        """Counts the commands that were executed, and stores the reply to EXEC unless messages are to be sent."""
+        if type(value) is list:
+            by_command = self._timekeeper.stats.by_command
+            for command, args, reply in zip(self._keyed, self._queued, value, strict=True):
+                by_command[command.spec].calls += 1
+                if type(reply) is RespError:
+                    self._timekeeper.failed(args, reply)
+            if self._replies is not None:
+                self._replies = value
+                return
+        elif isinstance(value, RespError) and errors.is_admission_error(value):  # a remote leader did not admit it
+            value = errors.exec_abort_because(value)
+        self._batch.put(self._token, value, is_read=not self.is_write)
+
+    def done(self) -> None:
+        finish(self._batch)
+
+    def publish_afterwards(self, messages: dict[int, list[bytes]], handlers: Handlers) -> None:
+        """Runs the PUBLISH commands at these positions after the client's writes, if the transaction is executed."""
+        self._replies = []
+        self.client.run_after_writes(self._batch, partial(self._publish, messages, handlers))
+
+    def _publish(self, messages: dict[int, list[bytes]], handlers: Handlers) -> None:
+        batch, replies = self._batch, self._replies
+        if not replies:
+            return
+
+        def enter(caller: Caller, token: int, args: list[bytes]) -> None:
+            count = handlers.run(Call(_PUBLISH, args, batch.connection, caller, token, in_transaction=True))
+            if not isinstance(count, Later):
+                caller.put(token, count)
+
+        def answer(counts: list[Any]) -> None:
+            for position, count in zip(messages, counts, strict=True):
+                replies.insert(position, count)
+            batch.put(self._token, replies)
+            finish(batch)
+
+        batch.pending += 1
+        self._timekeeper.stats.batched[_PUBLISH] += len(messages)
+        gather(list(zip(repeat(enter), messages.values())), answer)
