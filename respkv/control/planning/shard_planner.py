@@ -43,7 +43,8 @@ from respkv.printable import counted
 ADD_TITLE = "shard add --id {}"
 _SLOWER = (
     "with more than one shard, multi-key commands, transactions and scripts become slower, and much slower if their"
-    " keys are on different shards; hash tags keep related keys on one shard"
+    " keys are on different shards; hash tags keep related keys on one shard; and unless all nodes have"
+    " `ordered-pipelines yes`, a pipeline's commands on different shards may take effect in another order"
 )
 
 
