@@ -18,7 +18,6 @@ FLUSHED_DATABASE = 9  # no other client uses it
 SET_SCRIPT = b"for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end"
 ROUND_S = 0.2
 STALE_ROUNDS_MAX = 20  # longer than a node needs to notice that it is cut off from a leader
-CROSS_SHARD_IN_ORDER = False
 
 
 @dataclass
@@ -72,7 +71,7 @@ class CachingWriter(_TrackingClient):
                 written = self.rng.sample(keys, self.rng.choice((1, 2)))
                 yield from self._overwrite(written, self._write(written, version))
                 self._keys.versions |= dict.fromkeys(written, version)
-        if CROSS_SHARD_IN_ORDER and self.rng.random() < 0.3:
+        if self.rng.random() < 0.3:
             yield from self._flush()
 
     def _write(self, keys: list[bytes], version: int) -> list[Command]:
@@ -95,8 +94,6 @@ class CachingWriter(_TrackingClient):
         if outcome_of((yield from self.call(*commands))) != "applied":
             raise Disconnected  # the write may still overwrite a later one, so its keys are not used again
         yield from self.call(words("PING"))
-        if len(keys) > 1 and not CROSS_SHARD_IN_ORDER:
-            return
         if stale := [key for key in keys if key in self._cache]:
             raise Broken(f"{self}: the reply to the command after {commands} precedes the invalidation of {stale}")
         self.world.event_log.counts["own write invalidated"] += 1

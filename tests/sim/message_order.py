@@ -24,7 +24,6 @@ APPEND_SCRIPT = b"""
     for _, key in ipairs(KEYS) do redis.call('APPEND', key, ARGV[1]) end
     return ARGV[2] and redis.call('PUBLISH', ARGV[2], ARGV[3]) or 0
 """
-SCRIPTS_IN_ORDER = False
 
 
 @dataclass(eq=False)
@@ -36,10 +35,6 @@ class Request:
     commands: list[Command] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)  # those that it writes
     outcome: Outcome = "unknown"
-
-    @property
-    def has_script(self) -> bool:
-        return any(command[0] == b"EVAL" for command in self.commands)
 
     def __str__(self) -> str:
         shown = (b" ".join(word.strip() for word in each if word != APPEND_SCRIPT) for each in self.commands)
@@ -81,8 +76,7 @@ class Session:
                 for problem in self._check_value(read, key, numbers_in(value)):
                     yield f"{read.reader} has read {key.decode()} = {numbers_in(value)}, {problem}, of {self.writer}"
         for subscriber, numbers in self.deliveries:
-            ordered = [number for number in numbers if SCRIPTS_IN_ORDER or not self.requests[number].has_script]
-            for problem in (*self._check_effects(numbers), *self._check_order(ordered)):
+            for problem in (*self._check_effects(numbers), *self._check_order(numbers)):
                 yield f"{subscriber} has received the messages {numbers}, {problem}, of {self.writer}"
 
     def _check_effects(self, numbers: list[int]) -> Iterator[str]:
@@ -230,10 +224,7 @@ class Subscriber(_Reader):
                 yield from self.await_push(1.0)
                 continue
             session, number = self._unread.popitem()
-            if session.requests[number].has_script and not SCRIPTS_IN_ORDER:
-                yield from self.read_keys(session, [number])
-            else:
-                yield from self.read_keys(session, [], number)
+            yield from self.read_keys(session, [], number)
 
     def on_push(self, message: list[Any]) -> None:
         if message[:2] != [b"message", CHANNEL]:
