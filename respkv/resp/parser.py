@@ -47,7 +47,7 @@ Smaller aggregates are harmless, because hiredis limits nesting to 1024 levels.
 """
 _NOT_MISLEADING: Final = bytes(range(256)).translate(None, b"+(=>~|%")
 _find_long_argument = re.compile(rb"\n\$(\d{4,9})\r").search
-_LONG_CHUNK_BYTES: Final = 4096  # from this size on, checking every byte costs more than parsing one command strictly
+_LONG_CHUNK_BYTES: Final = 8192  # from this size on, checking every byte costs more than parsing one command strictly
 _HEAD_BYTES: Final = 256  # has room for the name and the key that precede a value
 _COUNTED_PAYLOAD_MAX: Final = 16  # in bytes per byte of framing; above that, encoding is faster than counting
 _STAR: Final = ord("*")

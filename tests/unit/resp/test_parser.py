@@ -132,10 +132,11 @@ def test_malformed_frames_get_the_error_text_of_redis(data: bytes, text: str) ->
     check(PING + b">0\r\n*0\r\n" + data, [[b"PING"], [b">0"]], text)
 
 
-@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize(("count", "repeats"), [(1, 20), (3, 20), (1, 80)])
 @pytest.mark.parametrize(("data", "text"), [(b"", None), *BAD])
-def test_long_binary_values_hide_no_malformed_frame(data: bytes, text: str | None, count: int) -> None:
-    commands = [[b"SET", b"key", bytes(range(256)) * 20, b"GET"]] * count
+def test_long_binary_values_hide_no_malformed_frame(data: bytes, text: str | None, count: int, repeats: int) -> None:
+    commands = [[b"SET", b"key", bytes(range(256)) * repeats, b"GET"]] * count
+    assert parsed(Parser(Limits()), [encode_commands(commands)]) == (commands, None)
     assert parsed(Parser(Limits()), [encode_commands(commands) + data + PING]) == (
         commands if text else [*commands, [b"PING"]],
         text,
