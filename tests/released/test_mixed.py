@@ -243,6 +243,11 @@ def check_publish(publisher: NodeProcess, subscriber: NodeProcess) -> None:
         assert subscription.get_message(timeout=START_S)["type"] == "subscribe"
         publisher.call("PUBLISH", channel, "hello", timeout_s=START_S)
         assert subscription.get_message(timeout=START_S)["data"] == b"hello"
+        # A new script leaves follow-ups, and a node with a tracking client drains its links before a message.
+        client.execute_command("CLIENT", "TRACKING", "ON")
+        script = f"return redis.call('PUBLISH', '{channel}', 'script')"
+        publisher.call("EVAL", script, "1", channel, timeout_s=START_S)
+        assert subscription.get_message(timeout=START_S)["data"] == b"script"
 
 
 def is_trimmed(node: NodeProcess) -> bool:
