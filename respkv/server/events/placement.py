@@ -7,7 +7,7 @@ written the key, or may have read the value that it invalidates.
 
 from __future__ import annotations
 
-from respkv.commands.core.table import find
+from respkv.commands.core.table import Spec, find
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import PushedMessages, QueuedReplies
@@ -57,13 +57,13 @@ class Placement:
     """Places invalidations. It indexes the commands of a batch once, and keeps that index until `clear`."""
 
     def __init__(self) -> None:
-        self._indexes: dict[PipelineBatch, tuple[dict[bytes, int], int]] = {}
+        self._indexes: dict[PipelineBatch, tuple[dict[bytes | None, int], int]] = {}
 
     def clear(self) -> None:
         self._indexes.clear()
 
-    def place(self, connection: Connection, key: bytes, data: bytes) -> bool:
-        """Queues `data`, the invalidation of `key`, ahead of some replies. Returns False if it must follow them all."""
+    def place(self, connection: Connection, key: bytes | None, data: bytes) -> bool:
+        """Queues `data` ahead of some replies, or returns False. It invalidates `key`, or with None all keys."""
         queue = connection.reply_queue
         for index in reversed(range(len(queue))):
             entry = queue[index]
@@ -86,24 +86,25 @@ class Placement:
             return True
         return False
 
-    def _replies_before(self, batch: PipelineBatch, key: bytes) -> int:
+    def _replies_before(self, batch: PipelineBatch, key: bytes | None) -> int:
         """Returns the number of replies of `batch` up to that of its last command that may use `key`."""
         if batch not in self._indexes:
-            by_argument, least = {}, 0
+            by_argument: dict[bytes | None, int] = {}
+            least = 0
             for count, args in enumerate(batch.commands[: len(batch.replies)], 1):
-                if _may_be_passed(args):
-                    by_argument.update(dict.fromkeys(args, count))
-                else:
+                if (spec := find(args[0])) is None or not _may_be_passed(spec):
                     least = count
+                    continue
+                by_argument.update(dict.fromkeys(args, count))
+                if spec.kind == "data" and not spec.is_write:
+                    by_argument[None] = count
             self._indexes[batch] = by_argument, least
         by_argument, least = self._indexes[batch]
         return max(least, by_argument.get(key, 0))
 
 
-def _may_be_passed(args: list[bytes]) -> bool:
+def _may_be_passed(spec: Spec) -> bool:
     """Whether the invalidation of a key that the command does not name may pass it. Not so for EXEC or HELLO."""
-    if (spec := find(args[0])) is None:
-        return False
     if spec.kind == "server":
         return spec.name in ("echo", "ping", "publish", "spublish")
     return bool(spec.key_specs) and not (spec.routing.uses_scripts or spec.routing.may_block)

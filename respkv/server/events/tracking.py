@@ -235,8 +235,8 @@ class Tracking:
                 self._tables[shard].setdefault(key, set()).add(client)
                 self._keys_of[shard][client].add(key)
                 self.items += 1
-            else:
-                self._invalidate(client, [key], written=key)
+            elif not self._place(tracker, key):
+                self._invalidate(client, [key])
 
     def _broadcast(self, key: bytes, mark: bytes) -> None:
         for length in self._prefix_lengths:
@@ -258,8 +258,8 @@ class Tracking:
         for client, tracker in list(self.trackers.items()):
             if tracker.is_starting or not (tracker.bcast or shard in tracker.holds or (everybody and tracker.fresh)):
                 continue
-            if client not in self._fully_invalidated:
-                self._fully_invalidated.add(client)
+            if client not in self._fully_invalidated and not (everybody and self._place(tracker, None)):
+                self._fully_invalidated.add(client)  # it also follows the reads of the rest of this loop iteration
                 self._invalidate(client, None)
             tracker.fresh = False
             if tracker.redirect:  # a value may still be in flight on the client's other connection
@@ -285,11 +285,15 @@ class Tracking:
                 if keys:
                     self._invalidate(client, keys)
 
-    def _invalidate(self, client: int, keys: Keys, written: bytes | None = None) -> None:
-        """Sends an invalidation to the client or its REDIRECT target, if that connection can receive push messages.
+    def _place(self, tracker: Tracker, key: bytes | None) -> bool:
+        """Queues the invalidation of a written key, or with None of a flush, if it can pass replies in flight."""
+        connection = tracker.connection
+        if not connection.reply_queue or tracker.redirect or tracker.bcast or connection.session.protocol != 3:
+            return False
+        return self._placement.place(connection, key, encode(Push([b"invalidate", None if key is None else [key]]), 3))
 
-        `written` is its only key, if a write has caused it.
-        """
+    def _invalidate(self, client: int, keys: Keys) -> None:
+        """Sends an invalidation to the client or its REDIRECT target, if that connection can receive push messages."""
         tracker = self.trackers.get(client)
         if tracker is None:
             return
@@ -305,9 +309,7 @@ class Tracking:
             connection = target
         session = connection.session
         if session.protocol == 3:
-            data = encode(Push([b"invalidate", keys]), 3)
-            if written is None or tracker.redirect or not self._placement.place(connection, written, data):
-                self._outbox.push(connection, data)
+            self._outbox.push(connection, encode(Push([b"invalidate", keys]), 3))
         elif tracker.redirect and session.subscriptions is not None:
             items = [b"message", _CHANNEL, keys]
             self._outbox.push(connection, encode(Push(items), 2))

@@ -216,3 +216,11 @@ def test_an_invalidation_follows_a_pipelined_read_of_its_key(read):
         client("SELECT 1")
         client.send("CLIENT ID", "SET key 1", *read, "PING")
         assert client.replies(len(read) + 4)[-3:] in ([value, invalidation("key"), b"PONG"] for value in (b"1", [b"1"]))
+
+
+@pytest.mark.parametrize("read", [[], ["GET other"]])
+def test_the_invalidation_of_a_pipelined_flush_follows_only_the_later_reads(read):
+    with Sim(nodes=1) as sim:
+        client = tracking(sim, "a", "key")
+        client.send("FLUSHALL", *read, "INCR count", "PING")
+        assert client.replies(len(read) + 4)[-3:] == [[b"invalidate", None], 1, b"PONG"]
