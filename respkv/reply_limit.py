@@ -42,6 +42,7 @@ T = TypeVar("T")
 SCALARS: Final = frozenset((int, float, bool, type(None), Simple))
 """Reply types of negligible size, which count only as `ELEMENT_BYTES` in an array or map."""
 _MANY_ELEMENTS: Final = 8  # from this length on, a flat array is measured faster without a Python loop
+_FEW_ELEMENTS: Final = 16  # as most transactions and pops reply
 _JOINED_ELEMENTS_MAX: Final = 4096
 _ONLY_STRINGS: Final = {bytes}
 _FLAT: Final = SCALARS | {bytes}
@@ -70,6 +71,8 @@ def size_of(reply: Any) -> int:
         return len(reply)
     if reply is None:
         return 0
+    if kind is list and len(reply) <= _FEW_ELEMENTS and _FLAT.issuperset(map(type, reply)):
+        return ELEMENT_BYTES * len(reply) + sum(map(length_hint, reply))
     arrays: list[Collection[Any]]
     if kind in _ELEMENTS:
         size, arrays = ELEMENT_BYTES, [_ELEMENTS[kind](reply)]
