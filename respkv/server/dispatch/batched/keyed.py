@@ -20,6 +20,7 @@ class KeyedCommand:
         name: the name in upper case, as shards expect it.
         counts: the valid numbers of arguments, including the name. It is empty for a server command.
         one_key_max: the most arguments with which the only key directly follows the name, or 0.
+        key_index: the index of that key, or of a script's first key.
         has_plain_keys: its keys are at fixed positions and not in its reply, so they may be put in their stored form.
     """
 
@@ -27,6 +28,7 @@ class KeyedCommand:
     name: bytes
     counts: range
     one_key_max: int
+    key_index: int
     has_plain_keys: bool
     is_script: bool
     may_block: bool
@@ -40,6 +42,7 @@ class KeyedCommand:
             name=spec.name.upper().encode(),
             counts=range(abs(spec.arity), spec.arity + 1 if spec.arity > 0 else _UNLIMITED) if is_data else range(0),
             one_key_max=0 if not has_plain_keys else _UNLIMITED if spec.last == 1 else 1 + spec.step,
+            key_index=3 if spec.routing.uses_scripts else 1,
             has_plain_keys=has_plain_keys,
             is_script=spec.routing.uses_scripts,
             may_block=spec.routing.may_block,

@@ -131,23 +131,19 @@ class BatchedRoute:
         count, router, session = len(args), self._router, connection.session
         if count not in command.counts:
             return None
-        if count <= command.one_key_max:
-            key = args[1]
+        if count <= command.one_key_max or (command.is_script and args[2] == b"1" and count > 3):
+            key = args[command.key_index]
             if len(key) > KEY_BYTES_MAX or key < UNRESERVED:
                 return None
             handle = router.only_handle or router.handle_of_slot[slot_of(key)]
-            if session.cluster_view and not handle.leads:
-                return None
-        else:
-            if command.is_script:
-                keys = () if session.cluster_view else args[3:4] if args[2] == b"1" else spec_keys(command.spec, args)
-            elif command.may_block and not may_block and command.asks_to_block(args):
-                return None
-            else:
-                keys = spec_keys(command.spec, args)
-            if (owner := router.sole_owner(session, keys)) is None:
-                return None
+        elif command.may_block and not may_block and command.asks_to_block(args):
+            return None
+        elif (owner := router.sole_owner(session, spec_keys(command.spec, args))) is not None:
             handle = owner
+        else:
+            return None
+        if session.cluster_view and (command.is_script or not handle.leads):
+            return None
         if not (connection.has_defaults or may_run(session, command, args)):
             return None
         if handle.restriction is not None and command.spec.is_write and not admits(handle, command.spec):
