@@ -67,10 +67,8 @@ _STRING_BYTES: Final[dict[type, Callable[[Any], int]]] = {
 def size_of(reply: Any) -> int:
     """The size of a reply in bytes. Counting stops once the size exceeds `CLIENT_BYTES_MAX`, as no reply may."""
     kind = type(reply)
-    if kind is bytes:
-        return len(reply)
-    if reply is None:
-        return 0
+    if kind is bytes or reply is None:
+        return length_hint(reply)
     if kind is list and len(reply) <= _FEW_ELEMENTS and _FLAT.issuperset(map(type, reply)):
         return ELEMENT_BYTES * len(reply) + sum(map(length_hint, reply))
     arrays: list[Collection[Any]]
