@@ -7,9 +7,10 @@ record version.
 from __future__ import annotations
 
 import random
+from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
-from itertools import chain
+from itertools import accumulate, chain
 from pathlib import Path
 from sys import getsizeof
 from typing import Final
@@ -26,7 +27,8 @@ from respkv.storage.fetching import Pool
 from respkv.tunables import Tunables
 
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
-_JOINED_BUCKETS: Final = 256
+_JOINED_BUCKETS_MIN: Final = 64
+_JOINED_BUCKETS_MAX: Final = 1024
 _PREFETCHED_KEYS: Final = 64
 
 
@@ -125,16 +127,19 @@ class KeydirQueries(BitcaskReader):
     def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, keys) for each non-empty bucket. A large bucket is yielded in ascending ranges of key hashes,
         starting with the range that contains `first_hash`. Only the keys of joined buckets are copied."""
-        tables, start = self.buckets, buckets.start
+        tables, start, width = self.buckets, buckets.start, _JOINED_BUCKETS_MIN
         while joined_max and start < buckets.stop:
-            stop = min(start + _JOINED_BUCKETS, buckets.stop)
+            stop = min(start + width, buckets.stop)
             joined = list(filter(None, tables[start:stop]))
-            size = sum(map(len, joined))
-            if size > min(joined_max, SCAN_KEYS_MAX):
-                break
-            start, joined_max = stop, joined_max - size
-            if size:
+            size, size_max = sum(map(len, joined)), min(joined_max, SCAN_KEYS_MAX)
+            joined_max -= size
+            if size > size_max:  # join those that fit, and no others
+                fitting = bisect_right(list(accumulate(map(len, joined[:size_max]))), size_max)
+                stop, joined_max = self.bucket_of(next(iter(joined[fitting]))), 0
+                del joined[fitting:]
+            if joined:
                 yield stop - 1, list(chain.from_iterable(joined))
+            start, width = stop, min(4 * width, _JOINED_BUCKETS_MAX)
         for number in filter(tables.__getitem__, range(start, buckets.stop)):
             table = tables[number]
             if isinstance(table, dict):
