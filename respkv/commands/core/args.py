@@ -134,8 +134,8 @@ def scan_cursor(text: bytes) -> int:
 
     Raises RespError (invalid cursor).
     """
-    if not text:
-        return 0
+    if not text or (len(text) < _INT_BYTES_MAX and text.isdigit()):
+        return int(text or b"0")
     digits = text[1:] if text[:1] in b"+-" else text
     stripped = digits.lstrip(b"0")
     if not digits.isdigit() or len(stripped) > _INT_BYTES_MAX or int(digits[-_INT_BYTES_MAX:]) > _UNSIGNED_MAX:

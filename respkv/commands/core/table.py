@@ -115,7 +115,7 @@ class KeySpec:
         if self.keyword and (first < 0 or not self.last):
             return range(0)
         if self.keyword:
-            words = [arg.upper() for arg in args[first:]]
+            words = list(map(bytes.upper, args[first:]))
             word = self.keyword.encode()
             start = first + words.index(word) + 1 if word in words else len(args)
             return range(start, start + (len(args) - start) // 2)
