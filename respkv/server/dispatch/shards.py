@@ -118,7 +118,7 @@ def read_together(reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: f
         except (Damaged, ReadNeedsLog, RespError):
             break
     else:
-        if size_of(replies) <= handle.tunables.reply_part_bytes_max:
+        if size_of(replies) <= min(handle.tunables.reply_part_bytes_max, handle.tunables.reply_bytes_max):
             return replies
     for lookups, before in counted.items():
         lookups.hits, lookups.misses = before

@@ -40,7 +40,7 @@ from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.order import Order, stays_on
 from respkv.server.dispatch.shards import has_writes_in_flight, read_local, read_together
-from respkv.server.metrics.timekeeper import TRANSACTION, Timekeeper
+from respkv.server.metrics.timekeeper import COSTLY_S, TRANSACTION, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.transaction import WATCHED_MAX
 from respkv.shard.handle import ShardHandle
@@ -52,10 +52,6 @@ COMMITS_MAX: Final = 2
 """With `ordered-pipelines`, commands that would wait more often than this are one cross-shard transaction instead."""
 READS_AT_ONCE_MAX: Final = 16  # a longer transaction needs one time limit for all its reads
 _SET: Final = COMMANDS[b"SET"]
-_WATCH: Final = COMMANDS[b"WATCH"]
-_MULTI: Final = COMMANDS[b"MULTI"]
-_PUBLISH: Final = COMMANDS[b"PUBLISH"]
-_EXEC: Final = COMMANDS[b"EXEC"]
 _QUEUED: Final = encode(QUEUED, 2)
 
 Resolved = Sequence[KeyedCommand | None]
@@ -90,9 +86,9 @@ class Planner:
         Reads end at the deadline `until`.
         """
         connection, spec, args = batch.connection, command.spec, batch.commands[len(batch.replies)]
-        if spec is _MULTI:
+        if spec.name == "multi":
             return self._plan_transaction(batch, resolved)
-        if spec is _WATCH:
+        if spec.name == "watch":
             return self._watch(batch, command, args)
         handle = self._route.target(connection, command, args)
         if handle is None:
@@ -206,16 +202,18 @@ class Planner:
         handle = self._router.sole_owner(session, args[1:])
         if handle is None or not (connection.has_defaults or may_run(session, command, args)):
             return False
-        keys = list(map(prefix_of(session.database).__add__, args[1:]))
+        keys, began_at = list(map(prefix_of(session.database).__add__, args[1:])), self._now()
         try:
-            found: Any = read_local(handle, _WATCH, [WATCH_OP, *keys], None, self._now())
+            found: Any = read_local(handle, command.spec, [WATCH_OP, *keys], None, began_at)
         except ColdRead:
             return False
         if type(found) is not list:
             return False
         for key, fingerprint, version in zip(keys, found[::2], found[1::2], strict=True):
             session.watched.setdefault(key, Watched(key, fingerprint, version))
-        self._stats.batched[_WATCH] += 1
+        if (took_s := self._now() - began_at) >= COSTLY_S:
+            self._timekeeper.took(connection, command.spec, args, took_s)
+        self._stats.batched[command.spec] += 1
         batch.replies.append(OK)
         return True
 
@@ -230,9 +228,9 @@ class Planner:
             command, args = resolved[index], commands[index]
             if command is None:
                 return False
-            if command.spec is _EXEC:
+            if command.spec.name == "exec":
                 break
-            if command.spec is _PUBLISH and len(args) == 3:
+            if command.spec.name == "publish" and len(args) == 3:
                 messages[index - first - 1] = args
                 continue
             owner = target(connection, command, args, may_block=True)
@@ -258,6 +256,8 @@ class Planner:
         whole = cast("list[KeyedCommand]", resolved[first : index + 1])
         if not (connection.has_defaults or all(map(may_run, repeat(session), whole, commands[first : index + 1]))):
             return False
+        self._stats.batched[whole[0].spec] += 1
+        self._stats.batched[whole[-1].spec] += 1
         batch.replies += [OK, *[_QUEUED] * (index - first - 1), b""]
         self._submit_transaction(batch, handle, keyed, queued, messages)
         return True
@@ -284,12 +284,10 @@ class Planner:
         queued: list[list[bytes]],
         messages: dict[int, list[bytes]],
     ) -> None:
-        connection, session, counts = batch.connection, batch.connection.session, self._stats.batched
+        connection, session = batch.connection, batch.connection.session
         transaction = _Exec(batch, keyed, queued, self._timekeeper)
         watched = list(session.watched.values()) if session.watched else []
         session.end_transaction()
-        counts[_MULTI] += 1
-        counts[_EXEC] += 1
         handle.command_counts[session.cluster_view] += 1
         needs_log = watched or messages or transaction.is_write or has_writes_in_flight(connection, batch, handle)
         began_at = 0.0 if needs_log else self._now()
@@ -410,12 +408,12 @@ class _Exec(Caller):
         self.client.run_after_writes(self._batch, partial(self._publish, messages, handlers))
 
     def _publish(self, messages: dict[int, list[bytes]], handlers: Handlers) -> None:
-        batch, replies = self._batch, self._replies
+        batch, replies, publish = self._batch, self._replies, COMMANDS[b"PUBLISH"]
         if not replies:
             return
 
         def enter(caller: Caller, token: int, args: list[bytes]) -> None:
-            count = handlers.run(Call(_PUBLISH, args, batch.connection, caller, token, in_transaction=True))
+            count = handlers.run(Call(publish, args, batch.connection, caller, token, in_transaction=True))
             if not isinstance(count, Later):
                 caller.put(token, count)
 
@@ -426,5 +424,5 @@ class _Exec(Caller):
             finish(batch)
 
         batch.pending += 1
-        self._timekeeper.stats.batched[_PUBLISH] += len(messages)
+        self._timekeeper.stats.batched[publish] += len(messages)
         gather(list(zip(repeat(enter), messages.values())), answer)
