@@ -33,11 +33,13 @@ class _TrackingClient(ClientTask):
         super().__init__(world, name)
         self._keys = keys
         self._cache: dict[bytes, int] = {}
+        self._full_invalidations = 0
 
     def start_tracking(self) -> Steps[None]:
         self._cache = {}
         prefixes = [word for slot in range(SLOTS_USED) for word in (b"PREFIX", key_in(self.world, slot, "cached"))]
-        mode = [b"BCAST", *prefixes] if self.rng.random() < 0.2 else []
+        self._is_broadcast = self.rng.random() < 0.2
+        mode = [b"BCAST", *prefixes] if self._is_broadcast else []
         if (reply := (yield from self.call(words("HELLO 3"), words("CLIENT TRACKING ON", *mode)))) != b"OK":
             raise Broken(f"{self}: CLIENT TRACKING has failed: {reply}")
 
@@ -51,12 +53,13 @@ class _TrackingClient(ClientTask):
                 self._cache[key] = int(value or 0)
 
     def on_push(self, message: list[Any]) -> None:
+        self._full_invalidations += message[1] is None
         for key in list(self._cache) if message[1] is None else message[1]:
             self._cache.pop(key, None)
 
 
 class CachingWriter(_TrackingClient):
-    """Caches keys and overwrites them. Their invalidation must precede the reply to the command after the write."""
+    """Caches keys and overwrites them. Their invalidation must precede the reply to the next command."""
 
     def use_connection(self) -> Steps[None]:
         yield from self.start_tracking()
@@ -90,12 +93,18 @@ class CachingWriter(_TrackingClient):
             yield from self._overwrite([key], [words("FLUSHDB")])
 
     def _overwrite(self, keys: list[bytes], commands: list[Command]) -> Steps[None]:
+        """Broadcasts and full invalidations follow all replies in flight, so they may follow a pipelined command's."""
         yield from self.fill(keys)
-        if outcome_of((yield from self.call(*commands))) != "applied":
+        pipelined = self.rng.choice(([], [], [words("PING")], [words("INCR", key_in(self.world, 0, "writes"))]))
+        self.send(*commands, *pipelined)
+        if outcome_of((yield from self.replies(len(commands) + len(pipelined)))[len(commands) - 1]) != "applied":
             raise Disconnected  # the write may still overwrite a later one, so its keys are not used again
+        late, full_invalidations = self._cache.keys() & keys, self._full_invalidations
         yield from self.call(words("PING"))
-        if stale := [key for key in keys if key in self._cache]:
-            raise Broken(f"{self}: the reply to the command after {commands} precedes the invalidation of {stale}")
+        if not pipelined or self._is_broadcast or self._full_invalidations > full_invalidations:
+            late = self._cache.keys() & keys
+        if late:
+            raise Broken(f"{self}: the reply after that to {commands} precedes the invalidation of {sorted(late)}")
         self.world.event_log.counts["own write invalidated"] += 1
 
 

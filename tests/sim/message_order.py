@@ -249,7 +249,7 @@ class Poller(_Reader):
                     yield self.think_s()
 
     def _poll(self, session: Session, request: Request) -> Steps[None]:
-        for attempt in range(8):
+        for attempt in range(10):
             value = yield from self.call(words("GET", request.keys[0]))
             if outcome_of(value) == "applied" and request.number in numbers_in(value):
                 yield from self.read_keys(session, numbers_in(value))

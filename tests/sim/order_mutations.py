@@ -10,6 +10,7 @@ from typing import Any
 
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import Hooks
+from respkv.server.dispatch.order import Order
 from respkv.server.events.channels import Channels
 from respkv.server.events.tracking import Tracking
 from respkv.shard.pipeline.blocked import BlockedClients
@@ -25,6 +26,8 @@ _CALM: dict[str, Any] = {
     "again": 0.0, "latency_s": Parameters.latency_s, "sync_s": Parameters.sync_s, "leader_stays": False,
 }  # fmt: skip
 _LAGGING = _CALM | {"drop": 0.15}  # followers miss entries for a while
+_ORDERED = _CALM | {"shards": 3, "sync_s": (0.001, 0.05), "options": {"ordered_pipelines": True}}
+_POLLED = ("writer", "writer", "poller")
 _CACHES = (*CACHE_TASKS, "caching reader", "caching reader")
 
 
@@ -45,7 +48,12 @@ def messages_reordered(replace: Replace) -> None:
         return 0
 
 
-@mutation("a follower serves the reads that fill a client's cache", seed=3, tasks=_CACHES, **_LAGGING)
+@mutation("`ordered-pipelines` does not order writes across shards", seed=4, tasks=_POLLED, **_ORDERED)
+def pipeline_not_ordered(replace: Replace) -> None:
+    replace(Order, "spans_shards", lambda _self, _session: False)
+
+
+@mutation("a follower serves the reads that fill a client's cache", seed=4, tasks=_CACHES, **_LAGGING)
 def tracked_read_on_follower(replace: Replace) -> None:
     replace(Hooks, "may_be_cached", lambda _self, _session: False)
 

@@ -570,6 +570,7 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
         parameters,
         tasks=MESSAGE_TASKS + CACHE_TASKS + QUEUE_TASKS,
         task_think_s=rng.choice((0.3, 0.6) if parameters.requests else (0.05, 0.15)),
+        options={"ordered_pipelines": seed % 2 == 0},
         clients=2,
         think_s=max(parameters.think_s, 0.05),
         kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),

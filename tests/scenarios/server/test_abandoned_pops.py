@@ -121,6 +121,24 @@ def test_no_element_is_lost_while_an_earlier_command_of_its_pipeline_delays_the_
         assert sim.call("a", f"LRANGE {jobs} 0 -1") == ELEMENTS
 
 
+@pytest.mark.parametrize(
+    "shards", [pytest.param(1, marks=pytest.mark.xfail(strict=True, reason="the pop is answered before the script")), 2]
+)
+@pytest.mark.parametrize("name", ["a", "c"])
+def test_no_element_is_lost_while_an_earlier_script_waits_for_its_message_to_arrive(shards, name):
+    with Sim(shards=shards) as sim:
+        (jobs,) = sim.keys_of_shard(0)
+        script = ["EVAL", "redis.call('PUBLISH', 'news', 'm') return redis.call('LLEN', KEYS[1])", 1, jobs]
+        sim.connect("b")("SUBSCRIBE news")
+        assert sim.connect(name).pipeline(f"RPUSH {jobs} 1 2 3", script) == [3, 3]
+        sim["b"].pause(0.3)
+        client = sim.send(name, script, f"BRPOP {jobs} 0")
+        assert not client.socket.wait(0.2)
+        client.socket.close()
+        sim.run(1)
+        assert sim.call("a", f"LRANGE {jobs} 0 -1") == ELEMENTS
+
+
 def test_the_element_goes_to_a_client_that_has_blocked_meanwhile():
     with Sim() as sim:
         sim.call("a", "RPUSH jobs only")
