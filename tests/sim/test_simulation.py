@@ -85,7 +85,7 @@ FAMILIES = {
     "cold reads": (COLD_FROM + 52, 6, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
     "slow links": (SLOW_LINKS_FROM, 6, ("large response on a slow link",)),
     "connection order": (
-        ORDER_FROM + 17,
+        ORDER_FROM + 23,
         12,
         ("abandoned pop", "read after a message", "read after a write", "own write invalidated", "cache is current"),
     ),
