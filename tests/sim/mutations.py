@@ -14,7 +14,6 @@ from weakref import WeakKeyDictionary
 
 import pytest
 
-import respkv.server.commands  # noqa: F401 - fills the command table, which the planner reads on import
 from respkv import errors
 from respkv.cluster.timeofday import TimeOfDay
 from respkv.keyspace.db import Db

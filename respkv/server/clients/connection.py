@@ -217,7 +217,10 @@ class Connection(asyncio.Protocol):
             self.executor.run_input_of(self)
             self.writer.send_queued()
         if self.blocked is not None:  # the client is probably gone and must not be given an element
-            return False
+            self.blocked.cancel()
+            self.reply_queue.pop()  # a blocking command is alone in the last batch
+            self.close_after_replies()
+            return bool(self.reply_queue)
         self.half_closed = bool(self.reply_queue or self.flow.backlog)
         return self.half_closed
 

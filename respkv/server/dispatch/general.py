@@ -332,6 +332,9 @@ class GeneralRoute:
 
     def block(self, call: Call, wait: Wait, submit: Submit) -> None:
         """Submits a command that may wait for its keys, and routes it again if their owner changes."""
+        if call.connection.half_closed:  # as if the end of its input had come during the wait
+            call.connection.close_after_replies()
+            return
         arrived_ms = self._timekeeper.clock.unix_ms()
         BlockedCall(call, arrived_ms, wait, self._access, self._gate, self._hooks, submit, self._route_blocking)
 

@@ -6,6 +6,8 @@ A shard executes a connection's commands in order, so most need not wait. These 
 - That would cost a pipeline of writes and messages one commit per message. So `PUBLISH` waits in
   `Connection.after_writes` instead, and later data commands are submitted meanwhile, unless their notifications or
   invalidations could overtake the message. Any later command that may send or subscribe to messages waits for it.
+- A blocking pop waits unless the earlier replies are certain to come first. Its element can be pushed back only until
+  it is answered, so that answer must not wait in the reply queue while the client may disconnect.
 - With `ordered-pipelines`, a connection of the standalone view has commands in flight on one shard at a time.
 """
 
@@ -13,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from respkv.commands.core.table import spec_keys
-from respkv.server.clients.batches import PipelineBatch
+from respkv.commands.core.table import find, spec_keys
+from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.server.routing import SlotRouter
@@ -56,6 +58,8 @@ class Order:
             return pauses and is_behind_writes(call.connection, batch)
         elif is_publishing and (spec.group == "pubsub" or routing.uses_scripts or routing.may_block):
             return True
+        elif routing.may_block and spec.is_write:
+            return _has_pending(batch)
         uses_shards = spec.kind == "data" or routing.waits_for_gate
         if not uses_shards or not (is_publishing or self.spans_shards(session)):
             return False
@@ -72,6 +76,22 @@ def stays_on(batch: PipelineBatch, handle: ShardHandle) -> bool:
     for entry in (batch, *batch.connection.reply_queue):
         if entry.pending and not 0 < entry.handles.count(handle) == len(entry.handles):
             return False
+    return True
+
+
+def is_answered_in_order(batch: PipelineBatch, handle: ShardHandle) -> bool:
+    """Returns whether the client's commands in flight complete no later than its next write to the shard.
+
+    Reads may wait for the disk, and the reply to a script may be held (`respkv.server.events.follow_ups`).
+    """
+    if not stays_on(batch, handle):
+        return False
+    for entry in batch.connection.reply_queue:
+        if entry.pending:
+            assert isinstance(entry, PipelineBatch | CrossClientBatch)
+            for args in entry.commands[: len(entry.replies)]:
+                if (spec := find(args[0])) is None or not spec.is_write or spec.routing.uses_scripts:
+                    return False
     return True
 
 

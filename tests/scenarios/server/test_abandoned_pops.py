@@ -107,23 +107,26 @@ def test_every_kind_of_pop_is_undone_in_its_database(db):
             abandon(sim, "a", pop, packets, reset, delay_s=SYNC_S / 2, db=db)
 
 
-@pytest.mark.parametrize("earlier", ["SET {slow} 1", "GET {slow}", "PUBLISH news m"])
-def test_no_element_is_lost_while_an_earlier_command_of_its_pipeline_delays_the_reply(earlier):
+@pytest.mark.parametrize("gap_s", [0, 0.02])
+@pytest.mark.parametrize("earlier", ["SET {slow} 1", "GET {slow}", "GET {slow}|EXPIRE {jobs} 99", "PUBLISH news m"])
+def test_no_element_is_lost_while_an_earlier_command_delays_the_reply(earlier, gap_s):
     with Sim(shards=2) as sim:
         (jobs,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
         sim.call("a", f"RPUSH {jobs} 1 2 3")
         sim.connect("b")("SUBSCRIBE news")
         sim["b"].pause(0.3)  # it leads the other shard, and counts the subscribers
-        client = sim.send("a", earlier.format(slow=slow), f"BRPOP {jobs} 0")
+        pop = [f"BRPOP {jobs} 0"]
+        client = sim.send("a", *earlier.format(slow=slow, jobs=jobs).split("|"), *([] if gap_s else pop))
+        if gap_s:
+            sim.run(gap_s)
+            client.send(*pop)
         assert not client.socket.wait(0.2)
         client.socket.close()
         sim.run(1)
         assert sim.call("a", f"LRANGE {jobs} 0 -1") == ELEMENTS
 
 
-@pytest.mark.parametrize(
-    "shards", [pytest.param(1, marks=pytest.mark.xfail(strict=True, reason="the pop is answered before the script")), 2]
-)
+@pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("name", ["a", "c"])
 def test_no_element_is_lost_while_an_earlier_script_waits_for_its_message_to_arrive(shards, name):
     with Sim(shards=shards) as sim:
@@ -137,6 +140,19 @@ def test_no_element_is_lost_while_an_earlier_script_waits_for_its_message_to_arr
         client.socket.close()
         sim.run(1)
         assert sim.call("a", f"LRANGE {jobs} 0 -1") == ELEMENTS
+
+
+@pytest.mark.parametrize("delay_s", [0, LATENCY_S])
+@pytest.mark.parametrize("earlier", [["RPUSH jobs 1"], ["MULTI", "RPUSH jobs 1", "EXEC"]], ids=len)
+def test_a_client_that_has_closed_its_side_gets_the_earlier_replies_and_no_element(earlier, delay_s):
+    with Sim(nodes=1) as sim:
+        slow_down_commits(sim)
+        client = sim.send("a", *earlier, "BRPOP jobs 0")
+        sim.run(delay_s)
+        client.socket.shutdown(socket.SHUT_WR)
+        assert client.replies(len(earlier))[-1] in (1, [1])
+        sim.run(10 * SYNC_S)
+        assert (client.has_reply, client.socket.is_closed, sim.call("a", "LLEN jobs")) == (False, True, 1)
 
 
 def test_the_element_goes_to_a_client_that_has_blocked_meanwhile():

@@ -38,7 +38,7 @@ from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
-from respkv.server.dispatch.order import Order, stays_on
+from respkv.server.dispatch.order import Order, is_answered_in_order, stays_on
 from respkv.server.dispatch.shards import has_writes_in_flight, read_local, read_together
 from respkv.server.metrics.timekeeper import COSTLY_S, TRANSACTION, Timekeeper
 from respkv.server.routing import SlotRouter
@@ -177,7 +177,7 @@ class Planner:
             return False
         handle = self._route.target(connection, command, args, may_block=True)
         batch = PipelineBatch(connection, 0, [b""], [args])
-        if handle is None or (connection.reply_queue and not stays_on(batch, handle)):
+        if handle is None or (connection.reply_queue and not is_answered_in_order(batch, handle)):
             return False
         try:
             wait = wait_of(args)
