@@ -43,8 +43,11 @@ from respkv.printable import counted
 ADD_TITLE = "shard add --id {}"
 _SLOWER = (
     "with more than one shard, multi-key commands, transactions and scripts become slower, and much slower if their"
-    " keys are on different shards; hash tags keep related keys on one shard; and unless all nodes have"
-    " `ordered-pipelines yes`, a pipeline's commands on different shards may take effect in another order"
+    " keys are on different shards; hash tags keep related keys on one shard"
+)
+_UNORDERED = (
+    "a pipeline's commands on different shards may take effect in another order, unless you have run"
+    " `respkv config set ordered-pipelines yes --rewrite`"
 )
 
 
@@ -91,7 +94,7 @@ def add(cluster_map: ClusterMap, view: ReportView, *, shard: int, slots_max: int
         removable=shard,
     )
     lines = [f"create shard {shard} on {', '.join(goal[shard])}", *_describe(transfers)]
-    warnings = [_SLOWER] if len(topology.live_shards) == 1 else []
+    warnings = [_SLOWER, _UNORDERED] if len(topology.live_shards) == 1 else []
     warnings += placement_warnings(cluster_map, view, goal)
     changed = replace(cluster_map, topology=topology.with_new_shard(founder), change=change)
     return decide(cluster_map, changed, title, lines, warnings)

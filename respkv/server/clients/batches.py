@@ -62,7 +62,7 @@ class PipelineBatch(QueuedReplies):
             value = backlog_full()
         if type(value) is RespError:
             if self.is_tentative and asks_for_coordinator(value):
-                self.connection.executor.repeat(self.connection, self.commands[token])
+                self.connection.executor.repeat(self.connection, self, self.commands[token])
                 return
             self.connection.executor.count_error(self.commands[token], value)
         # A large value stays unencoded until it is written, which avoids a copy.
@@ -160,7 +160,7 @@ class CrossClientBatch(QueuedReplies):
         if type(value) is RespError:
             connection = self.connections[token]
             if self.is_tentative and asks_for_coordinator(value):
-                connection.executor.repeat(connection, self.commands[token])
+                connection.executor.repeat(connection, self, self.commands[token])
                 return
             connection.executor.count_error(self.commands[token], value)
         elif type(value) not in SCALARS and is_large(size := size_of(value)):

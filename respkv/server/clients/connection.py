@@ -32,8 +32,7 @@ from respkv.system import platform
 log = structlog.get_logger()
 
 WRITE_BUFFER_BYTES: Final = 1 << 20
-SMALL_READ_BYTES: Final = 16 << 10  # a larger read is executed immediately
-KEPT_INPUT_BYTES: Final = 16 << 10  # the most that the parser of an idle client keeps allocated
+SMALL_READ_BYTES: Final = 16 << 10  # a larger read is executed immediately, and the parser then frees its buffer
 
 
 class Executor(Protocol):
@@ -56,8 +55,8 @@ class Executor(Protocol):
     def count_error(self, args: Sequence[bytes], error: RespError) -> None:
         """Records that a command was answered with an error."""
 
-    def repeat(self, connection: Connection, args: list[bytes]) -> None:
-        """Executes a tentative script again, which was rolled back, as the connection's next command."""
+    def repeat(self, connection: Connection, entry: QueuedReplies, args: list[bytes]) -> None:
+        """Executes a tentative script of `entry` again, because it was rolled back."""
 
     def is_congested(self, batch: QueuedReplies) -> bool:
         """Returns whether a shard that the batch writes to has too many bytes in flight."""
@@ -208,8 +207,7 @@ class Connection(asyncio.Protocol):
         executor.arrived.append(self)
         if len(data) > SMALL_READ_BYTES:
             executor.run_arrived()
-            if len(data) > KEPT_INPUT_BYTES:
-                self.parser.free_buffer()
+            self.parser.free_buffer()
 
     def eof_received(self) -> bool:
         """Keeps the connection open until a client that has closed its side has received its replies."""

@@ -29,12 +29,13 @@ from respkv.server.backup.log_pages import LogPages
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.commands.shared_port import require_own_port
 from respkv.server.dispatch.call import LATER, Call, Later, internal_error
-from respkv.server.dispatch.cross_shard.route import CrossShardRoute, only_reply
+from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.dispatch.shards import entrance
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
+from respkv.shard.protocol.transaction import only_reply
 from respkv.shard.replica.replica import Replica
 from respkv.storage.bulk_reads import BULK_BYTES, BulkRead, ChunkReader
 from respkv.storage.engine import LogPosition, Snapshot, SnapshotFile

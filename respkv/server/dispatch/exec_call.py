@@ -168,6 +168,8 @@ class ExecCall:
             self._protocols[position] = connection.session.protocol
 
         [reply] = yield self._call.gather([(enter, request.args)], size=self._size)
+        if connection.transport is None:  # the command may have subscribed a client that has gone
+            connection.revoke()
         if type(reply) is RespError:
             self._timekeeper.failed(request.args, reply)
         self._replies[position] = reply

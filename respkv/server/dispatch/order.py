@@ -32,7 +32,7 @@ class Order:
         self.ordered_pipelines = False
         self._router = router
 
-    def spans_shards(self, session: Session) -> bool:
+    def is_ordered(self, session: Session) -> bool:
         """Returns whether the client's commands must keep their order across shards."""
         return self.ordered_pipelines and self._router.only_handle is None and not session.cluster_view
 
@@ -41,7 +41,7 @@ class Order:
         connection = batch.connection
         if connection.publishing and self._router.handles[0].state.is_observed:
             return False
-        return not self.spans_shards(connection.session) or (len(handles) == 1 and stays_on(batch, *handles))
+        return not self.is_ordered(connection.session) or (len(handles) == 1 and _stays_on(batch, *handles))
 
     def must_wait(self, call: Call, batch: PipelineBatch) -> bool:
         """Returns whether a command of the general route must wait for the commands that its client has in flight."""
@@ -61,7 +61,7 @@ class Order:
         elif routing.may_block and spec.is_write:
             return _has_pending(batch)
         uses_shards = spec.kind == "data" or routing.waits_for_gate
-        if not uses_shards or not (is_publishing or self.spans_shards(session)):
+        if not uses_shards or not (is_publishing or self.is_ordered(session)):
             return False
         handles = set(map(self._router.handle_of, spec_keys(spec, call.args)))
         return _has_pending(batch) and not self.allows(batch, handles)
@@ -71,7 +71,7 @@ def _has_pending(batch: PipelineBatch) -> bool:
     return any(entry.pending for entry in (batch, *batch.connection.reply_queue))
 
 
-def stays_on(batch: PipelineBatch, handle: ShardHandle) -> bool:
+def _stays_on(batch: PipelineBatch, handle: ShardHandle) -> bool:
     """Returns whether all that the client has in flight is in the log order of one shard."""
     for entry in (batch, *batch.connection.reply_queue):
         if entry.pending and not 0 < entry.handles.count(handle) == len(entry.handles):
@@ -84,7 +84,7 @@ def is_answered_in_order(batch: PipelineBatch, handle: ShardHandle) -> bool:
 
     Reads may wait for the disk, and the reply to a script may be held (`respkv.server.events.follow_ups`).
     """
-    if not stays_on(batch, handle):
+    if not _stays_on(batch, handle):
         return False
     for entry in batch.connection.reply_queue:
         if entry.pending:

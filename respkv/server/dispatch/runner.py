@@ -2,7 +2,7 @@
 
 Most clients send one small command and wait for its reply. Such commands are collected until every ready socket has
 been read, and are then executed as if they were one pipeline. That saves about a tenth of the CPU time of a GET and a
-fifth of that of a SET. A long pipeline is executed in *bursts* of up to `BURST_COMMANDS` commands, so that other
+fifth of that of a SET. A long pipeline is executed in bursts of up to `BURST_COMMANDS` commands, so that other
 clients are served in between.
 """
 
@@ -70,11 +70,9 @@ class CommandRunner:
         """Records that a shard has answered a command with an error."""
         self._timekeeper.failed(args, error)
 
-    def repeat(self, connection: Connection, args: list[bytes]) -> None:
-        """Executes a tentative script again, which was rolled back, as the connection's next command."""
-        self._planner.forget_script(args)
-        connection.flow.backlog.insert(0, args)
-        connection.flow.pause(BUSY)
+    def repeat(self, connection: Connection, entry: QueuedReplies, args: list[bytes]) -> None:
+        """Executes a tentative script of `entry` again, because it was rolled back."""
+        self._planner.repeat(connection, entry, args)
 
     def is_congested(self, batch: QueuedReplies) -> bool:
         """Returns whether a shard that the commands in `batch` write to has too many bytes in flight."""

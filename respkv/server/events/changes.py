@@ -39,7 +39,7 @@ _Source = tuple[str, int, int]  # node, term, generation
 class Feed(Service):
     """Sends key changes from the shards that this node leads, and receives them for this node's tracking clients.
 
-    `on_subscription` is called when `caches` has changed. `when_settled` is that of `respkv.server.events.settling`.
+    `on_subscription` is called when `caches` has changed. `when_settled` waits for cross-shard transactions.
 
     Attributes:
         caches: whether this node is subscribed to changes.

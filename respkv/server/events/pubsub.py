@@ -50,7 +50,7 @@ class Messaging(Service):
     """Forwards published messages and PUBSUB queries to peers, and serves those that peers send.
 
     `before_copying` is called with the number of subscriber counts that are about to be copied in one step.
-    `sources` is that of `Notifier`.
+    `sources` returns the leaders that send this node invalidations or keyspace events.
     """
 
     messages = (Publish, PubsubQuery)

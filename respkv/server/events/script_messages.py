@@ -29,7 +29,7 @@ class _Message:
 
 
 class ScriptMessages:
-    """The messages of one shard's scripts. `reports_writes` is that of `Notifier`."""
+    """The messages of one shard's scripts. `reports_writes` returns whether writes cause invalidations or events."""
 
     def __init__(self, channels: Channels, messaging: Messaging, reports_writes: Callable[[], bool]) -> None:
         self._channels = channels

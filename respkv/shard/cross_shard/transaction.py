@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from typing import Final
 
 from respkv.commands.core.fanout import Part, last_pass
 from respkv.commands.core.table import Spec, resolve, spec_keys
@@ -27,9 +28,11 @@ from respkv.shard.cross_shard.steps import StreamStart, metered, step_of
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, STEP_OP
 from respkv.shard.protocol.operations import uses_indexes
 from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of, sent_by
-from respkv.shard.protocol.transaction import Transaction, Watched, exec_args
+from respkv.shard.protocol.transaction import Transaction, Watched, exec_args, only_reply
 from respkv.shard.state.cross_shard_hooks import LocalShard
 from respkv.shard.state.scripts import runs_scripts
+
+_AWAITED_GROUPS: Final = frozenset(("list", "sorted-set", "stream", "geo", "generic"))
 
 
 class CrossShardTransaction:
@@ -78,7 +81,7 @@ class CrossShardTransaction:
                 raise self._coordinator.refusal(shard, self._position)
         if transaction.watched and not self._are_unchanged(transaction.watched):
             return lambda: NULL_ARRAY
-        started = list(map(self._start, transaction.commands))
+        started = list(map(self._start_pipelined if transaction.is_pipeline else self._start, transaction.commands))
         return lambda: list(map(_reply_of, started))
 
     def _others(self, transaction: Transaction) -> list[int]:
@@ -115,6 +118,15 @@ class CrossShardTransaction:
             return self._run_here(command)
         finally:
             host.other_shards = None
+
+    def _start_pipelined(self, command: list[bytes]) -> Deferred:
+        """Starts a command, and has its shard serve the blocked clients for which it may add data."""
+        args = command_of(command)[1]
+        spec = resolve(args)
+        if spec.is_write and spec.group in _AWAITED_GROUPS and len(shards := self.ownership.shards_of(spec, args)) == 1:
+            replies = self.submit(shards.pop(), exec_args([], [command], is_pipeline=True))
+            return lambda: only_reply(replies())
+        return self._start(command)
 
     def submit(self, shard: int, args: list[bytes]) -> Deferred:
         """Executes `args` now if `shard` is 0, and otherwise buffers it for that shard.

@@ -15,11 +15,12 @@ is an element of the reply, and nothing is rolled back.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from respkv.commands.core.table import COMMANDS
+from respkv.reply import Reply
 from respkv.shard.protocol.runs import command_of
 
 EXEC_OP: Final = b"\0exec"
@@ -42,12 +43,15 @@ class Transaction(msgspec.Struct, array_like=True, omit_defaults=True, gc=False)
     Attributes:
         announces_size: a read replies with its size in place of replies above `Tunables.reply_part_bytes_max`.
         explains_refusal: the reply to a cross-shard transaction whose shard is unavailable includes the cause.
+        is_pipeline: the client sent no MULTI, so blocked clients are served between the commands. Release 0.5.0
+            ignores this.
     """
 
     watched: list[Watched]
     commands: list[list[bytes]]
     announces_size: bool = False
     explains_refusal: bool = False
+    is_pipeline: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -64,6 +68,12 @@ def exec_args(
 def transaction_of(args: Sequence[bytes]) -> Transaction:
     """Decodes the transaction in an `EXEC_OP`. Raises msgspec.DecodeError."""
     return _decode(args[1])
+
+
+def only_reply(result: Any) -> Reply:
+    """Returns the reply to the only command of a transaction, or the transaction's error."""
+    reply: Reply = result[0] if type(result) is list else result
+    return reply
 
 
 def is_valid(args: list[bytes], is_allowed: Callable[[list[bytes]], bool], operation: bytes | None = None) -> bool:

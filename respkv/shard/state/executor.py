@@ -500,6 +500,8 @@ class Executor:
                 replies.append(reply if type(reply) in SCALARS else meter.add(reply))
         except RespError as oversize:
             return oversize.with_traceback(None)
+        if transaction.is_pipeline:  # the coordinator sends each of its commands as a transaction of its own
+            self._wait_queues.serve(self._db, self.run_bounded)
         return replies
 
     @property

@@ -97,6 +97,34 @@ def test_a_bulk_load_is_not_committed_command_by_command(nodes):
         assert (counted["calls"], counted["failed_calls"]) == (411, 1)
 
 
+@pytest.mark.parametrize("shard", [0, 2])
+def test_blocked_clients_are_served_between_the_commands(shard):
+    with Sim(shards=3, ordered_pipelines=True) as sim:
+        (queue, stream), (job,) = sim.keys_of_shard(shard, 2), sim.keys_of_shard(1)
+        worker, reader = sim.send("b", f"BRPOP {queue} 0"), sim.send("c", f"XREAD BLOCK 0 STREAMS {stream} $")
+        sim.run(0.1)
+        before, client = log_entries(sim), sim.connect("a")
+        pushes = [each for n in range(8) for each in (f"INCR {job}", f"RPUSH {queue} {n}")]
+        replies = client.pipeline(*pushes, f"XADD {stream} 1 f v", f"XTRIM {stream} MAXLEN 0")
+        assert replies[1:16:2] == [1, 1, 2, 3, 4, 5, 6, 7]
+        assert (worker.reply()[1], reader.reply()[0][1]) == (b"0", [[b"1-0", [b"f", b"v"]]])
+        assert log_entries(sim) - before < 8
+
+
+def test_a_client_that_reads_no_replies_cannot_exceed_the_limit_on_them():
+    tunables = Tunables(reply_bytes_max=256 << 10, reply_memory_bytes=2 << 20)
+    with Sim(shards=2, ordered_pipelines=True, tunables=tunables) as sim:
+        keys, client = [*sim.keys_of_shard(0), *sim.keys_of_shard(1)], sim.connect("c")
+        client.pipeline(*(["SET", key, "x" * 200_000] for key in keys))
+        connection, held = client.socket.protocol, []
+        client.socket.stop_reading()
+        client.send(*(f"GET {key}" for key in keys * 50))
+        for _ in range(20):
+            sim.run(0.002)
+            held.append(connection.undelivered_bytes)
+        assert 0 < max(held) < 4 << 20
+
+
 def test_a_refusal_fails_only_the_commands_that_it_concerns():
     with Sim(nodes=1, shards=3, ordered_pipelines=True, tunables=Tunables(reply_bytes_max=70_000)) as sim:
         keys, value = [f"key{n}" for n in range(12)], "v" * 10_000

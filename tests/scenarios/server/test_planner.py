@@ -9,6 +9,7 @@ import pytest
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.general import GeneralRoute
 from tests.sim.cluster import Sim
+from tests.sim.sockets import LATENCY_S
 
 SCRIPT = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
 
@@ -89,6 +90,48 @@ def test_a_pipelined_script_that_needs_another_shard_keeps_its_place(padding):
         replies = client.pipeline(*before, ["EVAL", SCRIPT, 1, own, other], f"INCR {other}", f"GET {own}")
         assert replies[padding:] == [3 + padding, 1, 2, b"%d" % (4 + padding)]
         assert sim.client("a").info("commandstats")["cmdstat_eval"]["calls"] == 2
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+@pytest.mark.parametrize("end", ["reset", "protocol error"])
+def test_a_tentative_script_is_repeated_although_its_connection_closes(end, is_pipelined):
+    with Sim(shards=2) as sim:
+        (other,), (own,), client = sim.keys_of_shard(0), sim.keys_of_shard(1), sim.connect("a")
+        client(["EVAL", SCRIPT, 1, own, own])
+        client.send(*[f"INCR {own}"] * is_pipelined, ["EVAL", SCRIPT, 1, own, other])
+        sim.run(2 * LATENCY_S)
+        if end == "reset":
+            client.socket.close()
+        else:
+            client.socket.sendall(b"*1\r\n$x\r\n")
+            *_, reply, error = client.replies(2 + is_pipelined)
+            assert (reply, "Protocol error" in str(error)) == (1, True)
+        sim.run(1)
+        assert sim.call("a", f"GET {other}") == b"1"
+
+
+def test_a_script_that_waits_for_a_subscriber_does_not_delay_other_writes():
+    with Sim() as sim:
+        sim.connect("c")("SUBSCRIBE news")
+        scripter, writer = sim.connect("a"), sim.connect("a")
+        sim.isolate("c")
+        scripter.send(["EVAL", "redis.call('PUBLISH', 'news', 'm') return redis.call('INCR', KEYS[1])", 1, "key"])
+        writer.send("INCR other")
+        assert (writer.outcome(0.1), scripter.has_reply) == (1, False)
+
+
+@pytest.mark.parametrize("command", ["SUBSCRIBE news", "CLIENT TRACKING ON BCAST"])
+def test_a_transaction_subscribes_no_client_that_has_gone(command):
+    with Sim() as sim:
+        client, commits = sim.connect("a"), sim.hold(ACK)
+        client("HELLO 3")
+        client.send("MULTI", "SET key value", command, "EXEC")
+        sim.run(0.01)
+        client.socket.close()
+        sim.run(0.01)
+        commits.release()
+        sim.run(1)
+        assert (sim.call("a", "PUBSUB NUMSUB news"), sim.info("a")["tracking_clients"]) == ([b"news", 0], "0")
 
 
 def test_a_read_of_several_shards_waits_for_a_transaction_that_has_locked_its_keys():

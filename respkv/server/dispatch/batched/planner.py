@@ -8,7 +8,7 @@
 | a blocking command          | submitted in a batch of its own, so that it shares the log entry of the writes  |
 
 With several shards, a script is *tentative*, because it may use undeclared keys of any shard. If it does, its shard
-rolls it back, and the general route repeats it. The client's later commands wait meanwhile. A rollback executes the
+rolls it back, and the cross-shard route repeats it. The client's later commands wait meanwhile. A rollback executes the
 shard's whole batch again, so only scripts that are known to have stayed on their shard are planned.
 
 The planner declines whatever it would have to refuse, and the general route then produces the error.
@@ -30,6 +30,7 @@ from respkv.reply import QUEUED, Reply, RespError
 from respkv.resp.encoder import OK, encode
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import Connection
+from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.route import BatchedRoute, may_run
 from respkv.server.dispatch.blocking import ShardWait
@@ -38,7 +39,7 @@ from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
-from respkv.server.dispatch.order import Order, is_answered_in_order, stays_on
+from respkv.server.dispatch.order import Order, is_answered_in_order
 from respkv.server.dispatch.shards import has_writes_in_flight, read_local, read_together
 from respkv.server.metrics.timekeeper import COSTLY_S, TRANSACTION, Timekeeper
 from respkv.server.routing import SlotRouter
@@ -48,7 +49,7 @@ from respkv.shard.pipeline.callers import Caller, Entrance, finish, gather
 from respkv.shard.protocol.runs import TENTATIVE
 from respkv.shard.protocol.transaction import WATCH_OP, Watched, exec_args
 
-COMMITS_MAX: Final = 2
+WAITS_MAX: Final = 2
 """With `ordered-pipelines`, commands that would wait more often than this are one cross-shard transaction instead."""
 READS_AT_ONCE_MAX: Final = 16  # a longer transaction needs one time limit for all its reads
 _SET: Final = COMMANDS[b"SET"]
@@ -98,15 +99,15 @@ class Planner:
             return False
         is_read = not (spec.is_write or has_writes_in_flight(connection, batch, handle))
         if is_read and handle.serves_reads:
-            return self._read(batch, resolved, None if is_idle else 1, until)
+            return self._read(batch, resolved, len(resolved) if is_idle else 1, until)
         if is_idle and self._order.ordered_pipelines and self._submit_atomically(batch, resolved):
             return True
         return self._submit_reads(batch, resolved, handle) if is_read else self._submit_writes(batch, resolved, handle)
 
-    def _read(self, batch: PipelineBatch, resolved: Resolved, count: int | None, until: float) -> bool:
+    def _read(self, batch: PipelineBatch, resolved: Resolved, count: int, until: float) -> bool:
         """Answers the next reads from this node's replicas, at most `count`."""
         first = len(batch.replies)
-        chosen = slice(first, count and first + count)
+        chosen = slice(first, first + count)
         replies = self._route.read(
             repeat(batch.connection), resolved[chosen], batch.commands[chosen], self._now(), until, in_order=True
         )
@@ -161,13 +162,18 @@ class Planner:
         """A script may publish, so it must follow the client's messages, and its writes to other shards."""
         if batch.connection.publishing:
             return False
-        is_sharded = self._router.only_handle is None
-        return not is_sharded or (hash(args[1]) in self._cross_shard.spanning_scripts.local and stays_on(batch, handle))
+        if self._router.only_handle is not None:
+            return True
+        is_known = hash(args[1]) in self._cross_shard.spanning_scripts.local
+        has_only_writes = batch.pending == len(batch.handles)  # a pending read must not see the repetition
+        return is_known and has_only_writes and is_answered_in_order(batch, handle)
 
-    def forget_script(self, args: list[bytes]) -> None:
-        """Leaves a tentative script that was rolled back to the general route, which counts it again."""
+    def repeat(self, connection: Connection, entry: QueuedReplies, args: list[bytes]) -> None:
+        """Executes a tentative script of `entry` again, across shards, in a batch for which no other client waits."""
+        batch, queue = PipelineBatch(connection, 0, [b""], [args]), connection.reply_queue
+        queue.insert(queue.index(entry) + 1, batch)
         self._cross_shard.spanning_scripts.note_spanning([hash(args[1])])
-        self._stats.by_command[COMMANDS[args[0]]].calls -= 1
+        self._cross_shard.start(Call(COMMANDS[args[0]], args, connection, batch, 0))
 
     # -- blocking commands
 
@@ -347,7 +353,7 @@ class Planner:
                 waits, last, is_pending = waits + is_pending, handle, False
             is_pending = is_pending or command.spec.is_write or not handle.serves_reads
             keyed.append(command)
-        if waits <= COMMITS_MAX:
+        if waits <= WAITS_MAX:
             return False
         commands = batch.commands[first : first + len(keyed)]
         for command, args in zip(keyed, commands, strict=True):
@@ -355,22 +361,24 @@ class Planner:
             self._stats.batched[command.spec] += 1
         stored = list(map(route.prepare_queued, repeat(connection.session), keyed, commands))
         batch.replies += [b""] * len(keyed)
-        self._cross_shard.execute_in_order(Call(keyed[0].spec, commands[0], connection, batch, first), stored)
+        self._cross_shard.execute_in_order(
+            Call(keyed[-1].spec, commands[-1], connection, batch, len(batch.replies) - 1), stored
+        )
         return True
 
 
 class _Exec(Caller):
     """Receives the outcome of a planned transaction, whose EXEC is the last command of `batch` so far."""
 
-    __slots__ = ("_batch", "_keyed", "_queued", "_replies", "_timekeeper", "_token", "is_write")
+    __slots__ = ("_batch", "_keyed", "_publishes", "_queued", "_replies", "_timekeeper", "_token", "is_write")
 
     def __init__(
         self, batch: PipelineBatch, keyed: list[KeyedCommand], queued: list[list[bytes]], timekeeper: Timekeeper
     ) -> None:
         self._batch, self._token, self._keyed, self._queued = batch, len(batch.replies) - 1, keyed, queued
         self._timekeeper = timekeeper
-        self._replies: list[Reply] | None = None  # a list if messages are to be sent: empty unless it was executed
-        self.is_write = False
+        self._replies: list[Reply] = []  # of an executed transaction, until its messages are sent
+        self._publishes = self.is_write = False
         for command in keyed:
             self.is_write |= command.spec.is_write
 
@@ -392,7 +400,7 @@ class _Exec(Caller):
                 by_command[command.spec].calls += 1
                 if type(reply) is RespError:
                     self._timekeeper.failed(args, reply)
-            if self._replies is not None:
+            if self._publishes:
                 self._replies = value
                 return
         elif isinstance(value, RespError) and errors.is_admission_error(value):  # a remote leader did not admit it
@@ -404,7 +412,7 @@ class _Exec(Caller):
 
     def publish_afterwards(self, messages: dict[int, list[bytes]], handlers: Handlers) -> None:
         """Runs the PUBLISH commands at these positions after the client's writes, if the transaction is executed."""
-        self._replies = []
+        self._publishes = True
         self.client.run_after_writes(self._batch, partial(self._publish, messages, handlers))
 
     def _publish(self, messages: dict[int, list[bytes]], handlers: Handlers) -> None:

@@ -53,7 +53,7 @@ _SET: Final = COMMANDS[b"SET"]
 _PREFIXES: Final = tuple(map(prefix_of, range(DATABASES_MAX)))
 _NAME: Final = itemgetter(0)
 _KEY: Final = itemgetter(1)
-_Kind = Literal["plain", "script", "other"]  # a plain SET, a tentative script, or any other write
+_Kind = Literal["plain", "script", "other"]  # a plain SET, a script, or any other write
 UnpipelinedWrite = tuple[Connection, KeyedCommand, list[bytes]]
 
 
@@ -428,7 +428,8 @@ class BatchedRoute:
     ) -> tuple[list[CrossClientBatch], list[UnpipelinedWrite]]:
         """Submits one write for each of several clients, grouped by shard and kind of write.
 
-        The kinds are plain SETs, tentative scripts, and all other writes. Returns the groups, which
+        The kinds are plain SETs, scripts, which may be tentative or have their replies held, and all other writes.
+        Returns the groups, which
         collect the replies, and the writes that need the general route.
         """
         cross_shard, is_sharded = self._cross_shard, self._router.only_handle is None
@@ -452,7 +453,9 @@ class BatchedRoute:
             if handle.batcher.is_cold and not handle.prefetcher.commands([prepared]).is_done:
                 declined.append((connection, command, args))  # so that the other clients do not wait with it
                 continue
-            kind: _Kind = "plain" if command.spec is _SET and len(prepared) == 3 else "script" if may_span else "other"
+            kind: _Kind = (
+                "plain" if command.spec is _SET and len(prepared) == 3 else "script" if command.is_script else "other"
+            )
             batch = groups.get((handle, kind))
             if batch is None:
                 batch = groups[handle, kind] = CrossClientBatch(is_tentative=may_span)

@@ -18,7 +18,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from respkv import errors
 from respkv.commands.core.table import Spec, resolve
@@ -50,7 +50,7 @@ from respkv.shard.protocol.cross_shard import (
 )
 from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import TENTATIVE, command_of, sent_by
-from respkv.shard.protocol.transaction import Watched, exec_args
+from respkv.shard.protocol.transaction import Watched, exec_args, only_reply
 from respkv.shard.state.scripts import runs_scripts
 from respkv.system.clock import Clock
 
@@ -66,7 +66,7 @@ class CrossShardRoute:
 
     `is_upgraded` returns whether the cluster version allows cross-shard operations. `service` is this node's
     coordinator and participants of two-phase commits. Every submission waits for `gate`, because it may follow an
-    earlier step of its command. `reports_writes` is that of `Notifier`.
+    earlier step of its command. `reports_writes` returns whether writes cause invalidations or keyspace events.
     """
 
     def __init__(
@@ -154,24 +154,30 @@ class CrossShardRoute:
         """Executes a single command that does not block. Raises RespError."""
         if call.spec.is_write:
             self.check_admission(call.spec, call.args)
+        return self.start(call)
+
+    def start(self, call: Call) -> Later:
+        """Executes a single command that has been admitted."""
         call = MultiStepCall.of(call, self.router, self.gate)
         return call.start(self.run_command(call, call.args))
 
-    def execute_in_order(self, first: Call, commands: list[list[bytes]]) -> None:
-        """Executes a pipeline's `commands`, from that of `first` on, as one transaction. Each gets its own reply."""
-        call = MultiStepCall.of(first, self.router, self.gate)
+    def execute_in_order(self, last: Call, commands: list[list[bytes]]) -> None:
+        """Executes a pipeline's `commands`, up to that of `last`, as one transaction. Each gets its own reply."""
+        call = MultiStepCall.of(last, self.router, self.gate)
 
         def steps() -> Steps[Reply]:
-            replies = yield from self.transact(call, commands)
-            if errors.failure_of(replies) in (errors.Failure.TIMEOUT, errors.Failure.UNAVAILABLE):
-                replies = [replies] * len(commands)
-            elif type(replies) is not list:  # a refusal, such as OOM, may not apply to each command by itself
-                replies = []
-                for command in commands:
-                    replies.append(only_reply((yield from self.transact(call, [command]))))
-            for index in range(1, len(commands)):
-                call.batch.put(call.token + index, replies[index])
-            return only_reply(replies)
+            result = yield from self.transact(call, commands, is_pipeline=True)
+            if errors.failure_of(result) in (errors.Failure.TIMEOUT, errors.Failure.UNAVAILABLE):
+                result = [result] * len(commands)
+            first = call.token + 1 - len(commands)
+            for index in range(len(commands) - 1):
+                call.batch.put(first + index, (yield from reply_to(index, result)))
+            return (yield from reply_to(-1, result))
+
+        def reply_to(index: int, result: Any) -> Steps[Reply]:
+            if type(result) is not list:  # a refusal, such as OOM, may not apply to each command by itself
+                return only_reply((yield from self.transact(call, [commands[index]])))
+            return cast("Reply", result[index])
 
         call.start(steps())
 
@@ -187,12 +193,13 @@ class CrossShardRoute:
         watched: Collection[Watched] = (),
         *,
         is_exec: bool = True,
+        is_pipeline: bool = False,
         on_overdue: Overdue | None = None,
     ) -> Steps[Any]:
         """Executes `commands` atomically. Returns their replies, null if a `watched` key has changed, or one error.
 
         A command for a database other than 0 must be prefixed with the database's number, by `sent_by`. `is_exec` is
-        false for a single command outside MULTI.
+        false for a single command outside MULTI, and `is_pipeline` true for several.
         """
         yield from call.begin()
         if mark := noloop_mark(call.session):
@@ -207,13 +214,7 @@ class CrossShardRoute:
             with suppress(SlotsMoved):
                 if (result := (yield from read_without_locks(call, split, self.stats))) is not None:
                     return result
-        return (yield from submission.run(is_exec=is_exec))
-
-
-def only_reply(result: Any) -> Reply:
-    """Returns the reply to the only command of a transaction, or the transaction's error."""
-    reply: Reply = result[0] if type(result) is list else result
-    return reply
+        return (yield from submission.run(is_exec=is_exec, is_pipeline=is_pipeline))
 
 
 class _Submission:
@@ -235,7 +236,7 @@ class _Submission:
         self._coordinator = route.router.handles[COORDINATOR_SHARD]
         self._deadline = route.now() + self._coordinator.timeout_s
 
-    def run(self, *, is_exec: bool) -> Steps[Any]:
+    def run(self, *, is_exec: bool, is_pipeline: bool) -> Steps[Any]:
         """Executes the transaction, or if `is_exec` is false, the single command that it consists of.
 
         One with scripts is first tried on the shard of its declared keys, if that is likely to own all of its keys.
@@ -254,7 +255,7 @@ class _Submission:
                     spanning.note_local(scripts)
                 return reply if is_exec else [reply]
             spanning.note_spanning(scripts)
-        reply = yield from self._coordinate()
+        reply = yield from self._coordinate(is_pipeline=is_pipeline)
         if isinstance(reply, RespError):
             return reply
         used, result = reply
@@ -277,10 +278,10 @@ class _Submission:
             shards |= router.ownership.shards_of(spec, args)
         return shards or {COORDINATOR_SHARD}
 
-    def _coordinate(self) -> Steps[Any]:
+    def _coordinate(self, *, is_pipeline: bool) -> Steps[Any]:
         """Executes the transaction on shard 0. Returns the shards that it has used and its result, or an error."""
         route, call = self._route, self._call
-        encoded = exec_args(self._watched, self._commands, CROSS_OP, explains_refusal=True)
+        encoded = exec_args(self._watched, self._commands, CROSS_OP, explains_refusal=True, is_pipeline=is_pipeline)
         operation = for_shard(call.session, encoded, 0)
         deadline, is_retried = self._deadline + len(encoded[1]) / BYTES_PER_TICK * TICK_INTERVAL_S, False
         while True:
