@@ -41,7 +41,7 @@ def test_a_get_is_not_executed_and_follows_each_change_of_expiry(engine, nodes, 
                 patch.object(Machine, "answer", autospec=True, side_effect=Machine.answer) as answer,
             ):
                 assert list(map(wire, GETS)) == wire.pipeline(*GETS) == list(VALUES.values())
-            assert (general.called, read.called, answer.called) == (nodes > 1, False, False)
+            assert (general.called, read.called, answer.called) == (False, False, False)
             assert len(sim.replica("a").engine.cache) == len(VALUES)
         assert sim.call("a", "DEBUG SET-ACTIVE-EXPIRE 0") == b"OK"
         sim.run(2)

@@ -262,6 +262,7 @@ SETTABLE = {
     "acl-pubsub-default", "acllog-max-len", "tls-cert-file", "tls-key-file", "tls-ca-cert-file", "tls-ca-cert-dir",
     "tls-auth-clients", "tls-protocols", "tls-ciphers", "cluster-follow-clients", "busy-reply-threshold",
     "lua-time-limit", "snapshot-bytes-per-second", "verify-interval-s", "max-data-bytes", "tls-cluster",
+    "ordered-pipelines",
 }  # fmt: skip
 
 
