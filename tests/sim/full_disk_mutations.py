@@ -26,7 +26,7 @@ def full_journal_is_fatal(replace: Replace) -> None:
     replace(Journal, "_on_write_error", Journal._fail)
 
 
-@mutation("a storage engine that finds the disk full stops the node", seed=1, **_FULL_DISK)
+@mutation("a storage engine that finds the disk full stops the node", seed=5, **_FULL_DISK)
 def full_engine_is_fatal(replace: Replace) -> None:
     replace(SpaceGuard, "on_error", lambda self, error: self._fatal(error))
 
@@ -51,7 +51,7 @@ def failed_engine_not_reopened(replace: Replace) -> None:
     replace(SpaceGuard, "_can_write", lambda _self: False)
 
 
-@mutation("a replica whose storage engine has failed keeps applying entries, and keeps its role", seed=1, **_FULL_DISK)
+@mutation("a replica whose storage engine has failed keeps applying entries, and keeps its role", seed=5, **_FULL_DISK)
 def failed_engine_still_used(replace: Replace) -> None:
     replace(Group, "stop_applying", lambda _self: None)
 

@@ -50,7 +50,7 @@ def messages_reordered(replace: Replace) -> None:
 
 @mutation("`ordered-pipelines` does not order writes across shards", seed=4, tasks=_POLLED, **_ORDERED)
 def pipeline_not_ordered(replace: Replace) -> None:
-    replace(Order, "spans_shards", lambda _self, _session: False)
+    replace(Order, "is_ordered", lambda _self, _session: False)
 
 
 @mutation("a follower serves the reads that fill a client's cache", seed=4, tasks=_CACHES, **_LAGGING)
