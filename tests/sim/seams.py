@@ -246,23 +246,28 @@ def _failed_batch_seams(world: World) -> list[tuple[Any, str, Any]]:
         fail_batch(self, batch, error)
 
     def on_failed(self: ForwardClient, forward: ForwardedBatch, error: RespError) -> None:
-        # A delay notice or a deferred election extends the deadline beyond the leader's.
-        if forward.lateness is not Lateness.ON_TIME or id(forward) in postponed:
+        # A delay notice or a deferred election extends the deadline beyond the leader's, and the next leader's.
+        if forward.lateness is not Lateness.ON_TIME or id(forward.batch) in postponed:
             delayed.append(forward.batch)
         relay_failure(self, forward, error)
         delayed.clear()
 
     def postpone(self: InFlightBatches, until: float) -> None:
-        postponed.update({id(forward): forward for forward in self.forwards.values()})
+        postponed.update({id(forward.batch): forward.batch for forward in self.forwards.values()})
         postpone_batches(self, until)
 
-    postpone_batches = InFlightBatches.postpone
-    postponed: dict[int, ForwardedBatch] = {}
+    def on_delayed(self: InFlightBatches, forward: ForwardedBatch, deadline: float) -> None:
+        postponed[id(forward.batch)] = forward.batch
+        delay_batch(self, forward, deadline)
+
+    postpone_batches, delay_batch = InFlightBatches.postpone, InFlightBatches.delayed
+    postponed: dict[int, ClientBatch] = {}
     delayed: list[ClientBatch] = []
     fail_batch, relay_failure = InFlightBatches.fail, ForwardClient._on_failed
     return [
         (InFlightBatches, "fail", fail),
         (InFlightBatches, "postpone", postpone),
+        (InFlightBatches, "delayed", on_delayed),
         (ForwardClient, "_on_failed", on_failed),
     ]
 
