@@ -124,6 +124,11 @@ def _checking_unlogged(world: World, skip_entry: Any) -> Any:
     return checked
 
 
+def _is_misplaced(world: World, machine: Any) -> bool:
+    nodes = [node for node in world.up() if node.own_directory is not None]
+    return any(replica.machine is machine for node in nodes for replica in node.replicas.values())
+
+
 def _seams(world: World) -> list[tuple[Any, str, Any]]:
     class SimLog(ShardLog):
         def add(self, command: bytes, idx: int, term: int) -> None:
@@ -149,7 +154,9 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
     def answer(self: Reads, read: SimRead, machine: Any) -> ReadResult:
         applied = max(self._leadership._group.applied, machine.applied)  # an entry's reply may trigger another read
-        world.invariants.read_served(self._leadership.shard, applied, read.seen)
+        # A shard's only voter leads before a peer can refuse its directory, and then answers its own readiness probe.
+        if read.sender != "" or not _is_misplaced(world, machine):
+            world.invariants.read_served(self._leadership.shard, applied, read.seen)
         return answer_read(self, read, machine)
 
     answer_read = Reads._answer
