@@ -5,7 +5,7 @@
 | a read, or WATCH            | answered under the leader lease; a read otherwise waits for the shard's leader  |
 | a write, or a read after it | submitted with all following commands for the same shard                        |
 | MULTI                       | if the burst holds its EXEC, and all keys are on one shard: one operation       |
-| a blocking command          | submitted in a batch of its own, so that it shares the log entry of the writes  |
+| a blocking command          | submitted right after the earlier writes, but their replies do not wait for it  |
 
 With several shards, a script is *tentative*, because it may use undeclared keys of any shard. If it does, its shard
 rolls it back, and the cross-shard route repeats it. The client's later commands wait meanwhile. A rollback executes the

@@ -78,7 +78,7 @@ class BatchedRoute:
 
     Attributes:
         commands: the names that it handles, with their descriptions.
-        unpipelined: those of `commands` that several clients may share a step for.
+        unpipelined: those of `commands` that `read` and `submit_unpipelined` take from several clients together.
     """
 
     def __init__(
@@ -429,8 +429,7 @@ class BatchedRoute:
         """Submits one write for each of several clients, grouped by shard and kind of write.
 
         The kinds are plain SETs, scripts, which may be tentative or have their replies held, and all other writes.
-        Returns the groups, which
-        collect the replies, and the writes that need the general route.
+        Returns the groups, which collect the replies, and the writes that need the general route.
         """
         cross_shard, is_sharded = self._cross_shard, self._router.only_handle is None
         groups: dict[tuple[ShardHandle, _Kind], CrossClientBatch] = {}
