@@ -178,6 +178,16 @@ class SlotRouter:
         shard = self.topology.shards[shard_id]
         return self.node in shard.replicas and self.is_loading(shard, self.node)
 
+    def check_channels(self, session: Session, names: Sequence[bytes]) -> None:
+        """Raises CROSSSLOT or MOVED in the cluster view, unless the shard channels are in one slot of this node."""
+        if not session.cluster_view:
+            return
+        slots = {slot_of(name) for name in names}
+        if len(slots) > 1:
+            raise errors.cross_slot()
+        if not self.handle_of(names[0]).leads and self.shard_of(names[0]) not in self.listed_shards():
+            self.check_owner(session, slots.pop(), is_read=True)
+
     def check_owner(self, session: Session, slot: int, *, is_read: bool = False) -> None:
         """Raises MOVED if a client of the cluster view should use another node for `slot`.
 

@@ -10,9 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from respkv import errors
 from respkv.commands.core.table import KeySpec, command
-from respkv.keyspace.hash_slot import slot_of
 from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
 from respkv.server.commands.containers import at_most, container, declare_help
@@ -102,7 +100,7 @@ def subscribe(
 ) -> Reply | Later:
     kind = _KINDS[call.spec.name]
     if kind == SHARD_CHANNEL:
-        _check_slot(call, router, call.args[1:])
+        router.check_channels(call.session, call.args[1:])
     confirmations = []
     for name in call.args[1:]:
         channels.subscribe(call.connection, kind, name)
@@ -150,17 +148,6 @@ def unsubscribe(call: Call, channels: Channels, messaging: Messaging, outbox: Ou
     return _reply_with_confirmations(call, messaging, outbox, confirmations)
 
 
-def _check_slot(call: Call, router: SlotRouter, names: Sequence[bytes]) -> None:
-    """Raises CROSSSLOT or MOVED in the cluster view, unless the shard channels are in one slot of this node."""
-    if not call.session.cluster_view:
-        return
-    slots = {slot_of(name) for name in names}
-    if len(slots) > 1:
-        raise errors.cross_slot()
-    if not router.handle_of(names[0]).leads and router.shard_of(names[0]) not in router.listed_shards():
-        router.check_owner(call.session, slots.pop(), is_read=True)
-
-
 # --- publishing ---
 
 
@@ -195,7 +182,7 @@ def _own_messages(call: Call, outbox: Outbox) -> bytes:
 def publish(call: Call, router: SlotRouter, channels: Channels, messaging: Messaging, outbox: Outbox) -> Reply | Later:
     sharded = call.spec.name == "spublish"
     if sharded:
-        _check_slot(call, router, call.args[1:2])
+        router.check_channels(call.session, call.args[1:2])
     if call.in_transaction or not is_behind_writes(call.connection, call.batch):
         return _publish(call, channels, messaging, outbox, sharded=sharded)
     return call.run_after_writes(partial(_publish, call, channels, messaging, outbox, sharded=sharded))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -81,7 +82,7 @@ class ExecCall:
         return self._encoded(encode)
 
     def _transact(self, work: ShardWork) -> Steps[Any]:
-        return self._plan.cross_shard.transact(self._call, work.commands, work.watched)
+        return self._plan.cross_shard.transact(self._call, work.commands, work.watched, work.messages)
 
     def _with_queries(self, work: ShardWork) -> Steps[Reply]:
         return QueryTransaction(self._call, work, self._timekeeper, may_encode=not self._plan.local).run(self._execute)
@@ -101,7 +102,7 @@ class ExecCall:
 
     def _operation(self, shard: int, work: ShardWork) -> tuple[Entrance, list[bytes]]:
         call, timekeeper = self._call, self._timekeeper
-        handle, args = call.router.handles[shard], exec_args(work.watched, work.commands)
+        handle, args = call.router.handles[shard], exec_args(work.watched, work.commands, messages=work.messages)
         handle.command_counts[call.session.cluster_view] += 1
         if entrance(call, handle, needs_log=bool(work.watched) or work.is_write) == handle.write:
             return handle.write, for_shard(call.session, args, 0)
@@ -141,6 +142,10 @@ class ExecCall:
         for position, error in plan.rejected:
             replies[position] = error
         by_command = self._timekeeper.stats.by_command
+        for position, shard, index in plan.messages:
+            with suppress(IndexError):  # a leader of release 0.5.0 leaves the message to this node
+                replies[position] = self._result(shard, index)
+                by_command[plan.requests[position].spec].calls += 1
         for position in chain((each[0] for each in plan.keyed), (each[0] for each in plan.fanned_out)):
             request, reply = plan.requests[position], replies[position]
             by_command[request.spec].calls += 1
@@ -157,6 +162,8 @@ class ExecCall:
     def _run_local(self, position: int) -> Steps[None]:
         """Runs the server command at `position`, and waits for its reply."""
         request, connection = self._plan.requests[position], self._call.connection
+        if self._replies[position] is not None:  # a shard has published it
+            return
         if overflows(self._reply_bytes, 0):
             self._replies[position] = backlog_full()
             return

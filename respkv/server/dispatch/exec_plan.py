@@ -1,7 +1,8 @@
 """Plans a transaction: decides which shard executes each of its commands.
 
 If all keys, including watched ones, are on one shard, that shard executes the commands as one atomic operation.
-Otherwise they take the cross-shard route together. Server commands run on this node at the end.
+Otherwise they take the cross-shard route together. Server commands run on this node at the end. The
+exception is a PUBLISH or SPUBLISH before a script: the script's shard sends it, ahead of the script's own messages.
 
 Redis Cluster clients take the cross-shard route only for scripts, and cluster version 1 has no such route. Without it,
 all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL, FLUSHDB) is then split
@@ -12,6 +13,7 @@ server commands may watch keys on several shards.
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -34,7 +36,7 @@ from respkv.server.events.flushes import flush_logger
 from respkv.server.session.request import Request
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.runs import sent_by
-from respkv.shard.protocol.transaction import Watched
+from respkv.shard.protocol.transaction import Messages, Watched
 
 
 class ShardWork:
@@ -43,6 +45,7 @@ class ShardWork:
     def __init__(self) -> None:
         self.watched: list[Watched] = []
         self.commands: list[list[bytes]] = []
+        self.messages: Messages | None = None
         self.is_write = False
 
     def add(self, spec: Spec, args: list[bytes]) -> int:
@@ -65,6 +68,7 @@ class ExecPlan:
         keyed: (position, shard, index in the shard's result) for each command with keys.
         fanned_out: (position, strategy, parts, each part's index in its shard's result) for each keyspace-wide command.
         local: the positions of the server commands.
+        messages: (position, shard, index in the shard's result) for each of those that a shard is asked to publish.
         rejected: (position, error) for each command that fails a check at EXEC, such as the client's ACL rules.
         databases: the selected database after each command.
         flushes: (position, function that logs the reply) for each FLUSHALL and FLUSHDB.
@@ -93,6 +97,7 @@ class ExecPlan:
         self.keyed: list[tuple[int, int, int]] = []
         self.fanned_out: list[tuple[int, FanOut, list[Part], list[int]]] = []
         self.local: list[int] = []
+        self.messages: list[tuple[int, int, int]] = []
         self.rejected: list[tuple[int, Reply]] = []
         self.databases: list[int] = []
         self.flushes: list[tuple[int, Callable[[Reply], None]]] = []
@@ -123,6 +128,8 @@ class ExecPlan:
             self.databases.append(database)
         if len(self.work) == 1:  # even without keys, its failure is that of the whole transaction
             self.first = list(self.work)
+        if self.local:
+            self._assign_messages()
         self._check_admission()
 
     def _find_shards(self, watched: Collection[Watched], keys: Sequence[Sequence[bytes]], *, is_read: bool) -> None:
@@ -177,6 +184,30 @@ class ExecPlan:
         strategy, parts = self._view.split(self._session, request)
         indexes = [self._work_of(shard).add(spec, sent_by(database, b"", words)) for shard, words in parts]
         self.fanned_out.append((position, strategy, parts, indexes))
+
+    def _assign_messages(self) -> None:
+        """Passes the messages before the last script that may publish to its shard.
+
+        Those after a command such as SUBSCRIBE stay on this node, because it may change who receives them.
+        """
+        specs = [request.spec for request in self.requests]
+        scripts = [at for at, _, _ in self.keyed if specs[at].routing.uses_scripts and specs[at].is_write]
+        for position in self.local:
+            if not scripts or position > scripts[-1]:
+                return
+            spec, args = specs[position], self.requests[position].args
+            if spec.name not in ("publish", "spublish"):
+                if spec.name.endswith("subscribe"):
+                    return
+                continue
+            with suppress(RespError):  # SPUBLISH reports the error when it runs
+                if spec.name == "spublish":
+                    self._router.check_channels(self._session, args[1:2])
+                _, shard, index = self.keyed[bisect(self.keyed, (position,))]
+                work = self.work[shard]
+                work.messages = work.messages or {}
+                work.messages.setdefault(index, []).append((spec.name.upper().encode(), args[1], args[2]))
+                self.messages.append((position, shard, len(work.commands) + len(self.messages)))
 
     def _check_admission(self) -> None:
         """Raises EXECABORT if a shard refuses one of its commands, for example because memory or disk space is low."""

@@ -5,7 +5,7 @@ A single command or script is a transaction of one command. The transaction exec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -28,7 +28,7 @@ from respkv.shard.cross_shard.steps import StreamStart, metered, step_of
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD, STEP_OP
 from respkv.shard.protocol.operations import uses_indexes
 from respkv.shard.protocol.runs import AS_OP, BY_OP, command_of, sent_by
-from respkv.shard.protocol.transaction import Transaction, Watched, exec_args, only_reply
+from respkv.shard.protocol.transaction import Transaction, Watched, exec_args, only_reply, with_messages
 from respkv.shard.state.cross_shard_hooks import LocalShard
 from respkv.shard.state.scripts import runs_scripts
 
@@ -81,8 +81,15 @@ class CrossShardTransaction:
                 raise self._coordinator.refusal(shard, self._position)
         if transaction.watched and not self._are_unchanged(transaction.watched):
             return lambda: NULL_ARRAY
-        started = list(map(self._start_pipelined if transaction.is_pipeline else self._start, transaction.commands))
-        return lambda: list(map(_reply_of, started))
+        queued: Iterable[list[bytes]] = transaction.commands
+        counts: list[Reply] = []
+        if transaction.messages:
+            queued = with_messages(queued, transaction.messages, self._publish, counts)
+        started = list(map(self._start_pipelined if transaction.is_pipeline else self._start, queued))
+        return lambda: [*map(_reply_of, started), *counts]
+
+    def _publish(self, args: list[bytes]) -> Reply:
+        return self._local.publish(args, self.used)
 
     def _others(self, transaction: Transaction) -> list[int]:
         """Returns the shards other than shard 0 that the transaction is known to use."""

@@ -14,7 +14,7 @@ is an element of the reply, and nothing is rolled back.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -35,6 +35,10 @@ class Watched(msgspec.Struct, array_like=True, gc=False, frozen=True):
     version: int
 
 
+Messages = dict[int, list[tuple[bytes, bytes, bytes]]]
+"""PUBLISH and SPUBLISH commands, by the index of the transaction's command that they precede."""
+
+
 class Transaction(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """The commands to execute if no watched key has changed. Command names are upper case.
 
@@ -45,6 +49,8 @@ class Transaction(msgspec.Struct, array_like=True, omit_defaults=True, gc=False)
         explains_refusal: the reply to a cross-shard transaction whose shard is unavailable includes the cause.
         is_pipeline: the client sent no MULTI, so blocked clients are served between the commands. Release 0.5.0
             ignores this.
+        messages: the shard publishes these as it does those of scripts, and appends their subscriber counts to the
+            replies. Release 0.5.0 does neither.
     """
 
     watched: list[Watched]
@@ -52,6 +58,7 @@ class Transaction(msgspec.Struct, array_like=True, omit_defaults=True, gc=False)
     announces_size: bool = False
     explains_refusal: bool = False
     is_pipeline: bool = False
+    messages: Messages | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -59,7 +66,7 @@ _decode = msgspec.msgpack.Decoder(Transaction).decode
 
 
 def exec_args(
-    watched: Sequence[Watched], commands: list[list[bytes]], operation: bytes = EXEC_OP, **options: bool
+    watched: Sequence[Watched], commands: list[list[bytes]], operation: bytes = EXEC_OP, **options: Any
 ) -> list[bytes]:
     """Builds the `EXEC_OP`, or another `operation` with the same argument, for a transaction."""
     return [operation, _encode(Transaction(list(watched), commands, **options))]
@@ -68,6 +75,15 @@ def exec_args(
 def transaction_of(args: Sequence[bytes]) -> Transaction:
     """Decodes the transaction in an `EXEC_OP`. Raises msgspec.DecodeError."""
     return _decode(args[1])
+
+
+def with_messages(
+    commands: Iterable[list[bytes]], messages: Messages, publish: Callable[[list[bytes]], Reply], counts: list[Reply]
+) -> Iterator[list[bytes]]:
+    """Yields each command after publishing the messages that precede it, whose replies it adds to `counts`."""
+    for index, command in enumerate(commands):
+        counts += [publish(list(message)) for message in messages.get(index, ())]
+        yield command
 
 
 def only_reply(result: Any) -> Reply:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import filterfalse
@@ -56,7 +56,7 @@ from respkv.shard.protocol.runs import (
     command_of,
     database_of,
 )
-from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of
+from respkv.shard.protocol.transaction import EXEC_OP, WATCH_OP, Watched, transaction_of, with_messages
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommandFailed, LocalShard
 from respkv.shard.state.index_access import BRIEF_S, IndexAccess
 from respkv.shard.state.indexes import Indexes
@@ -151,7 +151,7 @@ class Executor:
             shared.indexes, self.scripts.host, settings.script_server
         )
         self.migration = MigrationOps(db, self.scripts, settings)
-        self._local = LocalShard(db, self.scripts.host, self.run_command)
+        self._local = LocalShard(db, self.scripts.host, self.run_command, self._publish)
         self._db = db
         self._now = clock.now
         self._written_bytes_max = db.tunables.entry_written_bytes_max
@@ -492,6 +492,9 @@ class Executor:
         commands: Iterable[list[bytes]] = transaction.commands
         if len(args[1]) >= self._db.tunables.slow_arguments:  # otherwise it has fewer commands and arguments too
             commands = map(self._with_checks, CheckedList(commands, self._db.suspender.check))
+        counts: list[Reply] = []
+        if transaction.messages:
+            commands = with_messages(commands, transaction.messages, self._publish, counts)
         try:
             for command in commands:
                 reply = self.run_command(command)
@@ -502,7 +505,10 @@ class Executor:
             return oversize.with_traceback(None)
         if transaction.is_pipeline:  # the coordinator sends each of its commands as a transaction of its own
             self._wait_queues.serve(self._db, self.run_bounded)
-        return replies
+        return replies + counts if counts else replies
+
+    def _publish(self, args: list[bytes], used: Collection[int] | None = None) -> Reply:
+        return self._settings.script_server.publish(args, self._db, used)
 
     @property
     def _cross_shard(self) -> CrossShardHooks:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from respkv.raft.messages import ACK
 from respkv.server.events.peer_messages import CHANGED, EVENTS, PUBLISH
 from respkv.shard.cross_shard.messages import Outcome
+from respkv.shard.state import executor
 from tests.sim.cluster import Sim
 
 OUTCOME = Outcome.__struct_config__.tag
 SET_AND_PUBLISH = "redis.call('SET', KEYS[1], 1) return redis.call('PUBLISH', 'news', 'script')"
 PUBLISH_BETWEEN = "redis.call('SET', KEYS[1], 1) redis.call('PUBLISH', 'news', 'script') redis.call('SET', KEYS[2], 1)"
+PUBLISH_ARGUMENT = "return redis.call('PUBLISH', 'news', ARGV[1])"
 SET_BOTH = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)"
 
 
@@ -168,6 +172,70 @@ def test_a_message_does_not_overtake_that_of_an_earlier_script(through, shards, 
         sim.send(through, *commands)
         release_later(sim, link)
         assert subscriber.replies(2) == [message("script"), message("next")]
+
+
+def publishing(text: str, *keys: str) -> list:
+    return [
+        "EVAL",
+        "for _, key in ipairs(KEYS) do redis.call('INCR', key) end " + PUBLISH_ARGUMENT,
+        len(keys),
+        *keys,
+        text,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("through", "listener", "shards"),
+    [("a", "c", [0]), ("b", "b", [0]), ("b", "c", [0]), ("c", "a", [1]), ("c", "c", [0, 1]), ("a", "b", [0, 1])],
+)
+def test_the_messages_of_a_transaction_keep_their_order(through, listener, shards):
+    with Sim(shards=max(shards) + 1) as sim:
+        keys = [sim.keys_of_shard(shard)[0] for shard in shards]
+        subscriber, client = subscribe(sim, listener), sim.connect(through)
+        subscriber("SSUBSCRIBE news")
+        queued = [
+            *("publish news 0", "SPUBLISH news 1", f"EXISTS {keys[0]}", publishing("2", *keys)),
+            *("PING", "PUBLISH nobody 1", "PUBLISH news 3", publishing("4", *keys), "PUBLISH news 5"),
+        ]
+        replies = client.pipeline("MULTI", *queued, "EXEC", "PUBLISH news 6")
+        assert replies[-2] == [1, 1, 0, 1, b"PONG", 0, 1, 1, 1]
+        received = subscriber.replies(7)
+        assert received == [[b"smessage" if n == 1 else b"message", b"news", b"%d" % n] for n in range(7)]
+        assert not subscriber.socket.wait(0.05)
+
+
+@pytest.mark.parametrize("through", ["a", "b"])
+def test_a_pipelined_transaction_publishes_before_its_script_unless_it_is_aborted(through):
+    with Sim() as sim:
+        subscriber, client = subscribe(sim, "c"), sim.connect(through)
+        transaction = ["MULTI", "PUBLISH news 1", publishing("2", "key"), "EXEC"]
+        assert client.pipeline("WATCH key", "INCR key", *transaction)[-1] is None
+        assert client.pipeline(*transaction)[-1] == [1, 1]
+        assert subscriber.replies(2) == [message("1"), message("2")]
+        assert not subscriber.socket.wait(0.05)
+
+
+def test_a_transaction_whose_script_is_repeated_across_shards_publishes_once():
+    with Sim(nodes=1, shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        subscriber = subscribe(sim, "a")
+        script = ["EVAL", f"redis.call('INCR', '{other}') {PUBLISH_ARGUMENT}", 1, key, "2"]
+        assert sim.connect("a").pipeline("MULTI", "PUBLISH news 1", script, "EXEC")[-1] == [1, 1]
+        assert subscriber.replies(2) == [message("1"), message("2")]
+        assert not subscriber.socket.wait(0.05)
+
+
+def test_a_transaction_gets_its_own_message_after_subscribing():
+    with Sim(nodes=1) as sim:
+        client = sim.send("a", "HELLO 3", "MULTI", "SUBSCRIBE news", "PUBLISH news 1", "EVAL return(1) 0", "EXEC")
+        assert client.replies(7)[-1] == message("1")
+
+
+def test_the_clients_node_publishes_what_a_released_leader_ignores():
+    with Sim() as sim, patch.object(executor, "with_messages", lambda commands, *_: commands):
+        subscriber = subscribe(sim, "c")
+        assert sim.connect("b").pipeline("MULTI", "PUBLISH news 1", publishing("2", "key"), "EXEC")[-1] == [1, 1]
+        assert subscriber.replies(2) == [message("2"), message("1")]
 
 
 def test_a_silent_subscriber_node_delays_only_the_first_script():

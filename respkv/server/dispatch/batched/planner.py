@@ -242,7 +242,7 @@ class Planner:
             owner = target(connection, command, args, may_block=True)
             if owner is None or (keyed and owner is not handle):
                 return False
-            if command.is_script and (self._router.only_handle is None or connection.publishing):
+            if command.is_script and (self._router.only_handle is None or connection.publishing or messages):
                 return False
             handle, args[0] = owner, command.name
             keyed.append(command)

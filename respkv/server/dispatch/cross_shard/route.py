@@ -50,7 +50,7 @@ from respkv.shard.protocol.cross_shard import (
 )
 from respkv.shard.protocol.operations import can_read
 from respkv.shard.protocol.runs import TENTATIVE, command_of, sent_by
-from respkv.shard.protocol.transaction import Watched, exec_args, only_reply
+from respkv.shard.protocol.transaction import Messages, Watched, exec_args, only_reply
 from respkv.shard.state.scripts import runs_scripts
 from respkv.system.clock import Clock
 
@@ -191,6 +191,7 @@ class CrossShardRoute:
         call: MultiStepCall,
         commands: list[list[bytes]],
         watched: Collection[Watched] = (),
+        messages: Messages | None = None,
         *,
         is_exec: bool = True,
         is_pipeline: bool = False,
@@ -199,12 +200,13 @@ class CrossShardRoute:
         """Executes `commands` atomically. Returns their replies, null if a `watched` key has changed, or one error.
 
         A command for a database other than 0 must be prefixed with the database's number, by `sent_by`. `is_exec` is
-        false for a single command outside MULTI, and `is_pipeline` true for several.
+        false for a single command outside MULTI, and `is_pipeline` true for several. `messages` is as in
+        `Transaction`.
         """
         yield from call.begin()
         if mark := noloop_mark(call.session):
             commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
-        submission = _Submission(self, call, commands, watched, on_overdue)
+        submission = _Submission(self, call, commands, watched, messages, on_overdue)
         split: SplitRead | None
         if not is_exec and call.spec.routing.is_measured:
             split = SplitRead.of_keyspace(self.router, commands[0])
@@ -226,12 +228,14 @@ class _Submission:
         call: MultiStepCall,
         commands: list[list[bytes]],
         watched: Collection[Watched],
+        messages: Messages | None,
         on_overdue: Overdue | None,
     ) -> None:
         self._route = route
         self._call = call
         self._commands = commands
         self._watched = list(watched)
+        self._encode = partial(exec_args, self._watched, commands, messages=messages)
         self._on_overdue = on_overdue
         self._coordinator = route.router.handles[COORDINATOR_SHARD]
         self._deadline = route.now() + self._coordinator.timeout_s
@@ -247,7 +251,7 @@ class _Submission:
         declared = self._declared_shards(unwrapped) if scripts else set()
         is_logged_anyway = declared == {COORDINATOR_SHARD} and not all(map(can_read, unwrapped))
         if len(declared) == 1 and route.may_stay_local(scripts) and not is_logged_anyway:
-            args = exec_args(self._watched, self._commands) if is_exec else unwrapped[0]
+            args = self._encode() if is_exec else unwrapped[0]
             operation = for_shard(session, args, 0 if is_exec else session.database, TENTATIVE)
             reply = yield self._submit(route.router.handles[min(declared)], operation, is_read=can_read(operation))
             if not asks_for_coordinator(reply):
@@ -281,7 +285,7 @@ class _Submission:
     def _coordinate(self, *, is_pipeline: bool) -> Steps[Any]:
         """Executes the transaction on shard 0. Returns the shards that it has used and its result, or an error."""
         route, call = self._route, self._call
-        encoded = exec_args(self._watched, self._commands, CROSS_OP, explains_refusal=True, is_pipeline=is_pipeline)
+        encoded = self._encode(CROSS_OP, explains_refusal=True, is_pipeline=is_pipeline)
         operation = for_shard(call.session, encoded, 0)
         deadline, is_retried = self._deadline + len(encoded[1]) / BYTES_PER_TICK * TICK_INTERVAL_S, False
         while True:
