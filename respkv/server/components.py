@@ -347,7 +347,7 @@ class ServerComponents:
         )
 
     def _make_runner(self) -> CommandRunner:
-        self.order = Order(self.router)
+        self.order = Order(self.router, self.notifier.reports_writes)
         general = GeneralRoute(
             order=self.order,
             cross_shard=self.cross_shard_route,

@@ -13,7 +13,7 @@ A shard executes a connection's commands in order, so most need not wait. These 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from respkv.commands.core.table import find, spec_keys
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
@@ -26,11 +26,15 @@ from respkv.shard.pipeline.callers import Caller
 
 
 class Order:
-    """The rules of order for both routes. `ordered_pipelines` holds that option."""
+    """The rules of order for both routes. `ordered_pipelines` holds that option.
 
-    def __init__(self, router: SlotRouter) -> None:
+    `reports_writes` returns whether writes cause invalidations or keyspace events.
+    """
+
+    def __init__(self, router: SlotRouter, reports_writes: Callable[[], bool]) -> None:
         self.ordered_pipelines = False
         self._router = router
+        self._reports_writes = reports_writes
 
     def is_ordered(self, session: Session) -> bool:
         """Returns whether the client's commands must keep their order across shards."""
@@ -39,7 +43,7 @@ class Order:
     def allows(self, batch: PipelineBatch, handles: Collection[ShardHandle]) -> bool:
         """Returns whether the next commands of `batch`, which use the shards of `handles`, may be submitted now."""
         connection = batch.connection
-        if connection.publishing and self._router.handles[0].state.is_observed:
+        if connection.publishing and self._reports_writes():
             return False
         return not self.is_ordered(connection.session) or (len(handles) == 1 and _stays_on(batch, *handles))
 

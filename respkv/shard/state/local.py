@@ -110,11 +110,6 @@ class LocalState:
         self._observer = observer
         self.refresh()
 
-    @property
-    def is_observed(self) -> bool:
-        """Whether writes cause notifications or invalidations, for a client of any node."""
-        return self._observer is not None
-
     def track_usage(self, usage: Usage | None) -> None:
         """Records key accesses in `usage` from now on, for an LRU or LFU policy. None stops recording."""
         self._usage = usage

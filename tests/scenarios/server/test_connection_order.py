@@ -71,6 +71,16 @@ def test_the_messages_of_scripts_and_transactions_keep_their_place(nodes):
         assert messages(subscriber, 7) == [b"%d" % n for n in range(1, 8)]
 
 
+@pytest.mark.parametrize(("events", "is_submitted"), [("Ex", True), ("E$", False)])
+def test_a_write_waits_for_an_earlier_message_only_if_it_is_reported(events, is_submitted):
+    with Sim(shards=2, notify_keyspace_events=events) as sim:
+        (slow,), (key,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        sim.hold(ACK, where=lambda message: message[1] == 0)
+        sim.send("a", f"SET {slow} 1", "PUBLISH news 1", f"SET {key} 1")
+        sim.run(0.05)
+        assert sim.call("b", f"EXISTS {key}") == is_submitted
+
+
 def test_a_later_subscription_does_not_get_the_message():
     with Sim(nodes=1) as sim:
         replies = sim.connect("a").pipeline("SET key value", "PUBLISH news m", "SUBSCRIBE news", "PING")
