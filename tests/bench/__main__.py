@@ -39,6 +39,7 @@ from tests.bench import (
     engines,
     machine,
     maintenance,
+    ordering,
     queues,
     request_table,
     requests,
@@ -348,6 +349,13 @@ def measure_requests(
             return _print_tables([""], machine.describe(directory), bench.problems())
     except (ValueError, PeerError, ServerError) as error:
         raise SystemExit(str(error)) from error
+
+
+@app.command(name="ordering")
+def measure_ordering(*, rounds: PositiveInt = 5) -> int:
+    """Compare pipelines across three shards with ordered-pipelines on and off: about 1 minute."""
+    with _scratch() as directory:
+        return _print_tables([*ordering.table(directory, rounds), ""], machine.describe(directory), set())
 
 
 @app.command(name="set-get")
