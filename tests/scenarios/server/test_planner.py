@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from random import Random
 from unittest.mock import patch
 
 import pytest
 
 from respkv.raft.messages import ACK
 from respkv.server.dispatch.general import GeneralRoute
+from respkv.server.limits.degradation import CONFIRM_S
+from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
+from tests.sim.degraded import degrade, free_disk
 from tests.sim.sockets import LATENCY_S
 
 SCRIPT = "redis.call('INCR', KEYS[1]) return redis.call('INCR', ARGV[1])"
@@ -145,3 +149,60 @@ def test_a_read_of_several_shards_waits_for_a_transaction_that_has_locked_its_ke
             while not writer.has_reply:
                 assert len(set(reader(f"MGET {first} {second}"))) == 1
             assert reader(f"MGET {first} {second}") == [b"%d" % value] * 2
+
+
+PUSH = ["EVAL", "return redis.call('RPUSH', KEYS[1], 'x')", 1, "jobs"]
+POP = ["EVAL", "return redis.call('LPOP', KEYS[1])", 1, "jobs"]
+
+
+def outcomes(client, *commands) -> list:
+    """Returns the replies to a pipeline, with each error as its code."""
+    return [str(each).split()[0] if isinstance(each, Exception) else each for each in client.pipeline(*commands)]
+
+
+@pytest.mark.parametrize(("nodes", "through"), [(1, "a"), (3, "b")])
+def test_a_pipeline_on_a_nearly_full_disk_is_refused_only_what_adds_data(nodes, through):
+    with Sim(nodes=nodes) as sim:
+        subscriber, client = sim.connect("a"), sim.connect(through)
+        subscriber("SUBSCRIBE news")
+        client.pipeline("RPUSH jobs 1 2 3 4 5", "SET old 1")
+        for name in sim.running:
+            degrade(sim[name])
+        sim.run(CONFIRM_S + 0.5)
+        steps = [
+            ("LPOP jobs", b"1"), ("RPUSH jobs x", "MISCONF"), ("BLPOP jobs 0", [b"jobs", b"2"]),
+            ("MULTI", b"OK"), ("LPOP jobs", b"QUEUED"), ("SET new 1", "MISCONF"), ("PUBLISH news lost", b"QUEUED"),
+            ("EXEC", "EXECABORT"),
+            ("MULTI", b"OK"), ("LPOP jobs", b"QUEUED"), ("PUBLISH news sent", b"QUEUED"), ("EXEC", [b"3", 1]),
+            (PUSH, "MISCONF"), (POP, b"4"), ("DEL old", 1), ("BLMOVE jobs done LEFT LEFT 0", "MISCONF"),
+            ("LRANGE jobs 0 -1", [b"5"]), ("EXISTS old new done", 0),
+        ]  # fmt: skip
+        assert outcomes(client, *(command for command, _ in steps)) == [reply for _, reply in steps]
+        assert subscriber.reply() == [b"message", b"news", b"sent"]
+        for name in sim.running:
+            degrade(sim[name], 0.1)  # now every write is refused
+        sim.run(CONFIRM_S + 0.5)
+        assert outcomes(client, "DEL old", "BLPOP jobs 0", POP, "MULTI", "LPOP jobs", "EXEC", "LLEN jobs") == [
+            *("MISCONF", "MISCONF", "MISCONF", b"OK", "MISCONF", "EXECABORT", 1)
+        ]
+        for name in sim.running:
+            free_disk(sim[name])
+        sim.run_until(lambda: client("SET new 1") == b"OK", "writes resume")
+        assert client.pipeline(PUSH, "MULTI", "LPOP jobs", "EXEC", "BLPOP jobs 0")[3:] == [[b"5"], [b"jobs", b"x"]]
+
+
+def test_a_pipeline_in_flight_when_the_disk_fills_is_applied_once_and_in_order():
+    with Sim(nodes=1, journal_segment_bytes=64 << 10) as sim:
+        subscriber, client, large = sim.connect("a"), sim.connect("a"), Random(0).randbytes(48 << 10)
+        subscriber("SUBSCRIBE news")
+        client(["SET", "padding", large])
+        Capacity(sim["a"].disk, 0, is_contended=True)
+        transaction = ["MULTI", "LPOP jobs", "PUBLISH news sent", "EXEC"]
+        client.send(["RPUSH", "jobs", 1, large], PUSH, *transaction)
+        sim.run_until(lambda: sim["a"].journal.is_full, "the journal is full")
+        assert not client.socket.wait(0.2)
+        assert not subscriber.has_reply
+        remove_limit(sim["a"].disk)
+        assert client.replies(6) == [2, 3, b"OK", b"QUEUED", b"QUEUED", [b"1", 1]]
+        assert subscriber.reply() == [b"message", b"news", b"sent"]
+        assert client("LRANGE jobs 0 -1") == [large, b"x"]

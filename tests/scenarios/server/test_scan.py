@@ -1,14 +1,16 @@
-"""SCAN on several shards: which shards it asks, and how many keys and calls that takes."""
+"""SCAN: which shards it asks, and how many keys and calls that takes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.keys import SCAN_PART_KEYS
+from respkv.server.dispatch.general import GeneralRoute
 from tests.sim.cluster import Sim
 from tests.sim.slot_moves import STEP_S, begin_slow_handover, stage
 from tests.sim.sockets import SimWire
@@ -129,3 +131,40 @@ def test_a_call_that_meets_a_handover_ends_with_the_range_of_the_owner() -> None
         cursor, keys = client.reply()
         assert (int(cursor), keys) == (sim["d"].server.router.topology.ranges(2)[0][1] + 1, [TAGS[min(TAGS)]])
         assert joined([keys, *pages(client, "", cursor)]) == stored
+
+
+@pytest.fixture
+def fan_out() -> Iterator[Mock]:
+    with patch.object(GeneralRoute, "_fan_out", autospec=True, side_effect=GeneralRoute._fan_out) as method:
+        yield method
+
+
+@pytest.mark.parametrize("database", [0, 1])
+def test_the_leader_of_the_only_shard_answers_at_once_and_as_a_follower_does(database: int, fan_out: Mock) -> None:
+    with Sim() as sim:
+        leader, follower = sim.connect("a"), sim.connect("b")
+        leader.pipeline("SELECT 2", "SET elsewhere 1")
+        for client in (leader, follower):
+            client(f"SELECT {database}")
+        stored, [before] = fill(leader, numbered(100)), commands_by_shard(sim, 1)
+        found = list(pages(leader, "COUNT 30"))
+        assert (joined(found), commands_by_shard(sim, 1)) == (stored, [before + len(found)])
+        assert str(leader("SCAN nowhere")) == "ERR invalid cursor"
+        assert not fan_out.called
+        assert list(pages(follower, "COUNT 30")) == found
+        assert fan_out.call_count == len(found)
+
+
+def test_a_scan_of_the_only_shard_sees_the_writes_before_it_in_its_pipeline() -> None:
+    with Sim() as sim:
+        assert sim.connect("a").pipeline("SET key 1", "SCAN 0", "DEL key", "SCAN 0")[1::2] == [
+            [b"0", [b"key"]],
+            [b"0", []],
+        ]
+
+
+def test_a_deposed_leader_of_the_only_shard_does_not_answer() -> None:
+    with Sim() as sim:
+        sim.isolate("a")
+        sim.run_until(lambda: sim.replica("b").handle.leads or sim.replica("c").handle.leads, "another node leads")
+        assert sim.send("a", "SCAN 0").outcome() == "CLUSTERDOWN"

@@ -106,6 +106,12 @@ def test_a_cluster_grows_to_the_slot_table_of_one_founded_with_as_many_shards() 
     assert ["become slower" in " ".join(plan.warnings) for plan in plans] == [True, False, False]
 
 
+def test_only_the_second_shard_warns_of_the_order_of_pipelines() -> None:
+    cluster = Cluster(3, 1, 3)
+    plans = [cluster.run(add(shard)) for shard in (1, 2)]
+    assert ["config set ordered-pipelines yes" in " ".join(plan.warnings) for plan in plans] == [True, False]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_any_sequence_of_additions_and_removals_moves_few_slots_and_stays_balanced(seed: int) -> None:
