@@ -368,7 +368,9 @@ class ServerComponents:
         batched = BatchedRoute(self.cross_shard_route, self.order, self.hooks, self.timekeeper, self.renamed)
         self.maps.watch(batched.follow)
         planner = Planner(batched, general, self.cross_shard_route, self.order, self.handlers, self.timekeeper)
-        return CommandRunner(batched, planner, general, self.writer, self.shares, self.timekeeper, self._on_fault)
+        return CommandRunner(
+            batched, planner, general, self.tracking, self.writer, self.shares, self.timekeeper, self._on_fault
+        )
 
     def _build_control(self, node: NodeParts) -> None:
         config, maps, handles, messenger, clock = self.config, self.maps, self.handles, self.messenger, self.clock

@@ -163,8 +163,9 @@ class GeneralRoute:
             self._execute(batch, call, args)
             connection.update_slow_path()
             return False
+        tracker = session.tracker
         self._execute(batch, call, args)
-        if connection.flow.reasons & HELD or batch.protocol != session.protocol:
+        if connection.flow.reasons & HELD or batch.protocol != session.protocol or tracker is not session.tracker:
             return False
         return not session.reply_mode or batch.is_muted
 

@@ -24,6 +24,7 @@ from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import REPLY_BYTES_MAX, BatchedRoute, UnpipelinedWrite
 from respkv.server.dispatch.general import GeneralRoute
+from respkv.server.events.tracking import Tracking
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
 
@@ -49,6 +50,7 @@ class CommandRunner:
         batched: BatchedRoute,
         planner: Planner,
         general: GeneralRoute,
+        tracking: Tracking,
         writer: ReplyWriter,
         shares: TimeSlices,
         timekeeper: Timekeeper,
@@ -59,6 +61,7 @@ class CommandRunner:
         self._batched = batched
         self._planner = planner
         self._general = general
+        self._tracking = tracking
         self._writer = writer
         self._shares = shares
         self._timekeeper = timekeeper
@@ -222,8 +225,11 @@ class CommandRunner:
                     shares.defer_commands(connection)
                     break
                 burst_size = size * BURST_COMMANDS // max(len(commands), BURST_COMMANDS)
-                rest = self.execute_burst(connection, commands[:BURST_COMMANDS], burst_size, until)
-                commands = rest + commands[BURST_COMMANDS:]
+                burst = commands[:BURST_COMMANDS]
+                if connection.session.tracker and not (burst := self._tracking.next_burst(connection, burst)):
+                    break
+                rest = self.execute_burst(connection, burst, burst_size, until)
+                commands = rest + commands[len(burst) :]
                 if not commands or (connection.reply_queue and (rest or _ends_execution(connection))):
                     break
                 self._writer.send_queued()

@@ -3,12 +3,19 @@
 Redis sends it directly after the reply to the client's own write. Behind all replies in flight, it could come a commit
 later, and the client would meanwhile read its old copy. It therefore follows only the last command that may have
 written the key, or may have read the value that it invalidates.
+
+A read of a key that the client's own commands in flight may write starts after them (`count_ready`). It then follows
+their invalidation, and the key is tracked again.
 """
 
 from __future__ import annotations
 
-from respkv.commands.core.table import Spec, find
-from respkv.server.clients.batches import PipelineBatch
+from collections.abc import Iterator
+from itertools import chain
+
+from respkv.commands.core.table import Spec, find, resolve, spec_keys
+from respkv.reply import RespError
+from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import PushedMessages, QueuedReplies
 from respkv.server.clients.reply_writer import DIRECT_BYTES
@@ -101,6 +108,46 @@ class Placement:
             self._indexes[batch] = by_argument, least
         by_argument, least = self._indexes[batch]
         return max(least, by_argument.get(key, 0))
+
+
+def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flushes: bool) -> int:
+    """Returns how many of a client's next `commands` precede the first read of a key that it may still be writing.
+
+    A transaction with such a read waits from its MULTI on. With `only_flushes`, other writes do not count.
+    """
+    in_flight = list(_in_flight(connection))
+    if len(in_flight) + len(commands) == 1:
+        return 1
+    written: set[bytes | None] = set()  # None stands for any key
+    writes = written  # a transaction's are collected separately until its EXEC
+    multi_at = -1
+    for index, args in enumerate(chain(in_flight, commands), -len(in_flight)):
+        try:
+            spec = resolve(args)
+            keys = spec_keys(spec, args) if spec.kind == "data" else ()
+        except RespError:
+            continue
+        is_read = spec.is_readonly or spec.routing.uses_scripts
+        if is_read and keys and index >= 0 and (None in written or not written.isdisjoint(keys)):
+            return index if multi_at < 0 else multi_at
+        if spec.routing.flushes:
+            writes.add(None)
+        elif spec.is_write and not only_flushes:
+            writes.update(keys)
+        elif spec.name == "multi":
+            writes, multi_at = set(), index
+        elif spec.name in ("exec", "discard"):
+            written.update([None] if writes is written else writes)  # its commands were queued in an earlier batch
+            writes, multi_at = written, -1
+    return len(commands)
+
+
+def _in_flight(connection: Connection) -> Iterator[list[bytes]]:
+    for entry in connection.reply_queue:
+        if isinstance(entry, PipelineBatch) and entry.pending:
+            yield from entry.commands[: len(entry.replies)]
+        elif isinstance(entry, CrossClientBatch) and entry.pending:
+            yield entry.commands[entry.connections.index(connection)]
 
 
 def _may_be_passed(spec: Spec) -> bool:

@@ -25,7 +25,7 @@ from respkv.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
 from respkv.server.events.outbox import Outbox
-from respkv.server.events.placement import Placement
+from respkv.server.events.placement import Placement, count_ready
 from respkv.server.session.subscriptions import TrackingState
 
 _CHANNEL: Final = b"__redis__:invalidate"
@@ -168,6 +168,17 @@ class Tracking:
         return len(self._prefixes)
 
     # -- reads
+
+    def next_burst(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        """Returns a tracking client's next `commands`, up to a read that must wait for its own writes.
+
+        With NOLOOP or BCAST, a read waits only for a flush. Redis too sends a broadcast after a pipeline's replies.
+        """
+        session = connection.session
+        tracker = self.trackers[session.id]
+        if not (tracker.redirect or session.protocol == 3):  # it gets no invalidations
+            return commands
+        return commands[: count_ready(connection, commands, only_flushes=tracker.bcast or tracker.noloop)]
 
     def remember(self, tracker: Tracker, keys: Iterable[bytes]) -> None:
         """Tracks `keys`, which the client is about to read."""

@@ -274,21 +274,91 @@ def test_an_invalidation_does_not_wait_for_a_later_write_to_a_slow_shard(before)
         assert not client.socket.wait(0.05)
 
 
+READS = {
+    "GET": (["GET key"], [b"1"]),
+    "MULTI": (["MULTI", "GET key", "EXEC"], [b"OK", b"QUEUED", [b"1"]]),
+    "EVAL": ([["EVAL", "return redis.call('GET', KEYS[1])", 1, "key"]], [b"1"]),
+}
+
+
+def assert_tracked(sim: Sim, client, key: str) -> None:
+    assert not client.socket.wait(0.05)
+    sim.call("a", f"SET {key} changed")
+    assert client.reply() == invalidation(key)
+
+
+@pytest.mark.parametrize(("nodes", "through"), [(1, "a"), (3, "b")])
+@pytest.mark.parametrize("read", READS)
+def test_a_pipelined_read_follows_the_invalidation_of_its_key_and_is_tracked_again(nodes, through, read):
+    with Sim(nodes=nodes) as sim:
+        client, (commands, replies) = tracking(sim, through, "key"), READS[read]
+        client.send("SET key 1", *commands, "PING")
+        assert client.replies(len(commands) + 3) == [b"OK", invalidation("key"), *replies, b"PONG"]
+        assert_tracked(sim, client, "key")
+
+
 @pytest.mark.parametrize(
-    "read", [["GET key"], ["MULTI", "GET key", "EXEC"], [["EVAL", "return redis.call('GET', KEYS[1])", 1, "key"]]]
+    "bursts",
+    [
+        [["SET key 1"], ["GET key"]],
+        [["MULTI", "SET key 1", "EXEC", "GET key"]],
+        [["MULTI", "SET key 1"], ["EXEC", "GET key"]],
+        [["MULTI", "SET key 1"], ["EXEC"], ["GET key"]],
+    ],
 )
-def test_an_invalidation_follows_a_pipelined_read_of_its_key(read):
+def test_a_tracked_read_waits_for_a_write_of_its_key_in_flight(bursts):
+    with Sim() as sim:
+        client, commits = tracking(sim, "a", "key"), sim.hold(ACK)
+        for burst in bursts:
+            client.send(*burst)
+            sim.run(0.01)
+        commits.release()
+        assert client.replies(sum(map(len, bursts)) + 1)[-2:] == [invalidation("key"), b"1"]
+        assert_tracked(sim, client, "key")
+
+
+def test_a_pipeline_that_enables_tracking_gets_no_invalidation_of_what_it_reads_after_writing():
+    with Sim(nodes=1) as sim:
+        client = tracking(sim, "a")
+        assert client.pipeline("CLIENT TRACKING OFF", "CLIENT TRACKING ON", "SET key 1", "GET key")[-1] == b"1"
+        assert_tracked(sim, client, "key")
+
+
+@pytest.mark.parametrize(("mode", "read"), [("ON", "other"), ("ON NOLOOP", "key"), ("ON BCAST PREFIX x", "key")])
+def test_a_read_that_expects_no_invalidation_shares_the_commit_of_the_writes(mode, read):
+    with Sim() as sim:
+        client, log = tracking(sim, "a", mode=mode), sim.replica("a").group.log
+        before = log.last_index
+        assert client.pipeline(*["INCR key", f"GET {read}"] * 10)[::2] == list(range(1, 11))
+        assert log.last_index - before == 1
+
+
+@pytest.mark.parametrize("mode", ["ON", "ON NOLOOP", "ON BCAST"])
+def test_a_pipelined_read_follows_the_invalidation_of_a_flush(mode):
+    with Sim(nodes=1) as sim:
+        client = tracking(sim, "a", "key", mode=mode)
+        client.send("FLUSHALL", "GET other")
+        assert client.replies(3) == [b"OK", [b"invalidate", None], None]
+        assert_tracked(sim, client, "other")
+
+
+def test_the_invalidation_of_a_pipelined_flush_passes_the_later_writes():
+    with Sim(nodes=1) as sim:
+        client = tracking(sim, "a", "key")
+        client.send("FLUSHALL", "INCR count", "PING")
+        assert client.replies(4) == [b"OK", [b"invalidate", None], 1, b"PONG"]
+
+
+@pytest.mark.parametrize("read", ["GET", "MULTI"])
+def test_the_invalidation_of_another_clients_write_follows_a_read_in_flight(read):
     """The client caches what it reads, and the key is not tracked after the invalidation."""
-    with Sim(nodes=1) as sim:
-        client = tracking(sim, "a", "key")
-        client("SELECT 1")
-        client.send("CLIENT ID", "SET key 1", *read, "PING")
-        assert client.replies(len(read) + 4)[-3:] in ([value, invalidation("key"), b"PONG"] for value in (b"1", [b"1"]))
-
-
-@pytest.mark.parametrize("read", [[], ["GET other"]])
-def test_the_invalidation_of_a_pipelined_flush_follows_only_the_later_reads(read):
-    with Sim(nodes=1) as sim:
-        client = tracking(sim, "a", "key")
-        client.send("FLUSHALL", *read, "INCR count", "PING")
-        assert client.replies(len(read) + 4)[-3:] == [[b"invalidate", None], 1, b"PONG"]
+    with Sim() as sim:
+        sim.call("a", "SET key 1")
+        client, (commands, replies), commits = tracking(sim, "a"), READS[read], sim.hold(ACK)
+        sim.send("a", "SET busy 1")
+        sim.run(0.01)
+        client.send("INCR count", *commands, "PING")
+        sim.run(0.01)
+        sim.send("a", "SET key 2")
+        release_later(sim, commits)
+        assert client.replies(len(commands) + 3) == [1, *replies, invalidation("key"), b"PONG"]

@@ -128,6 +128,7 @@ class World:
             batched,
             Planner(batched, general, cross_shard, order, Mock(), self.timekeeper),
             general,
+            Mock(),
             self.writer,
             TimeSlices(self.wake),
             self.timekeeper,
