@@ -263,6 +263,15 @@ def find_leaders(nodes: Iterable[NodeStatus]) -> dict[int, str | None]:
     return {shard: node for shard, (_, node) in sorted(best.items())}
 
 
+def find_commits(nodes: Iterable[NodeStatus]) -> dict[int, int]:
+    """Maps each shard to the highest commit index that any of its replicas reports."""
+    found: dict[int, int] = {}
+    for node in nodes:
+        for shard, values in node.shards.items():
+            found[shard] = max(found.get(shard, 0), int(values.get("commit", 0)))
+    return found
+
+
 def find_mismatches(nodes: Iterable[NodeStatus]) -> list[str]:
     """Returns a warning for each shard whose replicas hold different data, according to the INFO of any of `nodes`."""
     suspects = {

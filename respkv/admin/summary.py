@@ -6,7 +6,8 @@ field is None if no node reports it: releases without `INFO membership` describe
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 from respkv.admin.changes import describe_progress
 from respkv.admin.overview import (
     NodeStatus,
+    find_commits,
     find_corrupt_replicas,
     find_leaders,
     find_lost_keys,
@@ -26,6 +28,7 @@ from respkv.printable import printable
 
 PREPARED_WARNING_MS: Final = 5000  # longer than an election in shard 0
 BACKUP_WARNING_S: Final = 60  # as in conf/alerts.yml
+_RECHECK_PAUSES_S: Final = (0.05, 0.15, 0.6, 1.2)  # two seconds in all, as the manual says
 _REMEDIES: Final = {
     "disk": "free or add disk space",
     "memory": "delete keys or raise the limit",
@@ -77,6 +80,7 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
         commands: a counter of the commands that the leader has received. It is comparable only under the same leader.
         keys, bytes: the leader's key count and data size, or else those of the most up-to-date replica.
         max_lag: the largest number of committed Raft log entries that any voter has not applied.
+        catching_up: the nodes that responded and should count toward its majority, but could not do so now.
         prepared_ms: for how long the leader has awaited the outcome of a cross-shard transaction; 0 if it awaits none.
     """
 
@@ -91,6 +95,7 @@ class ShardSummary(msgspec.Struct, frozen=True, kw_only=True):
     keys: int | None
     bytes: int | None
     max_lag: int | None
+    catching_up: tuple[str, ...]
     prepared_ms: int | None
     replicas: tuple[ReplicaSummary, ...]
 
@@ -156,7 +161,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         healthy: every node in `nodes` is up, not degraded and connected to the cluster, every shard has a leader, no
-            key is lost, and no replica is known to differ or to be corrupt.
+            key is lost, and no replica is catching up, or is known to differ or to be corrupt.
         cluster: None if no respkv node responded.
         backup: None if no node that responded has a report from an archiver.
         down_since: the members that neither responded nor are connected to one that did, each with the earliest Unix
@@ -173,15 +178,41 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
 
 
-def summarize(nodes: Sequence[NodeStatus]) -> Summary:
-    """Describes a cluster from `nodes`, which has the report or the error of each member."""
+def check(
+    query: Callable[[], list[NodeStatus]], sleep: Callable[[float], object] = time.sleep
+) -> tuple[list[NodeStatus], Summary]:
+    """Describes a cluster whose members `query` asks, and returns their last reports too.
+
+    Under load, some replica always lacks the newest entries, and a limit on the lag would fit only one rate and size of
+    writes. The query is instead repeated briefly, until all have the entries that were committed at the first one.
+    """
+    nodes = query()
+    committed = find_commits(nodes)
+    summary = summarize(nodes, committed)
+    for pause_s in _RECHECK_PAUSES_S:
+        if not any(shard.catching_up for shard in summary.shards):
+            break
+        sleep(pause_s)
+        nodes = query()
+        summary = summarize(nodes, committed)
+    return nodes, summary
+
+
+def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None = None) -> Summary:
+    """Describes a cluster from `nodes`, which has the report or the error of each member.
+
+    `committed` has, by shard, the log index that a replica must have reached to count as caught up.
+    """
     leaders = find_leaders(nodes)
     views = [node.membership for node in nodes if node.membership is not None]
     # The leader of shard 0 coordinates changes, so it knows best what they wait for.
     newest = max(views, key=lambda view: (view.revision, view.node == leaders.get(0)), default=None)
     down_since = {} if newest is None else _down_since(nodes, views, newest)
     numbers = sorted(leaders) if newest is None else [shard.id for shard in newest.shards]
-    shards = tuple(_shard(nodes, number, leaders.get(number), newest, down_since) for number in numbers)
+    shards = tuple(
+        _shard(nodes, number, leaders.get(number), newest, down_since, (committed or {}).get(number, 0))
+        for number in numbers
+    )
     described = tuple(_node(node, newest) for node in nodes)
     change = None if newest is None else newest.change
     wrong_data = find_mismatches(nodes) + find_lost_keys(nodes) + find_corrupt_replicas(nodes)
@@ -194,11 +225,12 @@ def summarize(nodes: Sequence[NodeStatus]) -> Summary:
     outages = _refounding_warnings(nodes) + _majority_warnings(shards, down_since) + _prepared_warnings(shards)
     shortages = _rejection_warnings(nodes, leaders) + [_degraded_warning(node) for node in nodes if node.degraded]
     backup = _backup(nodes)
-    warnings = wrong_data + outages + shortages + _search_warnings(nodes) + links
+    lagging = _catch_up_warnings(shards)
+    warnings = wrong_data + outages + shortages + lagging + _search_warnings(nodes) + links
     warnings += _backup_warnings(backup) + settings + idle + zones
     serves = all(node.state == "up" for node in described) and bool(shards) and all(each.leader for each in shards)
     return Summary(
-        healthy=serves and not wrong_data and not isolated,
+        healthy=serves and not wrong_data and not isolated and not lagging,
         cluster=_cluster(nodes, newest),
         change=None if change is None else _change(change),
         backup=backup,
@@ -291,7 +323,12 @@ def _with_port(node: NodeStatus, port: int) -> str:
 
 
 def _shard(
-    nodes: Sequence[NodeStatus], number: int, leader: str | None, newest: ClusterStatus | None, down: dict[str, int]
+    nodes: Sequence[NodeStatus],
+    number: int,
+    leader: str | None,
+    newest: ClusterStatus | None,
+    down: dict[str, int],
+    committed: int,
 ) -> ShardSummary:
     replicas = _replicas(nodes, number)
     by_recency = sorted(replicas, key=lambda each: (each.node == leader, each.term, each.applied), reverse=True)
@@ -302,6 +339,15 @@ def _shard(
         leader = members.leader  # it is connected to its peers, but could not be queried from here
     voters, non_voters = (None, None) if members is None else (members.voters, members.non_voters)
     lags = [each.lag for each in replicas if each.node not in (non_voters or ())]
+    needed = {each.node for each in replicas} if voters is None else set(voters)
+    if newest is not None and mapped is not None and (newest.change is None or newest.change.shard != number):
+        needed.update(mapped.replicas)  # a voter that has lost its journal returns as a non-voter
+    catching_up = [
+        node.node
+        for node in nodes
+        if node.node in needed & responded
+        and (node.node not in (voters or needed) or not _has_caught_up(node.shards.get(number), committed))
+    ]
     at_leader = next((node.shards.get(number, {}) for node in nodes if node.node == leader), {})
     prepared_ms, commands = at_leader.get("prepared_ms"), at_leader.get("commands")
     return ShardSummary(
@@ -316,9 +362,17 @@ def _shard(
         keys=by_recency[0].keys if replicas else None,
         bytes=by_recency[0].bytes if replicas else None,
         max_lag=max(lags, default=0) if replicas else None,
+        catching_up=tuple(sorted(catching_up)),
         prepared_ms=None if prepared_ms is None else int(prepared_ms),
         replicas=replicas,
     )
+
+
+def _has_caught_up(replica: Mapping[str, str] | None, index: int) -> bool:
+    """Returns whether a replica, given by its INFO fields, votes and has stored and applied the entries to `index`."""
+    if replica is None or replica.get("role") == "learner" or replica.get("halted") == "1":
+        return False
+    return all(int(replica.get(name, index)) >= index for name in ("durable", "applied"))
 
 
 def _members(nodes: Sequence[NodeStatus], by_recency: Sequence[ReplicaSummary], mapped: ShardStatus) -> ShardStatus:
@@ -368,6 +422,17 @@ def _majority_warnings(shards: Sequence[ShardSummary], down: dict[str, int]) -> 
         " acknowledged writes"
     )
     return [warning]
+
+
+def _catch_up_warnings(shards: Sequence[ShardSummary]) -> list[str]:
+    by_node: dict[str, list[int]] = {}
+    for shard in shards:
+        for name in shard.catching_up:
+            by_node.setdefault(name, []).append(shard.shard)
+    return [
+        f"{name} is catching up with {_shards(numbers)}: wait, and stop no other node"
+        for name, numbers in sorted(by_node.items())
+    ]
 
 
 def _prepared_warnings(shards: Sequence[ShardSummary]) -> list[str]:

@@ -103,9 +103,9 @@ For example:
     respkv status --url localhost:7001 --json
 
 The exit status is 0 if every node is ready, connected and not degraded, every
-shard has a leader, no key is lost, and no replica is known to differ or to be
-corrupt. Otherwise it is 1. A node that is cut off from a majority is not ready.
-Other warnings do not change the exit status.
+shard has a leader, every voter has caught up, no key is lost, and no replica is
+known to differ or to be corrupt. Otherwise it is 1. A node that is cut off from
+a majority is not ready. Other warnings do not change the exit status.
 docs/reference/status.md describes the JSON document.
 """
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus, gather
-from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, summarize
+from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, check
 from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import cell, console, print_error
 from respkv.config import Config, parsing
@@ -29,8 +30,7 @@ def address_of(url: str, argument: str = "--url") -> Address:
 
 
 def run(url: str, *, as_json: bool) -> int:
-    nodes = gather(address_of(url))
-    summary = summarize(nodes)
+    nodes, summary = check(partial(gather, address_of(url)))
     if as_json:
         print(json.dumps(as_data(nodes, summary), indent=2))
     elif all(node.error and not node.is_loading for node in nodes):

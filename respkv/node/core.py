@@ -42,7 +42,7 @@ from respkv.raft import validation as raft_messages
 from respkv.raft.follower import LogDivergence
 from respkv.raft.identity import Identity
 from respkv.raft.journal import Journal
-from respkv.raft.messages import EXTEND_TIMEOUT, INTRODUCE, ExtendTimeout
+from respkv.raft.messages import APPEND, EXTEND_TIMEOUT, INTRODUCE, ExtendTimeout
 from respkv.server.clients.backlog import NodeBacklog
 from respkv.server.clients.connection import Connection
 from respkv.server.components import NodeParts
@@ -385,6 +385,8 @@ class NodeCore:
             self.replica_set.receive(peer, message)
         except LogDivergence:
             self.vetting.diverged(peer, shard)
+        if not self.server.readiness.has_been_ready and kind == APPEND and shard in self.replicas:
+            self.server.readiness.note_commit(shard, term=message[2], index=message[3])
 
     def _on_stall_announced(self, peer: str, message: Any) -> None:
         extension = raft_messages.check(message)

@@ -384,3 +384,26 @@ def test_a_connected_leader_at_another_address_is_still_the_leader() -> None:
     summary = summarize([responding("n1", view, "follower"), unreachable("n2"), unreachable("n3")])
     assert (summary.healthy, summary.shards[0].leader, summary.down_since) == (False, "n2", {})
     assert ["respkv node address" in warning for warning in summary.warnings] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("voters", "non_voters", "replica", "change", "is_behind"),
+    [
+        ("n1 n2 n3", "", {"role": "follower"}, None, False),
+        ("n1 n2 n3", "", {"role": "learner"}, None, True),
+        ("n1 n2 n3", "", {"role": "follower", "halted": "1"}, None, True),
+        ("n1 n2 n3", "", None, None, True),
+        ("n1 n2", "n3", {"role": "follower"}, None, True),
+        ("n1 n2", "n3", {"role": "follower"}, replace(CHANGE, shard=1), True),
+        ("n1 n2", "n3", {"role": "learner"}, CHANGE, False),
+    ],
+    ids=["voter", "refilled", "halted", "not invited yet", "wiped", "wiped during a change", "being added"],
+)
+def test_a_replica_that_should_vote_but_cannot_makes_the_cluster_unhealthy(
+    voters: str, non_voters: str, replica: dict[str, str] | None, change: Any, is_behind: bool
+) -> None:
+    view = status(THREE, [shard(0, voters, non_voters)], change=change)
+    nodes = [responding("n1", view, "leader"), responding("n2", view, "follower"), responding("n3", view)]
+    nodes[2].shards = {} if replica is None else {0: replica}
+    summary = summarize(nodes)
+    assert (summary.healthy, summary.shards[0].catching_up) == (not is_behind, ("n3",) * is_behind)

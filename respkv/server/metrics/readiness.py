@@ -14,9 +14,10 @@ A shard may be without a leader for `GRACE_TIMEOUTS` election timeouts before th
 election meanwhile, and a load balancer must not drop every node because one leader failed. There is no grace period
 when the node has no link to a majority of the replicas, because no election can help then.
 
-A node that starts without its data becomes ready only when its replicas vote again. Otherwise a rolling restart could
-stop the next node too early and lose the majority. Replicas that are added or repaired later do not affect readiness,
-because the node keeps serving by forwarding commands to the leader.
+A node that starts becomes ready only when its replicas vote, and have applied what their leaders had committed an
+election timeout ago. Otherwise a rolling restart or a drain could stop the next node too early, and writes would wait
+for this one. Replicas that are added, repaired or fall behind later do not affect readiness, because the node keeps
+serving by forwarding commands to the leader.
 
 A degraded node is still ready: it forwards writes to a healthy leader, or else serves reads and deletes.
 """
@@ -58,6 +59,22 @@ class _LeaderContact:
         self._timeout_s = timeout_s
         self._seen_at = self._probed_at = NEVER
         self._is_probing = False
+        self._committed = 0
+        self._committed_at = NEVER
+
+    def note_commit(self, term: int, index: int) -> None:
+        """Takes a leader's commit index as the goal of `entries_behind`, once in each election timeout."""
+        group, now = self._handle.group, self._clock.now()
+        if group is not None and term == group.term and now - self._committed_at >= self._timeout_s:
+            self._committed, self._committed_at = index, now
+
+    @property
+    def entries_behind(self) -> int:
+        """How many committed entries the local voter lacks. It is 0 if it has had no disk space for them."""
+        group = self._handle.group
+        if not self._committed or group is None or not group.is_voter or group.leader or group.follower.is_behind:
+            return 0
+        return max(0, self._committed - group.applied)
 
     def tick(self, now: float) -> None:
         if self._replica_has_leader():
@@ -78,6 +95,8 @@ class _LeaderContact:
             self._seen_at = now
         if now - self._seen_at < GRACE_TIMEOUTS * self._timeout_s:
             return None
+        if (group := self._handle.group) is not None and group.leader and group.applied < group.commit:
+            return f"applying the log of shard {self.shard.id} ({group.commit - group.applied} entries left)"
         return f"no contact with a leader of shard {self.shard.id}"
 
     @property
@@ -129,6 +148,7 @@ class Readiness:
 
     Attributes:
         phase: "starting" or "stopping", set by the node; None in between.
+        has_been_ready: the node has been ready at a tick.
     """
 
     def __init__(
@@ -144,7 +164,7 @@ class Readiness:
         self._access = access
         self._clock = clock
         self._node = config.node
-        self._has_been_ready = False
+        self.has_been_ready = False
         self._own_shards = tuple(shard.id for shard in shards if config.node in shard.replicas)
         self._handles = handles
         self._links = links
@@ -171,8 +191,13 @@ class Readiness:
         now = self._clock.now()
         for contact in self._contacts.values():
             contact.tick(now)
-        if not self._has_been_ready:
-            self._has_been_ready = self.problem() is None
+        if not self.has_been_ready:
+            self.has_been_ready = self.problem() is None
+
+    def note_commit(self, shard: int, term: int, index: int) -> None:
+        """Records the commit index in a leader's message. Only a node that has not been ready yet needs it."""
+        if shard in self._contacts:
+            self._contacts[shard].note_commit(term, index)
 
     @property
     def defers_to_healthy_node(self) -> bool:
@@ -190,9 +215,11 @@ class Readiness:
                 return reason + self._awaited_nodes()
         if not self._access.known:
             return "starting: waiting for the cluster's ACL users" + self._awaited_nodes()
-        for contact in () if self._has_been_ready else contacts:
+        for contact in () if self.has_been_ready else contacts:
             if contact.shard.id in self._own_shards and contact.is_refilling:
                 return f"starting: the replica of shard {contact.shard.id} is being refilled"
+            if count := contact.entries_behind:
+                return f"starting: the replica of shard {contact.shard.id} is catching up ({count} entries behind)"
         return None
 
     def _awaited_nodes(self) -> str:
