@@ -39,6 +39,7 @@ ENV RESPKV_CONFIG=/etc/respkv/respkv.toml RESPKV_DIR=/data RESPKV_BIND="* -::*" 
 STOPSIGNAL SIGTERM
 # Requests /readyz on the client port: healthy means that the node can serve. With an orchestrator that restarts
 # containers, probe /healthz for liveness instead: a restart does not help a node that has lost its majority.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=20s CMD ["/opt/respkv/bin/python", "-m", "respkv.health"]
+# The start period ends with the first success. It is long because loading much data and catching up can take hours.
+HEALTHCHECK --interval=10s --timeout=5s --start-period=24h CMD ["/opt/respkv/bin/python", "-m", "respkv.health"]
 ENTRYPOINT ["/opt/respkv/bin/respkv"]
 CMD ["server"]

@@ -19,7 +19,7 @@ x-node: &node
     test: [CMD, /opt/respkv/bin/python, -m, respkv.health]
     interval: 5s
     timeout: 5s
-    start_period: 20s
+    start_period: 24h  # ends with the first success; loading much data and catching up can take hours
   networks: [respkv]
   ulimits:
     nofile: 65536

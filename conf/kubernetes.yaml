@@ -149,8 +149,8 @@ spec:
             - {name: cluster-view, containerPort: 7379}
             - {name: peer, containerPort: 16379}
             - {name: metrics, containerPort: 9121}
-          # /healthz does not depend on other pods, so a lost majority restarts nothing. The port opens once the data
-          # is loaded, which may take 30 minutes here.
+          # /healthz does not depend on other pods, so a lost majority restarts nothing. It passes while the data is
+          # loaded, however long that takes. The port opens once the node has joined and has read its journal.
           startupProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 2
@@ -161,7 +161,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          readinessProbe:  # a pod that is cut off gets no new clients; the others stay ready while one is down
+          # A pod that is cut off gets no new clients; the others stay ready while one is down. A new pod is ready once it
+          # has caught up, so a drain waits for that.
+          readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 5

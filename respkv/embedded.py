@@ -4,8 +4,9 @@ The node's standard input is a socket to which the program never writes. When th
 kernel closes the socket and the node stops. A fork of the program may keep the socket open, so the node also checks its
 parent's process id.
 
-The node reports on the same socket that it is listening, so startup does not depend on passwords, TLS or ACL rules.
-Secret options reach it through its environment, because every user of the machine can read its arguments.
+The node reports on the same socket that it is loading its data or listening, so startup does not depend on passwords,
+TLS or ACL rules. Secret options reach it through its environment, because every user of the machine can read its
+arguments.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import threading
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import quote
@@ -39,6 +41,8 @@ HOST: Final = "127.0.0.1"
 LOG: Final = "respkv.log"
 _TRIES: Final = 5  # attempts with new ports, in case another process takes one first
 _POLL_S: Final = 1.0
+_LOADING: Final = b"0"
+_LISTENING: Final = b"1"
 _open_channels: set[socket.socket] = set()  # keeps a node running when its `Server` is garbage collected
 
 
@@ -225,7 +229,7 @@ def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, 
 def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.socket, timeout_s: float) -> bool:
     """Waits until the node reports on `channel` that it is listening; returns False if it exits instead.
 
-    Raises ServerError on a timeout.
+    Raises ServerError if it reports nothing for `timeout_s`.
     """
     deadline = time.monotonic() + timeout_s
     channel.settimeout(_POLL_S)  # a fork of the program may hold the other end open after the node has exited
@@ -233,9 +237,12 @@ def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.sock
         if time.monotonic() > deadline:
             raise ServerError(f"the node did not start within {timeout_s:g} seconds")
         with suppress(TimeoutError, subprocess.TimeoutExpired):
-            if channel.recv(1):
+            if (report := channel.recv(1)) == _LISTENING:
                 return True
-            process.wait(_POLL_S)
+            if report == _LOADING:
+                deadline = time.monotonic() + timeout_s
+            else:
+                process.wait(_POLL_S)
     return False
 
 
@@ -274,12 +281,13 @@ def _main(words: list[str]) -> int:
     from respkv.cli import server
     from respkv.cli.output import refuse
 
-    def report() -> None:
+    def report(state: bytes) -> None:
         with suppress(OSError):  # the program has ended
-            os.write(sys.stdin.fileno(), b"1")
+            os.write(sys.stdin.fileno(), state)
 
     try:
-        return server.run(dict(flag.removeprefix("--").split("=", 1) for flag in flags), report)
+        given = dict(flag.removeprefix("--").split("=", 1) for flag in flags)
+        return server.run(given, partial(report, _LISTENING), partial(report, _LOADING))
     except ConfigError as error:
         return refuse(error)
 

@@ -239,8 +239,10 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """How long an import or a comparison waits for a server that is unreachable, busy or without a leader."""
     import_atomic_string_bytes_max: int = 32 << 20
     """A larger string is imported with a plain SET, which is chunked. A SET with options would block its shard."""
+    start_progress_s: float = 10.0
+    """The interval at which a starting node logs its progress."""
     embedded_start_timeout_s: float = 600.0
-    """It is long because opening a large directory takes minutes."""
+    """It starts again whenever the node reports that it is still loading its data."""
     embedded_stop_timeout_s: float = 30.0
     fixture_cleanup_timeout_s: float = 30.0
     """`respkv_client` restarts a server that takes longer to reset."""

@@ -34,10 +34,14 @@ def plain_flags(words: Sequence[str]) -> dict[str, str] | None:
     return found
 
 
-def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: None) -> int:
+def run(
+    flags: Mapping[str, str],
+    on_listening: Callable[[], None] = lambda: None,
+    on_progress: Callable[[], None] = lambda: None,
+) -> int:
     """Runs a node in the foreground and returns the exit status. Raises ConfigError.
 
-    `on_listening` is called whenever the node has opened its client listeners.
+    The callbacks are those of `respkv.node.node.run`.
     """
     given = dict(flags)
     config = given.pop("config", None)
@@ -74,4 +78,4 @@ def run(flags: Mapping[str, str], on_listening: Callable[[], None] = lambda: Non
     preflight.check(loaded)
     for option, reason in preflight.warnings(loaded).items():
         log.get_logger().warning("unsafe_configuration", option=option, reason=reason)
-    return node.run(loaded, on_listening)
+    return node.run(loaded, on_listening, on_progress)

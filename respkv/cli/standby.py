@@ -21,7 +21,7 @@ from respkv.cli.output import exit_on_signals
 from respkv.cli.restore import FAILURES, Request, failed_with_periods
 from respkv.cli.transfer import target_address
 from respkv.config import ConfigError
-from respkv.server.metrics.prometheus import Metrics
+from respkv.server.metrics.prometheus import Metrics, serve
 
 
 def run(
@@ -51,7 +51,7 @@ def run(
         if metrics_port is not None:
             metrics = Metrics()
             metrics.register("standby_lag_seconds", "Age of the point that the standby has", lambda: follower.lag_s)
-            asyncio.run(metrics.serve(metrics_port, [metrics_bind]))
+            asyncio.run(serve(metrics.application(), metrics_port, [metrics_bind]))
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: signals.append(number))
         follower.run()

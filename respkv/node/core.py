@@ -84,6 +84,7 @@ class Environment:
             have output.
         make_replica: creates this node's replica of one shard; takes the arguments of `Replica`.
         on_client_fault: handles an unexpected exception in a client's commands.
+        on_start_step: receives a description of each long step of creating the core.
         fatal: stops the node immediately.
         stop: requests a graceful shutdown.
         restart: requests a graceful shutdown and a new start, to adopt a shard count or map learned from a peer.
@@ -99,6 +100,7 @@ class Environment:
     make_peers: Callable[[NodeCore], Peers]
     make_replica: Callable[..., Replica] = Replica
     on_client_fault: Callable[[Connection, Exception], None] = drop_connection
+    on_start_step: Callable[[str], None] = lambda _step: None
     fatal: Callable[[BaseException], None]
     stop: Callable[[], None]
     restart: Callable[[], None]
@@ -258,6 +260,7 @@ class NodeCore:
             disk=environment.disk,
             worker=environment.worker,
             fatal=environment.fatal,
+            on_start_step=environment.on_start_step,
         )
 
     def _make_scrubber(self) -> JournalScrubber:

@@ -1,10 +1,10 @@
 """The lifecycle of a node process: it gives a `NodeCore` real sockets, threads and timers, and starts and stops it.
 
-Startup locks and reads the journal, opens each shard's storage, joins the Raft groups, and listens for peers and then
-for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`) stops listening, transfers
-leadership, completes the commands in flight, and closes everything in reverse order. After an error that leaves the
-state untrustworthy (a failed fdatasync, an exception while applying a Raft entry) the process exits immediately with
-status 1.
+Startup locks and reads the journal, opens the metrics port, opens each shard's storage, joins the Raft groups, and
+listens for peers and then for clients. A graceful shutdown (SHUTDOWN, or a signal: see `respkv.system.signals`) stops
+listening, transfers leadership, completes the commands in flight, and closes everything in reverse order. After an
+error that leaves the state untrustworthy (a failed fdatasync, an exception while applying a Raft entry) the process
+exits immediately with status 1.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import signal
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 import uvloop
@@ -43,6 +43,7 @@ from respkv.node.listeners import ClientListeners
 from respkv.node.recovery.start import prepare_directory
 from respkv.node.reset_users import ResetRequests
 from respkv.node.secret_reload import SecretReloader
+from respkv.node.start_progress import StartProgress
 from respkv.peers.peers import Peers
 from respkv.peers.service import TICK_S
 from respkv.raft.journal_files import JournalInUse
@@ -60,6 +61,9 @@ from respkv.system.fetch_pool import FetchPool
 from respkv.system.threads import Syncer, Worker
 from respkv.tunables import Tunables
 
+if TYPE_CHECKING:
+    from respkv.server.metrics.endpoint import Endpoint
+
 log = structlog.get_logger()
 
 STOP_S = 5.0
@@ -76,7 +80,8 @@ def agreement(config: Config) -> str:
 class Node:
     """One node process, standalone or in a cluster.
 
-    `joined` is the cluster map that the node has just received by joining a cluster, if any.
+    `joined` is the cluster map that the node has just received by joining a cluster, if any. `on_progress` is called
+    periodically, from another thread, while the node loads its data.
 
     Attributes:
         core: the node's replicas and server; exists once `start` has opened the data directory.
@@ -92,6 +97,7 @@ class Node:
         *,
         clock: Clock,
         tunables: Tunables,
+        on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         self.restarts = False
         manifest.refuse_newer_formats(config.dir)
@@ -102,6 +108,7 @@ class Node:
         self._joined = joined
         self._clock = clock
         self._tunables = tunables
+        self._progress = StartProgress(clock, tunables.start_progress_s, on_progress)
         self._loop = asyncio.get_running_loop()
         self._disk = FdReserveDisk(self._on_reserve_used)
         self._is_on_fuse = platform.is_on_fuse(config.dir)
@@ -125,28 +132,20 @@ class Node:
         redis_files.warn_if_not_loaded(config)
         if not config.huge_pages:
             platform.disable_huge_pages()
-        directory = DataDirectory.open(
-            config,
-            Topology.from_config(config),
-            self._disk,
-            self._joined,
-            clock=self._clock,
-            tunables=self._tunables,
-            fatal=self.fatal,
-        )
-        self._write_pid()
-        self._worker = Worker(self._loop, "maintenance")
-        self.core = core = self._make_core(directory)
+        with self._progress.loading():
+            directory = self._open_directory()
+            self._write_pid()
+            endpoint = await self._open_metrics_port() if config.metrics_port else None
+            self._worker = Worker(self._loop, "maintenance")
+            self.core = core = self._make_core(directory)
         self.live.watch(core.peers.use_secrets)
         startup.watch_address(config, core.maps)
         server = core.server
         self._connection_limit = ConnectionLimit(self.live, core.replicas.values(), lambda: len(core.topology.nodes))
         self._listeners = ClientListeners(self._loop, self.live, server.connect, server.clients.capacity.pending)
         self._keep_running(self._sync_periodically())
-        if config.metrics_port:
-            from respkv.server.metrics import endpoint
-
-            self._stop_metrics = await endpoint.serve(server.metric_sources, self._fsync_seconds, self._pending_max)
+        if endpoint is not None:
+            endpoint.attach(server.metric_sources, self._fsync_seconds, self._pending_max)
         self._is_reachable = True
         await core.peers.start(config.bind_addresses, config.peer_port, core.gossip)
         await self._join_or_refuse()
@@ -155,6 +154,7 @@ class Node:
             self._keep_running(self._directory.run())
         self._keep_running(self._tick())
         self._keep_running(self._maintain())
+        self._keep_running(self._progress.follow(server.readiness))
         self._keep_running(self._watch_users())
         self._keep_running(free_closed_engines(core.replicas.values(), self._worker))
         self._keep_running(free_unused_documents(self._worker, self._clock))
@@ -179,6 +179,25 @@ class Node:
             log.warning("no_password", reason=reason)
         core.journal.resizer.zero_fill_tail(self._worker.submit)
 
+    def _open_directory(self) -> DataDirectory:
+        return DataDirectory.open(
+            self.config,
+            Topology.from_config(self.config),
+            self._disk,
+            self._joined,
+            clock=self._clock,
+            tunables=self._tunables,
+            fatal=self.fatal,
+        )
+
+    async def _open_metrics_port(self) -> Endpoint:
+        """Opens the port before the data is loaded, so that a liveness probe passes however long that takes."""
+        from respkv.server.metrics.endpoint import Endpoint
+
+        endpoint = Endpoint(lambda: self._progress.step)
+        self._stop_metrics = await endpoint.open(self.config)
+        return endpoint
+
     def _make_core(self, directory: DataDirectory) -> NodeCore:
         environment = Environment(
             clock=self._clock,
@@ -189,6 +208,7 @@ class Node:
             fetch_pool=self._fetch_pool,
             make_syncer=lambda done: Syncer(self._loop, done, self._disk.sync, self._record_fsync, clock=self._clock),
             make_peers=self._make_peers,
+            on_start_step=self._progress.begin,
             fatal=self.fatal,
             stop=self.stop,
             restart=self._restart,
@@ -454,13 +474,16 @@ def _tune_garbage_collector() -> None:
 _CANNOT_START = (StartError, JournalCorrupt, JournalInUse, StorageError, UsersError, ConfigError)
 
 
-def run(config: Config, on_listening: Callable[[], None] = lambda: None) -> int:
+def run(
+    config: Config, on_listening: Callable[[], None] = lambda: None, on_progress: Callable[[], None] = lambda: None
+) -> int:
     """Runs a node in the foreground until it is told to stop, and returns the exit status.
 
-    Logging must be set up already. `on_listening` is called whenever the node has opened its client listeners.
+    Logging must be set up already. `on_listening` is called whenever the node has opened its client listeners,
+    and `on_progress` periodically, from another thread, while it loads its data.
     """
     try:
-        while uvloop.run(_run_once(config, on_listening)):
+        while uvloop.run(_run_once(config, on_listening, on_progress)):
             pass
     except (*_CANNOT_START, OSError) as error:
         _log_cannot_start(error)
@@ -493,7 +516,7 @@ def _with_remedy(error: BaseException) -> str:
     return str(error)
 
 
-async def _run_once(config: Config, on_listening: Callable[[], None]) -> bool:
+async def _run_once(config: Config, on_listening: Callable[[], None], on_progress: Callable[[], None]) -> bool:
     """Runs a node until it stops, and returns whether it must be started again."""
     prepare_directory(config)
     clock, tunables, joined = SYSTEM_CLOCK, Tunables.from_environment(), None
@@ -503,7 +526,7 @@ async def _run_once(config: Config, on_listening: Callable[[], None]) -> bool:
         joined = await join(config, clock)
     elif startup.must_wait_for_members(config):
         joined = await standalone.wait_for_members(config, agreement(config), clock, tunables)
-    node = Node(config, joined, clock=clock, tunables=tunables)
+    node = Node(config, joined, clock=clock, tunables=tunables, on_progress=on_progress)
     signals.install_handlers(node.on_signal)
     await node.start()
     on_listening()

@@ -78,6 +78,7 @@ class ReplicaSet:
         replicas: an empty dictionary, in which it keeps the replicas by shard number.
         server: has the handles, and is told of each replica that is created or dropped later.
         sync_journal: starts a sync of the journal.
+        on_start_step: is told which replica the constructor opens next.
 
     Attributes:
         groups: the replicas' Raft groups by shard number; updated in place.
@@ -98,6 +99,7 @@ class ReplicaSet:
         disk: Disk,
         worker: Worker,
         fatal: Callable[[BaseException], None],
+        on_start_step: Callable[[str], None],
     ) -> None:
         self.replicas = replicas
         self.groups: dict[int, Group] = {}
@@ -125,7 +127,8 @@ class ReplicaSet:
             journal.flush_and_wait()
         for number in (*journal.tombstones, *removed):
             delete_directory(self._path(number), disk)
-        for number, shard_log in journal.logs.items():
+        for position, (number, shard_log) in enumerate(journal.logs.items(), 1):
+            on_start_step(f"loading shard {number} ({position} of {len(journal.logs)})")
             is_new = cluster_map.has_changed and shard_log.last_index <= _FOUNDING_INDEX
             if not is_new:
                 self._open(number, None)

@@ -12,7 +12,7 @@ import pytest
 
 from respkv import log
 from respkv.histogram import BOUNDS_SECONDS, Histogram
-from respkv.server.metrics.prometheus import Metrics
+from respkv.server.metrics.prometheus import Metrics, serve
 from tests.support.cluster import free_ports
 
 
@@ -24,7 +24,7 @@ def test_metrics_are_read_at_scrape_time() -> None:
     metrics.register("shard_keys", "Keys.", lambda: {("0",): counts["0",], ("1",): 2}, labels=("shard",))
     fsync = Histogram()
     metrics.register_histogram("fsync_seconds", "Time of a sync.", fsync)
-    stop = asyncio.run(metrics.serve(port, ["127.0.0.1"]))
+    stop = asyncio.run(serve(metrics.application(), port, ["127.0.0.1"]))
     try:
         counts["commands"] = 6
         fsync.observe(0.001)

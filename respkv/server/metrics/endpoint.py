@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -12,13 +12,15 @@ from respkv.admin.client import Address
 from respkv.admin.dashboard import with_dashboard
 from respkv.config import Config, ConfigError
 from respkv.histogram import Histogram
+from respkv.net.pending import PENDING_MAX
 from respkv.server.auth.access import Access
 from respkv.server.metrics.gauges import node_metrics
-from respkv.server.metrics.probes import with_probes
+from respkv.server.metrics.probes import while_loading, with_probes
+from respkv.server.metrics.prometheus import serve
 from respkv.server.metrics.sources import MetricSources
 
 if TYPE_CHECKING:
-    from wsgiref.types import WSGIApplication
+    from wsgiref.types import StartResponse, WSGIEnvironment
 
 
 def _own_addresses(config: Config) -> list[Address]:
@@ -46,25 +48,35 @@ def remote_refusal(access: Access, config: Config) -> str | None:
     return None
 
 
-async def serve(
-    sources: MetricSources, fsync_seconds: Histogram, connections_max: Callable[[], int]
-) -> Callable[[], None]:
-    """Starts the HTTP server in a thread and returns the function that stops it.
+class Endpoint:
+    """A node's HTTP server. Until `attach`, it answers only the probes, and reports the start's current `step`."""
 
-    `sources` holds the node's components that are reported on, and `fsync_seconds` the durations of the Raft log's
-    syncs. `connections_max` returns the current limit. Raises ConfigError if the port cannot be opened.
-    """
-    config, loop = sources.config.config, asyncio.get_running_loop()
+    def __init__(self, step: Callable[[], str]) -> None:
+        self._app = while_loading(step)
+        self._connections_max: Callable[[], int] = lambda: PENDING_MAX
 
-    def routes(metrics: WSGIApplication) -> WSGIApplication:
+    async def open(self, config: Config) -> Callable[[], None]:
+        """Starts the server, and returns the function that stops it. Raises ConfigError."""
+        return await serve(self._respond, config.metrics_port, config.bind_addresses, self._limit)
+
+    def _respond(self, environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
+        return self._app(environ, start)
+
+    def _limit(self) -> int:
+        return self._connections_max()
+
+    def attach(self, sources: MetricSources, fsync_seconds: Histogram, connections_max: Callable[[], int]) -> None:
+        """Starts reporting on the node's components, which `sources` holds.
+
+        `fsync_seconds` has the durations of the Raft log's syncs. `connections_max` returns the current limit.
+        """
+        config = sources.config.config
         dashboard = with_dashboard(
-            metrics,
+            node_metrics(sources, fsync_seconds).application(),
             Address.local(config.bind_addresses[0], config.port),
             remote_refusal=lambda: remote_refusal(sources.access, sources.config.config),
             has_password=lambda: not sources.access.without_password,
             addresses=lambda: _own_addresses(sources.config.config),
         )
-        return with_probes(dashboard, loop, sources.readiness)
-
-    metrics = node_metrics(sources, fsync_seconds)
-    return await metrics.serve(config.metrics_port, config.bind_addresses, routes, connections_max)
+        self._app = with_probes(dashboard, asyncio.get_running_loop(), sources.readiness)
+        self._connections_max = connections_max

@@ -5,6 +5,8 @@
 | `/healthz` | the event loop runs   | the event loop does not respond (metrics port only)         |
 | `/readyz`  | the node can serve    | it is starting or stopping, or lacks a leader of some shard |
 
+While the node loads its data, only the metrics port is open, and `/healthz` passes there: a restart would not help.
+
 On a client port the request line of a probe parses as an invalid inline command, so it is recognized on the error path
 and costs valid commands nothing. The connection closes after the response: headers and body are never executed.
 While `maxclients` is reached, `/readyz` fails on these ports, and `/healthz` still passes.
@@ -61,6 +63,18 @@ def response_to(args: Sequence[bytes], not_ready: Callable[[], str | None]) -> b
     status, headers, body = _response(args[0].decode(), _problem(path, not_ready))
     lines = [f"HTTP/1.1 {status}", *map(": ".join, headers), "Connection: close", "", ""]
     return "\r\n".join(lines).encode() + body
+
+
+def while_loading(step: Callable[[], str]) -> WSGIApplication:
+    """Returns the WSGI application of a node that is loading its data: all paths but `/healthz` fail with `step`."""
+
+    def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        problem = None if environ.get("PATH_INFO") == "/healthz" else f"starting: {step()}"
+        status, headers, body = _response(environ["REQUEST_METHOD"], problem)
+        start(status, headers)
+        return [body]
+
+    return app
 
 
 def with_probes(

@@ -83,33 +83,35 @@ class Metrics(Collector):
         for read in self._read:
             yield from read()
 
-    async def serve(
-        self,
-        port: int,
-        addresses: Sequence[str],
-        around: Callable[[WSGIApplication], WSGIApplication] = lambda metrics: metrics,
-        connections_max: Callable[[], int] = lambda: PENDING_MAX,
-    ) -> Callable[[], None]:
-        """Serves `/metrics` from a thread on the first of `addresses`, and returns the function that stops it.
-
-        `around` wraps the WSGI application and may serve other paths. Raises ConfigError if the port cannot be opened.
-        """
+    def application(self) -> WSGIApplication:
+        """Returns a WSGI application that serves the metrics on every path."""
         registry = CollectorRegistry(auto_describe=False)
         registry.register(self)
+        app: WSGIApplication = make_wsgi_app(registry)
+        return app
 
-        async def open_at(address: str) -> HttpServer:
-            return HttpServer(address, port, around(make_wsgi_app(registry)), connections_max)
 
-        [server] = await open_each(addresses, port, "metrics-port", open_at, first=True)
-        thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
-        thread.start()
+async def serve(
+    app: WSGIApplication, port: int, addresses: Sequence[str], connections_max: Callable[[], int] = lambda: PENDING_MAX
+) -> Callable[[], None]:
+    """Serves `app` from a thread on the first of `addresses`, and returns the function that stops it.
 
-        def stop() -> None:
-            server.shutdown()
-            server.server_close()
-            thread.join()
+    Raises ConfigError if the port cannot be opened.
+    """
 
-        return stop
+    async def open_at(address: str) -> HttpServer:
+        return HttpServer(address, port, app, connections_max)
+
+    [server] = await open_each(addresses, port, "metrics-port", open_at, first=True)
+    thread = Thread(target=server.serve_forever, name="metrics", daemon=True)
+    thread.start()
+
+    def stop() -> None:
+        server.shutdown()
+        server.server_close()
+        thread.join()
+
+    return stop
 
 
 def _metric(

@@ -25,7 +25,7 @@ from respkv.peers.link_failures import (
     FailureLog,
     LinkFailure,
 )
-from respkv.server.metrics.prometheus import Metrics
+from respkv.server.metrics.prometheus import Metrics, serve
 from tests.support.clock import LONG_S
 from tests.support.loop import in_a_loop, until
 from tests.unit.peers.links import End, changed, end_with, peer_ports, started
@@ -149,7 +149,7 @@ async def test_the_metrics_port_opens_without_a_reverse_lookup(
     dns: FakeResolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(socket, "gethostbyaddr", Mock(side_effect=AssertionError))
-    stop = await Metrics().serve(peer_ports(1)[0], ["n1.test"])
+    stop = await serve(Metrics().application(), peer_ports(1)[0], ["n1.test"])
     stop()
     assert dns.lookups == {"n1.test": 1}
 
