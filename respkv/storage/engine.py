@@ -183,6 +183,37 @@ class StoredRecord(NamedTuple):
     chunks: Iterable[bytes]
 
 
+Row = tuple[bytes, int, int, bytes]
+"""A record with its key: key, type (0 for a deletion), `expire_ms` field (negative in a delta) and value."""
+
+
+class BulkReader(Protocol):
+    """Reads many small values in the order of the disk, each as it was when its key was added.
+
+    Add all keys before the first `read`. Entries may be applied, and maintenance may run, between any two calls.
+    """
+
+    unread_keys: int
+
+    @property
+    def holds_removed_files(self) -> bool:
+        """Whether it keeps the disk space of a compacted file from being freed."""
+
+    def add(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Returns those of `keys` that it does not take, such as large or absent ones. Raises `OSError`."""
+
+    def read(self, keys_max: int, bytes_max: int) -> tuple[list[Row], list[bytes]]:
+        """Reads at least one of the unread keys, and stops when it has reached a limit.
+
+        Returns their rows, and the keys that the caller must read by other means. A string has one row, and any
+        other type has its base followed by its deltas. After `Fetcher.on_cold` has raised, call it again.
+
+        Raises `Damaged` without passing it to `on_damage`, because the record may be dead by now.
+        """
+
+    def close(self) -> None: ...
+
+
 class FrozenView(Protocol):
     """A range of buckets as it was at one Raft index. Later writes, merges and closing the engine do not affect it."""
 
@@ -494,6 +525,9 @@ class Reader(Statistics, Protocol):
     def freeze(self, buckets: range) -> FrozenView:
         """A view of the current keys of `buckets`, including hidden and expired ones. It reads no values yet, and
         copies no index entries. Raises `OSError`."""
+
+    def bulk_reader(self) -> BulkReader | None:
+        """A new `BulkReader`; None if the order of `scan` is already that of the disk."""
 
     def snapshot(self) -> Snapshot:
         """The current state as open files, copies of which form a directory that can be opened. Raises `OSError`."""

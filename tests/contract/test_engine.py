@@ -554,6 +554,32 @@ def expected_contents(engine: Engine, buckets: range) -> dict[bytes, tuple[int, 
     return expected
 
 
+def test_a_bulk_reader_reads_each_key_once_and_outlasts_writes_and_merges(engine: Engine) -> None:
+    if (reader := engine.bulk_reader()) is None:
+        pytest.skip("this engine scans in the order of the disk")
+    put_every_kind(engine)
+    expected = {key: engine.versions(key, engine.bucket_of(key)) or [engine.get(key)] for key in engine}
+    others, found = reader.add([*expected, b"0absent"]), {}
+    with entry(engine) as batch:
+        batch.clear()
+    for _ in range(20):
+        put(engine, b"0plain", value=LARGE)
+    engine.reclaim(wholly=True)
+    while engine.reclaiming:
+        run(engine.maintain())
+    assert reader.holds_removed_files
+    while reader.unread_keys:
+        rows, more = reader.read(100, 1)
+        assert len({row[0] for row in rows}) + len(more) == 1
+        others += more
+        for key, *record in rows:
+            found.setdefault(key, []).append(Record(*record))
+    reader.close()
+    assert sorted([*found, *others]) == sorted([*expected, b"0absent"])
+    assert found == {key: expected[key] for key in found}
+    assert max(map(len, found.values())) > 1
+
+
 def test_a_frozen_view_outlasts_writes_merges_and_the_engine(engine: Engine) -> None:
     put_every_kind(engine)
     put(engine, b"8hidden", b"0" + b"long key" * 1000, value=b"")

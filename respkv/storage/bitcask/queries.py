@@ -10,12 +10,14 @@ import random
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
+from functools import partial
 from itertools import accumulate, chain
 from pathlib import Path
 from sys import getsizeof
 from typing import Final
 
 from respkv.fileio.disk import Disk
+from respkv.storage.bitcask.bulk_reader import BulkReader
 from respkv.storage.bitcask.chain import CHAIN_MIN, base_of, links, newest, oldest
 from respkv.storage.bitcask.frozen import FrozenView
 from respkv.storage.bitcask.keydir import Keydir, offset_of
@@ -160,6 +162,10 @@ class KeydirQueries(BitcaskReader):
             pool=self._pool,
             is_whole=len(buckets) == self.bucket_count,
         )
+
+    def bulk_reader(self) -> BulkReader:
+        """A reader of many keys in file order. It holds about 8 bytes per key and a descriptor per data file."""
+        return BulkReader(self, partial(self._read_cached, BulkReader), self._pool)
 
     def export(self) -> Iterator[StoredRecord]:
         """Yields the live records of all keys: each base, followed by its deltas."""

@@ -7,7 +7,7 @@ the gaps between them.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -59,6 +59,18 @@ class ReadPlan:
             with suppress(OSError):
                 self._data.append(read(fd, size, start & OFFSET_MASK))
                 self._starts.append(start)
+
+    def load_cached(self, probe: Callable[[int, int, int], bytes | None]) -> bool:
+        """Works like `load` if `probe` finds every span in the kernel's cache. Otherwise it loads nothing."""
+        spans, found = _joined(self._spans), []
+        for start, end in spans:
+            data = probe(self._files[start >> _FILE_SHIFT].fd, end - start, start & OFFSET_MASK)
+            if data is None:
+                return False
+            found.append(data)
+        self._starts += [start for start, _ in spans]
+        self._data += found
+        return True
 
     def get(self, number: int, size_bytes: int, offset: int) -> bytes | None:
         """Returns bytes of file `number`, or None unless all of them are loaded."""

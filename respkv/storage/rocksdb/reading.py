@@ -308,6 +308,9 @@ class RocksDBReader:
     def sample(self, buckets: range, sample_size: int, rng: random.Random) -> list[bytes]:
         return self._keys.sample(buckets, sample_size, rng)
 
+    def bulk_reader(self) -> None:
+        """Returns None, because the keys of a bucket are stored together."""
+
     def freeze(self, buckets: range) -> FrozenView:
         return FrozenView(self._database, buckets)
 
