@@ -208,7 +208,8 @@ class SimNode:
         configured = world.topology
         if not self._is_listed:
             configured = Topology.build([address_of(self.name)], len(configured.shards), 1, cluster_id="sim")
-        clock, tunables = Clock(self.clock, self.wall_s), world.tunables
+        clock = Clock(self.clock, self.wall_s, cpu_s=self.clock)  # as if the event loop were never idle
+        tunables = world.tunables
         startup.must_join(config)  # refuses data that has no map
         directory = DataDirectory.open(
             config, configured, self.disk, joined, clock=clock, tunables=tunables, fatal=self.fatal

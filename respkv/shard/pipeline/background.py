@@ -1,7 +1,8 @@
 """Paces the requests of a background job, such as a slot migration or active expiry, while the node serves clients.
 
-A request counts from when it is built until its outcome arrives. That includes its cold reads and the work of all
-replicas, and grows when any of them is overloaded, so the job slows down by itself. An idle node is not throttled.
+The *cost* of a request is the CPU time of the event loop from when the request is built until its outcome arrives.
+Waiting for a peer, or for a sync that the clients' writes share, costs nothing. The commands that are served meanwhile
+do count, so the job slows down as the load grows. An idle node is not throttled.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from respkv.system.clock import Clock
 BUSY_COMMANDS_PER_S = 100
 """A node that receives at least this many commands per second throttles its jobs."""
 BUSY_SHARE: Final = 0.25
-"""The fraction of time in which a throttled job has a request in flight."""
+"""The largest share of the event loop's time that the requests of a throttled job cost."""
 WINDOW_S: Final = 0.5
 """The period over which the command rate is measured."""
 REST_S_MAX: Final = 0.2
@@ -29,6 +30,7 @@ class Load:
 
     def __init__(self, clock: Clock) -> None:
         self.now = clock.now
+        self.cpu_s = clock.cpu_s
         self.commands_per_s = 0.0
         self._window_began_at = NEVER
         self._commands_before = 0
@@ -54,11 +56,12 @@ class Throttle:
         self._load = load
         self._on_rested = on_rested
         self._request_began_at = NEVER
+        self._cpu_before_s = 0.0
         self._period_s = 0.0  # the last throttled request and its rest
         self._rest: asyncio.TimerHandle | None = None
 
     def request_keys(self, keys_max: int) -> int:
-        """Returns the number of keys for the next request, which is lower on a busy node.
+        """Returns the number of keys for the next request of a job whose requests shrink on a busy node.
 
         It grows again with the commands that arrive per request: they then wait mostly for each other, and small
         requests would only starve the job.
@@ -73,13 +76,13 @@ class Throttle:
         return self._rest is not None
 
     def begin_request(self) -> None:
-        self._request_began_at = self._load.now()
+        self._request_began_at, self._cpu_before_s = self._load.now(), self._load.cpu_s()
 
     def end_request(self) -> None:
         if self._load.is_busy:
-            request_s = self._load.now() - self._request_began_at
-            rest_s = min(request_s * (1 / BUSY_SHARE - 1), REST_S_MAX)
-            self._period_s = request_s + rest_s
+            cost_s = self._load.cpu_s() - self._cpu_before_s
+            rest_s = min(cost_s * (1 / BUSY_SHARE - 1), REST_S_MAX)
+            self._period_s = self._load.now() - self._request_began_at + rest_s
             self.rest(rest_s)
 
     def rest(self, seconds: float) -> None:

@@ -11,11 +11,15 @@ from respkv.system.clock import Clock
 from tests.support.virtual_time import on_virtual_time
 
 
-@pytest.mark.parametrize(("request_s", "rest_s", "keys"), [(0.002, 0.006, 128), (5, REST_S_MAX, 512)])
+@pytest.mark.parametrize(
+    ("request_s", "cost_s", "rest_s", "keys"),
+    [(0.002, 0.002, 0.006, 128), (0.05, 0.002, 0.006, 128), (5, 1, REST_S_MAX, 512)],
+)
 @on_virtual_time
-async def test_each_request_of_a_busy_node_is_followed_by_a_rest(request_s, rest_s, keys):
+async def test_each_request_of_a_busy_node_is_followed_by_a_rest_for_its_cpu_time(request_s, cost_s, rest_s, keys):
     now, rested = asyncio.get_running_loop().time, asyncio.Event()
-    load = Load(Clock(now, now))
+    cpu_s = 100.0
+    load = Load(Clock(now, now, lambda: cpu_s))
     throttle = Throttle(load, rested.set)
     load.observe(0)
     assert throttle.request_keys(512) == 512
@@ -23,6 +27,7 @@ async def test_each_request_of_a_busy_node_is_followed_by_a_rest(request_s, rest
     load.observe(1000)
     throttle.begin_request()
     await asyncio.sleep(request_s)
+    cpu_s += cost_s
     throttle.end_request()
     ended_at = now()
     assert (throttle.is_resting, throttle.request_keys(512)) == (True, keys)
