@@ -22,6 +22,7 @@ from respkv.keyspace.system import (
     RECORDS_BUCKET,
     SLOT_RECORD_KEY,
     TIMERS_BUCKET,
+    bucket_of,
     buckets_of,
     client_key,
     timed_key,
@@ -111,6 +112,8 @@ def load_slot_record(engine: Reader) -> SlotRecord:
 
 def slot_of_stored(key: bytes) -> int:
     """Returns the slot of a stored key of any database, or of a field-expiry timer. -1 for other internal keys."""
+    if (bucket := bucket_of(key)) < SLOTS:  # a shortcut for database 0
+        return bucket
     hash_key = timed_key(key)
     database, name = client_key(key if hash_key is None else hash_key)
     return -1 if database < 0 else slot_of(name)

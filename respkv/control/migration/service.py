@@ -133,7 +133,7 @@ class Migrations(Service):
             Mover(
                 handle,
                 self._target_handle,
-                self._wake,
+                self._wake_movers,
                 partial(announce_stall, self._handles),
                 partial(self._repair_of, handle.shard),
             )
@@ -189,6 +189,11 @@ class Migrations(Service):
         self._is_due = self.is_active = True
         self._wake_loop()
 
+    def _wake_movers(self) -> None:
+        """Schedules only `Mover.resume`. That happens for every request, so the other steps would add up."""
+        self.is_active = True
+        self._wake_loop()
+
     def wake_if_active(self) -> None:
         """Schedules the next step, if slots are being moved."""
         if self.is_active:
@@ -196,14 +201,14 @@ class Migrations(Service):
 
     def begin_iteration(self) -> None:
         """Takes the steps that have become possible. Opening the gate executes the commands that it has held."""
+        for mover in self._movers:
+            mover.resume()
         if not self._is_due:
             return
         self._is_due = False
         self._changes.tick()
         self._gate.review()
         self._coordinator.advance()
-        for mover in self._movers:
-            mover.resume()
         if (progress := self._read_progress()) != self._progress:
             self._progress = progress
             self._on_progress()
@@ -278,7 +283,7 @@ class Migrations(Service):
             report,
             migration=migration.id,
             keys=keys,
-            copied_keys=keys if is_ready else min(keys, status.copied_keys),
+            copied_keys=keys if is_ready else min(keys, status.staged_keys),
             is_ready=is_ready,
             blocked_by=status.problem,
         )

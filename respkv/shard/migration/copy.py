@@ -3,6 +3,9 @@
 The slots are scanned once. Then the *dirty* keys, which were written after the attempt began, are copied in passes. The
 pages of a large collection are copied, and tracked, from the moment when its root is first read.
 
+If the engine has a `BulkReader`, the first scan gives it the small keys, which are read when that scan has ended. Their
+records may be outdated by then. That is safe because such a key is dirty, and no pass begins before all are read.
+
 A *stale database* is one that has been flushed on either shard. Its keys are then skipped. The next pass begins with a
 *purge*, in which the target deletes its staged keys of the stale databases, and scans those databases again.
 
@@ -20,11 +23,21 @@ from typing import Final
 
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.slots import CopyAttempt, slot_set
-from respkv.keyspace.system import DATABASES_MAX, PAGES_BUCKET, client_key, is_name, page_key, parse_page_key
-from respkv.keyspace.values import ColdRead
+from respkv.keyspace.system import (
+    DATABASES_MAX,
+    PAGES_BUCKET,
+    TIMERS_BUCKET,
+    client_key,
+    is_name,
+    page_key,
+    parse_page_key,
+    timed_key,
+)
+from respkv.keyspace.values import TREE_FLAG, ColdRead
 from respkv.shard.migration.rows import RowReader, StringStream
-from respkv.shard.protocol.migration import PURGED, Purge, Row, Stage
-from respkv.storage.engine import Reader
+from respkv.shard.protocol.migration import PURGED, Purge, Stage
+from respkv.storage.engine import BulkReader, Reader, Row
+from respkv.storage.errors import Damaged
 from respkv.storage.record import CLEAR_FIELD, Columns
 
 PART_BYTES = 256 << 10
@@ -44,6 +57,7 @@ class SlotCopy:
     Attributes:
         parts: the number of parts that the target has acknowledged.
         copied_keys, copied_bytes: what has been read, including pages and keys that were read again.
+        staged_keys: about how many of the clients' keys the target has acknowledged in full. It never decreases.
         is_ready: the copy has caught up with the writes since the last flush, or they have outpaced it.
         is_void: the attempt cannot be completed.
     """
@@ -58,7 +72,7 @@ class SlotCopy:
     ) -> None:
         self.attempt = attempt
         self.slots = slots
-        self.parts = self.copied_keys = self.copied_bytes = 0
+        self.parts = self.copied_keys = self.copied_bytes = self.staged_keys = 0
         self.is_ready = self.is_void = False
         self._engine = engine
         self._tunables = engine.tunables
@@ -68,6 +82,9 @@ class SlotCopy:
         self._buckets = self._slot_set.whole_buckets | self._slot_set.shared_buckets | {PAGES_BUCKET}
         self._reader = RowReader(engine, attempt, is_lost)
         self._scan: Iterator[list[bytes]] | None = self._slot_set.scan(engine)
+        self._first_scan = self._scan
+        self._found_keys = 0  # the clients' keys that the first scan has yielded
+        self._bulk = engine.bulk_reader()
         self._unscanned: set[bytes] = set()  # ids of collections whose pages need a scan
         self._queue: dict[bytes, None] = {}  # the keys of the current scan step or pass
         self._dirty: dict[bytes, None] = {}  # the keys of the next pass
@@ -84,6 +101,23 @@ class SlotCopy:
         self.is_void = True
         if self._stream is not None:
             self._stream.close()
+        self._close_bulk()
+
+    def _close_bulk(self) -> None:
+        if self._bulk is not None:
+            self._bulk.close()
+            self._bulk = None
+
+    def free_removed_files(self) -> None:
+        """Lets go of the files that a merge has removed. Call it while the copy is held up, which may last for long."""
+        if self._bulk is not None and self._bulk.holds_removed_files:
+            self._scan_without_bulk()
+
+    def _scan_without_bulk(self) -> None:
+        """Repeats the first scan to read key by key, because only the records say which keys remain in `_bulk`."""
+        self._close_bulk()
+        self._scan = self._first_scan = self._slot_set.scan(self._engine)
+        self._found_keys = 0
 
     # -- tracking writes
 
@@ -116,7 +150,7 @@ class SlotCopy:
     @property
     def is_scanning(self) -> bool:
         """Whether keys or pages remain that the attempt has yet to find."""
-        return self._scan is not None or bool(self._unscanned or self._stale)
+        return self._scan is not None or self._bulk is not None or bool(self._unscanned or self._stale)
 
     @property
     def has_backlog(self) -> bool:
@@ -151,6 +185,8 @@ class SlotCopy:
         self._is_part_begun, part.purge = True, self._purge
         if part.purge is None:
             until_bytes = self._acknowledged_bytes + PART_BYTES
+            if self._bulk is not None and self._scan is None:
+                self._read_bulk(self._bulk, part.rows, rows_max, until_bytes)
             self._read_queue(part.rows, rows_max, until_bytes, self._tunables.migration_large_key_bytes)
 
     @property
@@ -171,6 +207,14 @@ class SlotCopy:
             stream.close()
             self._reader.note_streamed(stream)
             self._queue[stream.key] = self._large = self._stream = None
+        if self._scan is None or self._scan is self._first_scan:  # what a later scan has yet to find is unknown
+            self.staged_keys = max(self.staged_keys, self._count_staged())
+
+    def _count_staged(self) -> int:
+        """Subtracts all that remains from the known keys. A page counts as a key here, so the result may be too low."""
+        known = self._found_keys if self.is_scanning else self._slot_set.estimate_keys(self._engine)
+        unread = 0 if self._bulk is None else self._bulk.unread_keys
+        return known - unread - len(self._queue) - len(self._dirty) - len(self._unscanned) - (self._large is not None)
 
     def final_rows(self) -> list[Row] | None:
         """Returns all records that the acknowledged parts lack, or None if they are too many or not cached.
@@ -197,17 +241,59 @@ class SlotCopy:
 
     def _refill(self) -> None:
         """Queues the keys of the next scan step or, if no scan is left, begins the next pass."""
+        if self._bulk is not None:
+            self._refill_bulk(self._bulk)
+            if self._bulk is not None:
+                return
         if self._scan is None and self._unscanned:
             self._scan, self._unscanned = self._scan_pages(self._unscanned), set()
-        if self._scan is not None and (keys := next(self._scan, None)) is not None:
+        if (keys := self._next_keys()) is not None:
             self._queue.update(dict.fromkeys(keys))
             return
-        self._scan = None
         self._dirty.update(self._queue)
         self._queue, self._dirty = self._dirty, {}
         self._passes += 1
         if self._stale:
             self._begin_purge(frozenset(self._stale))
+
+    def _next_keys(self) -> list[bytes] | None:
+        """Returns the keys of the next scan step, or None if no scan is in progress any more."""
+        keys = None if self._scan is None else next(self._scan, None)
+        if keys is None:
+            self._scan = None
+        elif self._scan is self._first_scan:
+            timers = sum(timed_key(key) is not None for key in keys) if self._engine.bucket_size(TIMERS_BUCKET) else 0
+            self._found_keys += len(keys) - timers
+        return keys
+
+    def _refill_bulk(self, bulk: BulkReader) -> None:
+        """Gives the next step of the first scan to `bulk`, and queues the keys that it does not take."""
+        if (keys := self._next_keys()) is not None:
+            try:
+                self._queue.update(dict.fromkeys(bulk.add(keys)))
+            except OSError:  # no descriptor is left
+                self._scan_without_bulk()
+        elif not bulk.unread_keys:
+            self._close_bulk()
+
+    def _read_bulk(self, bulk: BulkReader, rows: list[Row], rows_max: int, until_bytes: int) -> None:
+        """Adds the next keys of `bulk` to `rows`, or to the queue if their stored records are not what must be sent."""
+        queue, dirty, stale = self._queue, self._dirty, self._stale
+        while bulk.unread_keys and (room := rows_max - len(rows) - len(queue)) > 0 and self.copied_bytes < until_bytes:
+            try:
+                found, others = bulk.read(room, until_bytes - self.copied_bytes)
+            except Damaged:  # if the record is still live, reading its key reports that
+                self._scan_without_bulk()
+                return
+            queue.update(dict.fromkeys(others))
+            # Besides roots, the types of markers and timers have this flag.
+            queue.update({row[0]: None for row in found if row[1] & TREE_FLAG or row[0] in dirty})
+            if stale:  # the queue skips them
+                queue.update({row[0]: None for row in found if client_key(row[0])[0] in stale})
+            found = [row for row in found if row[0] not in queue]
+            self.copied_keys += sum(row[2] >= 0 for row in found)
+            self.copied_bytes += sum(len(row[0]) + len(row[3]) for row in found)
+            rows += found
 
     def _begin_purge(self, databases: frozenset[int]) -> None:
         """Makes the next parts delete the staged keys of `databases`, and the following ones copy them again."""

@@ -45,14 +45,13 @@ class Status(NamedTuple):
     """How far a shard has got with the migration whose id is `migration`.
 
     Attributes:
-        copied_keys, copied_bytes: what the current attempt has read, including pages and keys that were read again.
+        staged_keys: how many of the clients' keys the current attempt has brought to the target.
         problem: why the copy is not advancing, for the operator; empty if it is.
     """
 
     migration: int
     phase: Phase
-    copied_keys: int = 0
-    copied_bytes: int = 0
+    staged_keys: int = 0
     problem: str = ""
 
 
@@ -143,9 +142,9 @@ class Mover:
         sender = self._sender
         if sender is None:
             return Status(move.id, Phase.COPYING)
-        keys, size = (0, 0) if sender.copy is None else (sender.copy.copied_keys, sender.copy.copied_bytes)
+        keys = 0 if sender.copy is None else sender.copy.staged_keys
         phase = Phase.READY if sender.is_ready else Phase.COPYING
-        return Status(move.id, phase, keys, size, sender.problem)
+        return Status(move.id, phase, keys, sender.problem)
 
     def _leading(self) -> Machine | None:
         """Returns the shard's state machine if this node leads it and has applied an entry of its term."""

@@ -18,9 +18,9 @@ from respkv.keyspace.prefetch import Lookup, Prefetch
 from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import COLLECTION_ID_BYTES, PAGES_BUCKET, TYPE, client_key, page_key, parse_page_key
 from respkv.keyspace.values import JSON, STRING, TREE_FLAG
-from respkv.shard.protocol.migration import Chunk, Row
+from respkv.shard.protocol.migration import Chunk
 from respkv.storage import delta
-from respkv.storage.engine import LargeValueReader, Reader
+from respkv.storage.engine import LargeValueReader, Reader, Row
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
 from respkv.storage.record import MARKER, MARKER_VALUE, TOMBSTONE, Record

@@ -4,7 +4,8 @@ One request is in flight at a time. While there is a backlog, each acknowledgmen
 advances at the target's commit rate, and clients of both shards are served between two parts. Otherwise a part is sent
 per tick. A request that fails is sent again unchanged, which is safe whether or not it was applied.
 
-Only the scan is throttled. The passes over the changed keys must outpace the clients' writes.
+Only the scan is throttled. The passes over the changed keys must outpace the clients' writes. Reading a part and
+writing it are throttled separately, so that no client waits for both on a node that leads both shards.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ class Sender:
         self._is_target_new = is_target_new
         self._definitions: list[Definition] | None = None  # the last that this attempt has sent
         self._request: list[bytes] | None = None  # not acknowledged yet
+        self._is_unsent = False  # `_request` waits for the rest that follows its reading
         self._is_in_flight = False  # also while its part waits for the disk
         self._idle_ticks = self._backoff_ticks = 0
 
@@ -104,6 +106,8 @@ class Sender:
                 self._machine.migration.copy = None
 
     def tick(self) -> None:
+        if self._problem and self.copy is not None:
+            self.copy.free_removed_files()
         if self._backoff_ticks:
             self._backoff_ticks -= 1
             return
@@ -124,9 +128,9 @@ class Sender:
     def resume(self) -> None:
         """Sends the next part if only the throttle has held it back."""
         copy = self.copy
-        if copy is None or self._request is not None or self._is_in_flight or self._backoff_ticks:
+        if copy is None or self._is_in_flight or self._backoff_ticks or not self._is_current(copy):
             return
-        if self._is_current(copy) and copy.has_backlog:
+        if self._is_unsent or (self._request is None and copy.has_backlog):
             self._send(copy)
 
     def _send(self, copy: SlotCopy) -> None:
@@ -145,8 +149,6 @@ class Sender:
             return
         if self._request is None:
             rows_max = self._machine.engine.tunables.migration_part_rows
-            if copy.is_scanning:
-                rows_max = self._throttle.request_keys(rows_max)
             try:
                 self._request = request_args(self._with_definitions(copy.next_part(rows_max)))
             except ColdRead as cold:
@@ -157,6 +159,12 @@ class Sender:
                 self._repair.prepare_copy()
                 self._problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS
                 return
+            if copy.is_scanning:
+                self._throttle.end_request()
+                if self._throttle.is_resting:
+                    self._is_in_flight, self._is_unsent = False, True
+                    return
+        self._is_unsent = False
         target.submit(self._request, partial(self._on_outcome, copy, self._request[0] == STAGE_OP))
 
     @property

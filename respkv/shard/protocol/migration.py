@@ -16,6 +16,7 @@ from respkv.keyspace.hash_slot import SLOTS
 from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import DATABASES_MAX
 from respkv.reply import RespError
+from respkv.storage.engine import Row
 
 STAGE_OP: Final = b"\0stage"
 SLOTS_OP: Final = b"\0slots"
@@ -29,8 +30,6 @@ PURGED: Final = -1
 """In the reply to `Stage`: no bucket remains to be purged."""
 
 Slots = frozenset[Annotated[int, msgspec.Meta(ge=0, lt=SLOTS)]]
-Row = tuple[bytes, int, int, bytes]
-"""A storage record: stored key, type (0 for a deletion), `expire_ms` field (negative in a delta) and value."""
 
 
 class _Struct(msgspec.Struct, array_like=True, tag=True):

@@ -39,7 +39,6 @@ from respkv.shard.protocol.migration import (
     Import,
     Purge,
     Release,
-    Row,
     Stage,
     decode_request,
     decode_stage,
@@ -48,6 +47,7 @@ from respkv.shard.protocol.migration import (
 )
 from respkv.shard.state.scripts import Scripts
 from respkv.shard.state.settings import MachineSettings
+from respkv.storage.engine import Row
 from respkv.storage.record import TOMBSTONE, Columns, make_record
 
 log = structlog.get_logger()

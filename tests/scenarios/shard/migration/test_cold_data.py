@@ -22,10 +22,10 @@ def evict(sim):
     cold.set_latency(sim, LATENCY_S)
 
 
-@pytest.mark.parametrize(("engine", "size"), [("bitcask", 10), ("bitcask", 5000), ("rocksdb", 5000)])
-def test_the_reads_of_a_copy_overlap(engine, size):
+@ENGINES
+def test_the_reads_of_large_values_overlap(engine):
     with MigrationSim(engine=engine) as sim:
-        values = [key.ljust(size, "v") for key in KEYS]
+        values = [key.ljust(5000, "v") for key in KEYS]
         sim("MSET " + " ".join(map("{} {}".format, KEYS, values)))
         evict(sim)
         began_at = sim.world.now
@@ -60,10 +60,11 @@ def test_every_step_of_a_migration_may_find_its_data_evicted(engine):
 
 def test_keys_that_change_while_their_part_waits_for_the_disk_are_copied_again():
     with MigrationSim(engine="bitcask") as sim:
-        sim("MSET {g}cold old {g}deleted old")
+        old = "o" * 5000  # too large for a bulk read
+        sim(f"MSET {{g}}cold {old} {{g}}deleted {old}")
         sim.run(0.01)
         cold.evict(sim, page_bytes=1)
-        sim("MSET {g}kept old {g}written old")
+        sim(f"MSET {{g}}kept {old} {{g}}written {old}")
         sim.begin("g")
         copy = sim.run_until(lambda: sim.machine(1).migration.copy)
         sim.run_until(lambda: copy.copied_keys)
@@ -73,7 +74,7 @@ def test_keys_that_change_while_their_part_waits_for_the_disk_are_copied_again()
         assert (sim("SET {g}written new"), sim("DEL {g}deleted")) == (b"OK", 1)
         cold.release(sim)
         finish_move(sim)
-        assert sim("MGET {g}cold {g}deleted {g}kept {g}written") == [b"old", None, b"old", b"new"]
+        assert sim("MGET {g}cold {g}deleted {g}kept {g}written") == [old.encode(), None, old.encode(), b"new"]
 
 
 @ENGINES

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.slots import CopyAttempt, decode_slot_record, encode_slot_record
-from respkv.shard.protocol.migration import REFUSED, Chunk, Row, Stage, not_caught_up, request_args
+from respkv.shard.protocol.migration import REFUSED, Chunk, Stage, not_caught_up, request_args
 from respkv.shard.state import migration as ops
+from respkv.storage.engine import Row
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
+from respkv.shard.pipeline.background import Load
 from tests.scenarios.shard.migration.support import MigrationSim
 
 KEYS = 60
@@ -34,3 +37,22 @@ def migrate(reads_per_s):
 def test_a_busy_node_copies_and_drops_more_slowly_than_an_idle_one():
     for idle_s, busy_s in zip(migrate(50), migrate(500), strict=True):
         assert 3 * idle_s < busy_s < 8 * idle_s
+
+
+def test_the_requests_of_a_busy_node_keep_their_size():
+    with MigrationSim(migration_part_rows=20, migration_delete_keys=20) as sim:
+        sim("MSET " + " ".join(f"{{g}}{number} v" for number in range(200)))
+        with patch.object(Load, "is_busy", True):
+            sim.migrate("g")
+        assert 10 <= len(sim.events("part_proposed")) <= 14
+        assert 10 <= len(sim.events("drop_proposed")) <= 14
+
+
+def test_a_busy_node_rests_between_reading_a_part_and_writing_it():
+    with MigrationSim(migration_part_rows=20) as sim, patch.object(Load, "is_busy", True):
+        sim("MSET " + " ".join(f"{{g}}{number} v" for number in range(200)))
+        sim.begin("g")
+        copy = sim.run_until(lambda: sim.machine(1).migration.copy)
+        sim.run_until(lambda: copy.copied_keys)
+        mover = sim["a"].server.migrations._movers[1]
+        assert (mover._throttle.is_resting, mover._sender._is_in_flight) == (True, False)
