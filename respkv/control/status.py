@@ -8,7 +8,7 @@ import msgspec
 
 from respkv.cluster.map import Change, ClusterMap
 from respkv.cluster.reports import ReportView
-from respkv.control.planning import migration, steps
+from respkv.control.planning import migration, progress, steps
 from respkv.control.planning.planner import zone_warnings
 
 
@@ -55,7 +55,7 @@ class ChangeStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         shard: the shard of the current step; for a migration, its source.
-        percent: the progress of the whole change, including the data that the current step has copied.
+        percent: the share of the whole change's work that is done (`respkv.control.planning.progress`).
         waiting_for: what the change waits for, as a sentence; empty between two steps.
         slots, slots_moved: the number of slots that the change moves, and how many have been handed over.
         keys_copied: about how many keys it has handed over, or has copied in the current step.
@@ -176,7 +176,7 @@ def status_of(
 
 def _change_status(cluster_map: ClusterMap, change: Change, view: ReportView) -> ChangeStatus:
     total = sum(before != after for before, after in zip(change.previous, change.goal, strict=True))
-    done, copied_percent = total - len(steps.pending_shards(cluster_map)), 0
+    done = total - len(steps.pending_shards(cluster_map))
     shard = change.shard
     if (
         shard is not None
@@ -184,11 +184,10 @@ def _change_status(cluster_map: ClusterMap, change: Change, view: ReportView) ->
         and steps.why_not_at_target(cluster_map, view, shard)
     ):
         done -= 1
-        copied_percent = view.leaders[shard][1].copied_percent if shard in view.leaders else 0
     pending = migration.pending_transfers(cluster_map)
     total, done = total + len(change.transfers), done + len(change.transfers) - len(pending)
     if change.migration is not None:
-        shard, copied_percent = change.migration.source, migration.percent_done(change.migration, view)
+        shard = change.migration.source
         done -= change.migration.state == "handed_over"
     slots = sum(len(transfer.slots) for transfer in change.transfers)
     step = steps.next_step(cluster_map, view)
@@ -201,7 +200,7 @@ def _change_status(cluster_map: ClusterMap, change: Change, view: ReportView) ->
         steps=total,
         steps_done=done,
         shard=shard,
-        percent=(100 * done + copied_percent) // max(total, 1),
+        percent=progress.percent_done(cluster_map, view),
         waiting_for=step,
         slots=slots,
         slots_moved=slots - sum(len(transfer.slots) for transfer in pending),

@@ -87,7 +87,7 @@ def source_report(migration: Migration, view: ReportView) -> ShardReport | None:
     return report if report is not None and report.migration == migration.id else None
 
 
-def percent_done(migration: Migration, view: ReportView) -> int:
+def percent_copied(migration: Migration, view: ReportView) -> int:
     """Returns how much of the migration's data has reached the target."""
     if migration.state != "copying":
         return 100 if migration.state == "handed_over" else 0

@@ -169,12 +169,61 @@ def test_a_founder_that_loses_its_journal_founds_again_only_while_it_is_alone() 
     assert cluster.change.founder is None
 
 
+@pytest.mark.parametrize("requests", [[add(2)], [remove(1)], [add(2), add(3), remove(1), REBALANCE]])
+def test_the_percentage_rises_and_never_exceeds_the_share_of_the_slots_that_have_moved(requests: list[Request]) -> None:
+    cluster = Cluster(3, 2, 3)
+    for request in requests:
+        cluster.submit(request)
+        seen = [0]
+        while cluster.change is not None:
+            cluster.settle()
+            if cluster.map.copying is not None:
+                cluster.hand_over()
+            status: Any = cluster.status.change
+            seen.append(status.percent)
+            assert status.percent <= (100 * status.slots_moved / status.slots if status.slots else 99)
+            assert cluster.step() is None
+        assert seen == sorted(seen)
+        assert seen[-1] in (0, 99)  # 0 if there was nothing to do
+
+
+def test_a_migration_counts_in_full_only_when_the_source_has_dropped_its_keys() -> None:
+    cluster = Cluster(3, 1, 3)
+    cluster.submit(add(1))
+    current, seen = cluster.until_copying(), []
+
+    def observe() -> None:
+        status: Any = cluster.status.change
+        seen.append(status.percent)
+
+    observe()
+    cluster.shard_fields[0] = {"migration": current.id, "keys": 200, "copied_keys": 200}
+    observe()
+    cluster.hand_over()
+    observe()
+    assert cluster.step() is None
+    observe()
+    assert seen == [0, 7, 7, 12]
+
+
+def test_a_new_replica_counts_in_full_only_when_its_step_has_ended() -> None:
+    cluster = Cluster(3, 1, 3, spare=1)
+    cluster.submit(partial(planner.replace_node, old="n3", new="n4"))
+    assert cluster.change.shard == 0 or cluster.step() is None
+    seen = []
+    for fields in ({"copied_percent": 50}, {"copied_percent": 100}, {"voters": ("n1", "n2", "n3", "n4")}):
+        cluster.shard_fields[0] = fields
+        status: Any = cluster.status.change
+        seen.append(status.percent)
+    assert seen == [30, 60, 60]
+
+
 def test_a_handover_raises_the_slot_epochs_and_ends_when_the_source_has_dropped_the_keys() -> None:
     cluster, current = cluster_copying()
     cluster.shard_fields[0] = {"migration": current.id, "keys": 200, "copied_keys": 140}
     assert cluster.step() == f"copying {len(current.slots)} slots from shard 0 to shard 2"
     status: Any = cluster.status.change
-    assert (status.steps, status.steps_done, status.percent, status.slots, status.slots_moved) == (7, 1, 24, 5461, 0)
+    assert (status.steps, status.steps_done, status.percent, status.slots, status.slots_moved) == (7, 1, 7, 5461, 0)
     with pytest.raises(ValueError, match="not being copied"):
         migration.after_handover(cluster.map, current.id + 1)
     cluster.hand_over()
