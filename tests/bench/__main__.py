@@ -39,6 +39,7 @@ from tests.bench import (
     engines,
     machine,
     maintenance,
+    many_keys,
     ordering,
     queues,
     request_table,
@@ -738,6 +739,37 @@ def measure_catchup(*, gib: PositiveFloat = 1.0, seconds: PositiveFloat = 15.0) 
             raise SystemExit(str(error)) from error
     print("\n".join(result.lines()))
     return 1 if result.problems() else 0
+
+
+@app.command(name="many-keys")
+def rehearse_many_keys(
+    *,
+    keys: PositiveInt = 1_000_000,
+    rate: PositiveInt = 200,
+    value_bytes: PositiveInt = 100,
+    shards: PositiveInt = 1,
+    options: str = "",
+    checksums: bool = False,
+    directory: ResolvedExistingDirectory | None = None,
+) -> int:
+    """Take three nodes with many keys through a rolling restart, a kill and a node replacement, under writes.
+
+    Parameters
+    ----------
+    rate
+        Keys written per second after the load, with values of --value-bytes.
+    options
+        Options of the nodes, as "name value,name value".
+    checksums
+        End with `respkv verify`, which reads every key on every node.
+    """
+    workload = many_keys.Workload(keys, rate, value_bytes)
+    with _scratch(directory or BUILD) as scratch:
+        try:
+            many_keys.run(scratch, BUILD / "many-keys", workload, shards, parse_options(options), checksums=checksums)
+        except (many_keys.RehearsalError, ValueError) as error:
+            raise SystemExit(str(error)) from error
+    return 0
 
 
 @app.command
