@@ -146,10 +146,12 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """An entry counts as stored by all members once they have all stayed connected for this long after it was
     replicated. A follower does not know the other members' match indexes, so it can only estimate this. The delay also
     allows for members that do not sync every write and may lose recent entries."""
+    spool_data_multiple: float = 1.0
+    """The log spool keeps at most this multiple of the shard's size for a member, unless it follows a snapshot."""
     snapshot_verified_for_s: float = 5.0
     """How long after their verification the data files may be sent as a snapshot."""
     snapshot_catch_up_s: float = 30.0
-    """How long after a snapshot transfer the log keeps the entries that the follower lacks."""
+    """How long after a snapshot transfer the follower is presumed to have that data, before it has said so."""
 
     placement_busy_per_s: float = 500
     """Below this command rate, leadership does not follow clients."""

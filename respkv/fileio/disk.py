@@ -18,6 +18,7 @@ import os
 import resource
 import shutil
 import stat
+import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -75,6 +76,8 @@ class Disk:
 
     sampled_free_bytes: Mapping[Path, int] = MappingProxyType({})
     """What `free_bytes` returns for the directories that a thread watches, because the call could block."""
+    expendable_bytes = 0
+    """The size of the files that the node gives up before it runs short of space (`respkv.raft.spool`)."""
 
     def create(self, path: Path, size_bytes: int = 0, mode: int = 0o644) -> int:
         """Creates `path`, which must not exist, with a size of `size_bytes`. Returns a read-write descriptor."""
@@ -87,6 +90,15 @@ class Disk:
                 os.unlink(path)
                 raise
         return fd
+
+    def create_unnamed(self, directory: Path) -> int:
+        """Creates a file on the file system of `directory` that ends when it is closed. Returns its descriptor."""
+        with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+            return os.dup(file.fileno())
+
+    def usable_bytes(self, directory: Path) -> int:
+        """Returns the free space, together with the space that becomes free on demand."""
+        return self.free_bytes(directory) + self.expendable_bytes
 
     def free_bytes(self, directory: Path) -> int:
         """Returns the free space of the file system that holds `directory`."""

@@ -251,7 +251,7 @@ class ReplicaSet:
     def _has_disk_space(self, number: int) -> bool:
         """Whether `disk-headroom-bytes` are free. A new replica could otherwise fill the disk and stop other shards."""
         try:
-            has_space = self._disk.free_bytes(self._config.dir) >= self._config.disk_headroom_bytes
+            has_space = self._disk.usable_bytes(self._config.dir) >= self._config.disk_headroom_bytes
         except OSError:  # the file system does not report its free space
             return True
         if not has_space:

@@ -16,7 +16,7 @@ from respkv.raft.log import ShardLog
 
 ENTRIES_PER_S: Final = 5000
 BYTES_PER_S: Final = 32 << 20
-DURATION_MAX_S: Final = 10.0  # well below the time for which the log is retained after a snapshot
+DURATION_MAX_S: Final = 10.0
 STEP_S: Final = 0.01  # entries are released in batches, because the receiver syncs its log after each message
 
 

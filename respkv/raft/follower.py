@@ -6,6 +6,9 @@ is known to match. Its responses are held here until the entries and the term th
 
 A follower with missing entries (`respkv.raft.salvage`) asks for the log from the first of them on.
 
+A follower that is catching up may store entries faster than it can apply them, and its log is in memory. So while many
+are waiting, it acknowledges only the applied ones, which stops its leader at the end of the replication window.
+
 A halted follower (`respkv.shard.replica.space`) stores no entries, and uses only the ordinary responses:
 
 - It responds to every `APPEND` with success, for the entries that it already has. The leader stays in office and keeps
@@ -25,6 +28,8 @@ from respkv.raft.messages import ACK, Ack, Append, Message
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
 from respkv.tunables import Tunables
 
+UNAPPLIED_WINDOWS_MAX = 4  # the committed entries that may wait to be applied, in replication windows
+
 
 class LogDivergence(Exception):
     """A leader contradicts an entry that was already applied. The local state cannot be trusted, and the node must
@@ -36,6 +41,7 @@ class Follower:
 
     Args:
         on_entries: called with newly appended entries, which replace any that the log had from their first index on.
+        is_apply_paused: returns whether committed entries are only stored for now.
 
     Attributes:
         verified: the index up to which the log is known to match the current leader's.
@@ -52,6 +58,7 @@ class Follower:
         send: Callable[[str, Message], object],
         on_entries: Callable[[list[Entry]], None],
         tunables: Tunables,
+        is_apply_paused: Callable[[], bool],
     ) -> None:
         self.verified = 0
         self.is_halted = self.is_behind = self.wants_snapshot = False
@@ -59,6 +66,9 @@ class Follower:
         self._snapshot_after_s = tunables.halted_snapshot_after_s
         self._ask_at = 0.0  # when a halted follower next asks for a snapshot
         self._must_rewind = False  # the leader has sent entries that were not stored
+        self._unapplied_bytes_max = UNAPPLIED_WINDOWS_MAX * tunables.replication_window_bytes
+        self._is_apply_paused = is_apply_paused
+        self._is_throttled = False  # it acknowledges only applied entries
         self._shard = shard
         self._core = core
         self._send = send
@@ -98,6 +108,7 @@ class Follower:
             self.verified = max(self.verified, prev + len(entries))
             commit = min(commit, self.verified)
             entries = self._new_entries(entries)
+        self._is_throttled = message.commit > self.verified and self._has_apply_backlog
         if self.is_behind:
             self._choose_response(message.commit)
         previous = shard_log[entries[0][1] - 1 - base if entries else -1]
@@ -114,6 +125,12 @@ class Follower:
         )
         if entries:
             self._on_entries(entries)
+
+    @property
+    def _has_apply_backlog(self) -> bool:
+        core = self._core
+        unapplied_bytes = core.log.memory_bytes * (core.commit - core.applied) / len(core.log)  # an estimate
+        return unapplied_bytes > self._unapplied_bytes_max and not self._is_apply_paused()
 
     def _choose_response(self, leader_commit: int) -> None:
         """Decides whether a follower that is behind rejects the current `APPEND`, and notes if it has caught up."""
@@ -199,6 +216,8 @@ class Follower:
             return
         # A higher index would make the leader withdraw its offer of a snapshot.
         next_index = 1 if self.wants_snapshot else min(next_index, self.verified + 1)
+        if self._is_throttled:
+            next_index = min(next_index, self._core.applied + 1)
         if log.state_durable and next_index - 1 <= log.durable:
             self._held.pop(name, None)
             self._send(name, Ack(ACK, self._shard, term, next_index, True, False, sent))

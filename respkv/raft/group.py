@@ -53,7 +53,8 @@ from respkv.raft.messages import (
     Message,
 )
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
-from respkv.raft.replication import Replicator
+from respkv.raft.replication import Replicator, SpoolAccess
+from respkv.raft.spool import LogSpool
 from respkv.raft.timing import DEFAULT_TIMING, NEVER, Timing
 from respkv.system.clock import Clock
 from respkv.tunables import Tunables
@@ -86,6 +87,7 @@ class Group:
         members_changed: called after another configuration has taken effect.
         eager: campaign before the other replicas do; set on the shard's preferred leader.
         lease: whether to trust the lease. If false, `lease_until` stays in the past and reads wait for `confirmed`.
+        spool_access: the log spool. Without one, every follower that needs a trimmed entry needs a snapshot.
 
     Attributes:
         core: the PySyncObj instance, which holds the term, the role and the indexes. For use within `respkv.raft`.
@@ -135,10 +137,12 @@ class Group:
         timing: Timing = DEFAULT_TIMING,
         eager: bool = True,
         lease: bool = True,
+        spool_access: SpoolAccess | None = None,
     ) -> None:
         self.shard = shard
         self.id = node
         self.log = shard_log
+        self.spool: LogSpool | None = spool_access.spool if spool_access else None
         self.clock = clock
         self.tunables = tunables
         self._chunk_bytes = tunables.log_chunk_bytes
@@ -171,8 +175,8 @@ class Group:
         self.learners = core.learners
         self.degraded: frozenset[str] = frozenset()
         self.refilling: frozenset[str] = frozenset()
-        self.replicator = Replicator(shard, core, send, tunables)
-        self.follower = Follower(shard, core, send, self.on_entries, tunables)
+        self.replicator = Replicator(shard, core, send, tunables, wake, spool_access)
+        self.follower = Follower(shard, core, send, self.on_entries, tunables, lambda: self.is_apply_paused)
         self.elections = Elections(shard, core, send, is_only_voter=not self.is_replicated)
         if tunables.first_election_s is not None and core.term == 0:
             self.elections.hasten_first_election(tunables.first_election_s, eager=eager)
@@ -216,8 +220,17 @@ class Group:
 
     @property
     def needs_snapshot(self) -> set[str]:
-        """On a leader, the followers that need entries which have been trimmed from the log."""
+        """On a leader, the followers that need entries which are neither in the log nor in its spool."""
         return self.replicator.needs_snapshot
+
+    @property
+    def needs_spool(self) -> set[str]:
+        """On a leader, the connected followers that are being sent entries from the log spool."""
+        return set(filter(self.replicator.needs_spool, self.core.nodes))
+
+    def needs_trimmed_entries(self, name: str) -> bool:
+        """On a leader, returns whether the follower on node `name` needs a snapshot or entries from the log spool."""
+        return name in self.needs_snapshot or (name in self.core.nodes and self.replicator.needs_spool(name))
 
     def snapshot_delivered(self, name: str, index: int) -> None:
         """On a leader, resumes replication to a follower that has installed the snapshot up to `index`."""

@@ -29,6 +29,15 @@ _UNKNOWN = -1
 _pack = RECORD.pack
 
 
+def take_entries(entries: list[Entry], position: int, stop: int, message_bytes: int) -> tuple[list[Entry], int]:
+    """Returns the entries for one message, from `position` to at most `stop` (exclusive), and their size in bytes."""
+    end, size = position, 0
+    while end < stop and (size < message_bytes or end == position):
+        size += len(entries[end][0]) + 32
+        end += 1
+    return entries[position:end], size
+
+
 class VoterStatus(IntEnum):
     """Whether a replica may vote and acknowledge entries, given any durable state it has lost (`respkv.raft.rejoin`).
 

@@ -27,7 +27,7 @@ class Member(NamedTuple):
     Attributes:
         is_connected: there is a connection to the node.
         is_responsive: its replica has responded to this leader within the last election timeout.
-        is_replicating: its replica has acknowledged entries in this term, and needs no snapshot.
+        is_replicating: its replica has acknowledged entries in this term, and needs none that are trimmed.
         status, incarnation: as its replica reported them over the current connection; None and empty if it has not. The
             status is `VOTER` if it may vote, `LEARNER` while it is refilled or halted, and `STRANGER` or `NEW` if it is
             wiped or new.

@@ -1,9 +1,12 @@
 """Log replication on the leader: heartbeats and entries, with a flow control window for each follower.
 
 At most `replication_window_bytes` are in flight to a follower, in messages of about `replication_message_bytes` (at
-least one entry each), so a slow or unresponsive follower costs its leader no more than one window. A follower that
-needs trimmed entries is listed in `needs_snapshot` and receives only heartbeats. A non-voter's backlog of entries is
-paced: it is sent over a few seconds, not all at once (`respkv.raft.catch_up`).
+least one entry each), so a slow or unresponsive follower costs its leader no more than one window. A non-voter's
+backlog of entries is paced: it is sent over a few seconds, not all at once (`respkv.raft.catch_up`).
+
+A follower that needs trimmed entries gets them from the log spool, in ordinary messages. A rate limit applies to what
+it is sent beyond the growth of the spool, so it gains on the log however fast that grows. If the spool lacks the
+entries, the follower is listed in `needs_snapshot` and receives only heartbeats.
 
 A lost message is detected by the next heartbeat, which names the last entry sent, so the follower asks for what it
 lacks. While the window is full, a heartbeat names the last acknowledged entry instead, because it may overtake a large
@@ -18,20 +21,38 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
+import structlog
 from pysyncobj.node import Node
 
 from respkv.raft.catch_up import CatchUp
-from respkv.raft.log import Entry, ShardLog
+from respkv.raft.log import Entry, take_entries
 from respkv.raft.messages import APPEND, Append, Message
 from respkv.raft.pysyncobj_adapter import PySyncObjAdapter
+from respkv.raft.spool import LogSpool, SpoolReader
 from respkv.raft.timing import NEVER
 from respkv.tunables import Tunables
+
+log = structlog.get_logger()
 
 # When entries follow each other faster than this, the next message or tick announces the commit index.
 BACK_TO_BACK_S = 0.01
 LOST_AFTER_S = 5.0
 LOST_AFTER_MAX_S = 60.0
+
+
+class SpoolAccess(NamedTuple):
+    """A log spool, and the rules for sending from it.
+
+    Attributes:
+        is_usable_by: returns false for a follower that needs a snapshot regardless.
+        may_send: returns whether the rate limit allows this many bytes for a follower now, and accounts for them.
+    """
+
+    spool: LogSpool
+    is_usable_by: Callable[[str], bool]
+    may_send: Callable[[str, int], bool]
 
 
 class _Window:
@@ -44,9 +65,10 @@ class _Window:
         timeout_s: how long after `progress_at` the messages are presumed lost. It doubles on each consecutive timeout,
             up to a minute.
         catch_up: the schedule that paces a non-voter's backlog, from when sending to it last started or resumed.
+        reader: set while the follower is sent entries from the log spool.
     """
 
-    __slots__ = ("bytes", "catch_up", "progress_at", "rewound_at", "sent", "timeout_s")
+    __slots__ = ("bytes", "catch_up", "progress_at", "reader", "rewound_at", "sent", "timeout_s")
 
     def __init__(self) -> None:
         self.sent: deque[tuple[int, int]] = deque()
@@ -54,6 +76,7 @@ class _Window:
         self.rewound_at = self.progress_at = NEVER
         self.timeout_s = LOST_AFTER_S
         self.catch_up: CatchUp | None = None
+        self.reader: SpoolReader | None = None
 
     def add(self, last_index: int, size: int, now: float) -> None:
         if not self.sent:
@@ -80,16 +103,24 @@ class _Window:
         self.sent.clear()
         self.bytes = 0
         self.timeout_s = LOST_AFTER_S
-        self.catch_up = None
+        self.catch_up = self.reader = None
 
 
 class Replicator:
-    """Sends a leader's log to its followers and processes their acknowledgements."""
+    """Sends a leader's log to its followers and processes their acknowledgements. `wake` requests a call of `feed`."""
 
     def __init__(
-        self, shard: int, core: PySyncObjAdapter, send: Callable[[str, Message], object], tunables: Tunables
+        self,
+        shard: int,
+        core: PySyncObjAdapter,
+        send: Callable[[str, Message], object],
+        tunables: Tunables,
+        wake: Callable[[], None],
+        spool_access: SpoolAccess | None,
     ) -> None:
         self.needs_snapshot: set[str] = set()
+        self._wake = wake
+        self._spool_access = spool_access
         self._shard = shard
         self._core = core
         self._send = send
@@ -102,6 +133,17 @@ class Replicator:
         self._announced = 0  # the commit index announced in the newest message
         self._sent_at = NEVER
         self._back_to_back = False  # the newest entries were sent soon after the previous ones
+
+    def needs_spool(self, name: str) -> bool:
+        """Returns whether the next entry for the connected follower `name` is in the log spool."""
+        core = self._core
+        is_trimmed = core.leader and core.next[core.nodes[name]] <= core.log.base_index
+        return is_trimmed and core.is_connected(name) and name not in self.needs_snapshot
+
+    def _base_for(self, name: str) -> int:
+        """Returns the index after which every entry can be sent to follower `name`."""
+        access = self._spool_access
+        return access.spool.base_index if access and access.is_usable_by(name) else self._core.log.base_index
 
     def start_over(self) -> None:
         """Resets all replication state after leadership was gained or lost."""
@@ -159,10 +201,10 @@ class Replicator:
             self.announce_commit()
 
     def tick(self) -> None:
-        """Sends each non-voter the next part of its paced backlog, and announces the commit index."""
+        """Sends the next part of each paced backlog, and announces the commit index."""
         core = self._core
         for name, node in core.nodes.items():
-            if name not in core.other_voters and node in core.connected_nodes:
+            if (name not in core.other_voters or self._windows[name].reader) and node in core.connected_nodes:
                 self._feed(name, node, core.now(), heartbeat=False)
         self.announce_commit()
 
@@ -189,20 +231,27 @@ class Replicator:
         core, window = self._core, self._windows[name]
         shard_log = core.log
         base, last, next_index = shard_log[0][1], shard_log[-1][1], core.next[node]
-        if next_index <= base:
+        if next_index <= base and next_index <= self._base_for(name):
             self.needs_snapshot.add(name)
-            window.catch_up = None
+            window.catch_up = window.reader = None
             if heartbeat:
                 self._append(name, base, shard_log[0][2], now, [])
             return
         self.needs_snapshot.discard(name)
-        if name not in core.other_voters:
+        if next_index <= base:
+            heartbeat &= not self._feed_from_spool(name, node, now)
+            next_index = core.next[node]
+        if next_index <= base:
+            last = 0
+        elif name not in core.other_voters:
             window.catch_up = window.catch_up or CatchUp(shard_log, next_index, now)
             last = window.catch_up.limit(last, now)
+        if window.reader and next_index > base:
+            window.reader = None
         if shard_log.durable < self.held_until:
             last = 0
         while next_index <= last and window.bytes < self._window_bytes:
-            entries, size = _take(shard_log, next_index - base, last + 1 - base, self._message_bytes)
+            entries, size = take_entries(shard_log, next_index - base, last + 1 - base, self._message_bytes)
             self._append(name, next_index - 1, shard_log[next_index - 1 - base][2], now, entries)
             next_index += len(entries)
             window.add(next_index - 1, size, now)
@@ -211,8 +260,34 @@ class Replicator:
         if heartbeat:
             if window.bytes >= self._window_bytes and not window.has_timed_out(now):
                 # The heartbeat may overtake a large message, so it names only what the follower has.
-                next_index = max(core.matched(name), base) + 1
-            self._append(name, next_index - 1, shard_log[next_index - 1 - base][2], now, [])
+                next_index = max(core.matched(name), self._base_for(name)) + 1
+            self._append(name, next_index - 1, self._term_at(next_index - 1), now, [])
+
+    def _feed_from_spool(self, name: str, node: Node, now: float) -> bool:
+        """Sends the spooled entries that have been read, as far as the limits allow. Returns whether there were any."""
+        assert self._spool_access is not None
+        core, window, (spool, _, may_send) = self._core, self._windows[name], self._spool_access
+        first_index = core.next[node]
+        if window.reader is None:
+            log.debug("log_spool_sending", shard=self._shard, peer=name, index=first_index)
+        reader = window.reader = window.reader or SpoolReader(spool, self._wake)
+        while window.bytes < self._window_bytes and (part := reader.peek(core.next[node])) is not None:
+            entries, size = part
+            if reader.recovered_bytes < spool.written_bytes:
+                reader.recovered_bytes += size
+            elif not may_send(name, size):
+                break
+            self._append(name, entries[0][1] - 1, self._term_at(entries[0][1] - 1), now, entries)
+            window.add(entries[-1][1], size, now)
+            core.next[node] = entries[-1][1] + 1
+        return core.next[node] > first_index
+
+    def _term_at(self, index: int) -> int:
+        term = self._core.log.term_at(index)
+        if term is None:
+            assert self._spool_access is not None
+            return self._spool_access.spool.term_at(index)
+        return term
 
     def _append(self, name: str, prev_index: int, prev_term: int, now: float, entries: list[Entry]) -> None:
         # This is the applied index, not the commit index: no follower may apply a write, and let its node acknowledge
@@ -244,14 +319,5 @@ class Replicator:
             if name in core.learners:  # it has lost entries that it acknowledged
                 core.forget_match(name)
             core.next[node] = max(next_index, core.matched(name) + 1)
-            if core.next[node] > core.log.base_index:
+            if core.next[node] > self._base_for(name):
                 self.needs_snapshot.discard(name)
-
-
-def _take(shard_log: ShardLog, position: int, stop: int, message_bytes: int) -> tuple[list[Entry], int]:
-    """Returns the entries for one message, from `position` to at most `stop` (exclusive), and their size in bytes."""
-    end, size = position, 0
-    while end < stop and (size < message_bytes or end == position):
-        size += len(shard_log[end][0]) + 32
-        end += 1
-    return shard_log[position:end], size

@@ -10,6 +10,7 @@ from respkv.address import HostPort
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report
 from respkv.config.live import Live
+from respkv.control.log_holds import LogHolds
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.service import Migrations
 from respkv.control.migration.stats import MigrationStats
@@ -188,6 +189,7 @@ class ServerComponents:
             self.changes,
             self.verifier,
             self.missing_entries,
+            self.log_holds,
             self.repairs,
         ]
 
@@ -430,6 +432,7 @@ class ServerComponents:
             config, handles, node.replicas, messenger, worker=node.worker, clock=clock, unix_ms=node.unix_ms
         )
         self.missing_entries = MissingEntries(node.replicas, messenger, clock)
+        self.log_holds = LogHolds(node.replicas, messenger)
         self.repairs = Repairs(node.replicas, messenger, self.verifier, clock)
         self.sentinel: Sentinel = Sentinel(
             config,

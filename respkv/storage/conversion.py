@@ -71,7 +71,7 @@ def building(
     disk = options.get("disk") or Disk()
 
     def require_space(needed_bytes: int) -> None:
-        needed_bytes, free_bytes = needed_bytes + reserve_bytes, disk.free_bytes(source.path)
+        needed_bytes, free_bytes = needed_bytes + reserve_bytes, disk.usable_bytes(source.path)
         if free_bytes < needed_bytes:
             reason = f"the conversion needs {-(-needed_bytes >> 20)} MiB of free space, but {free_bytes >> 20} are free"
             raise OSError(errno.ENOSPC, reason, str(path))

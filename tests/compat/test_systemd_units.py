@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import json
 import random
 import signal
 import subprocess
@@ -292,9 +293,25 @@ def add_replica(site: Site) -> NodeProcess:
     node = site.restrict(site.cluster.add_node("n2", JOIN=f"localhost:{site.first.port}"))
     node.start()
     site.wait(lambda: node.answers() and site.first.is_connected_to(node.name), "the node has joined")
-    site.run("shard", "replicas", "2", "--yes", url(site.first))
-    site.wait_for_event(node, "snapshot_installed")
+    copy_under_writes(site, node)
     return node
+
+
+def copy_under_writes(site: Site, node: NodeProcess) -> None:
+    """Makes `node` a replica, which gets a snapshot and then entries from the log spool."""
+    site.first.call("CONFIG", "SET", "snapshot-bytes-per-second", "1")
+    site.run("shard", "replicas", "2", "--yes", "--no-wait", url(site.first))
+    site.wait_for_event(site.first, "snapshot_sending")
+
+    def has_spooled() -> bool:
+        fill(site.first, step=2)
+        return site.first.shards()[0]["log_spool_bytes"] != "0"
+
+    site.wait(has_spooled, "the entries after the snapshot are spooled")
+    site.first.call("CONFIG", "SET", "snapshot-bytes-per-second", "0")
+    site.wait_for_event(node, "snapshot_installed")
+    site.wait(lambda: not json.loads(site.first.call("CLUSTER", "CHANGE", "STATUS"))["change"], "the change has ended")
+    assert node.log().count('"snapshot_installed"') == 1
 
 
 def verify_and_repair(site: Site, node: NodeProcess) -> None:

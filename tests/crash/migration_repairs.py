@@ -31,7 +31,7 @@ class RepairTrial(ScalingTrial):
     bug_in_log = ScalingTrial.bug_in_log.replace("|replica_damaged", "|replicas_differ")
 
     def __init__(self, directory: Path, *, rocksdb: str, **options: Any) -> None:
-        super().__init__(directory, shards=2, JOURNAL_KEEP_BYTES="600kb", **options)
+        super().__init__(directory, shards=2, JOURNAL_KEEP_BYTES="0", **options)
         self._rocksdb = rocksdb
         self._filler: dict[bytes, bytes] = {}
         for node in self.cluster.nodes:

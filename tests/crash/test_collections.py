@@ -38,7 +38,7 @@ SIZE = 15_000
 STEP = 100
 PAUSE_S = 0.03
 KINDS = ("hash", "set", "zset", "list")
-TUNABLES = Tunables(**SHORT_TRANSFER_BACKOFF, snapshot_catch_up_s=5)  # it delays trimming
+TUNABLES = Tunables(**SHORT_TRANSFER_BACKOFF, spool_data_multiple=0)  # a lagging node needs a snapshot
 
 # A command with an unknown outcome can still take effect after a later read, so only idempotent commands are retried.
 # These scripts change the list only if its end (or start) is still the number in ARGV[1].

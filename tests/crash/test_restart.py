@@ -30,7 +30,7 @@ from tests.support.wire import Wire
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
     """A cluster with so small a journal that a node that missed a few MB needs a snapshot."""
     options = {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb", "SEGMENT_BYTES": "4mb"}
-    tunables = Tunables(snapshot_catch_up_s=5)  # the journal is not trimmed until this has passed
+    tunables = Tunables(spool_data_multiple=0)
     with running_cluster(tmp_path_factory.mktemp("restart"), tunables=tunables, **options) as cluster:
         yield cluster
 

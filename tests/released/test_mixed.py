@@ -260,6 +260,8 @@ def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
 ) -> None:
     sending, receiving = (CURRENT, released) if receiver == "released" else (released, CURRENT)
     options = STABLE_LEADERS | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
+    if sending is CURRENT:
+        options["JOURNAL_KEEP_BYTES"] = "0"  # no log spool
     with cluster(version.unpack("cluster", tmp_path), sending, start=False, **options) as nodes:
         first, second, lagging = nodes.nodes
         if version.cluster_version >= 3:  # n2 leads shard 1, so snapshots of both engines are sent
@@ -279,6 +281,27 @@ def test_a_lagging_node_installs_a_snapshot_from_the_other_version(
         nodes.start()
         nodes.assert_replicas_equal()
         assert "snapshot_installed" in lagging.log()
+        assert datatypes.contents(lagging) == expected
+
+
+def test_a_lagging_node_of_the_release_catches_up_from_the_log_spool(
+    version: Version, released: Program, tmp_path: Path
+) -> None:
+    options = STABLE_LEADERS | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
+    with cluster(version.unpack("cluster", tmp_path), CURRENT, start=False, **options) as nodes:
+        first, second, lagging = nodes.nodes
+        first.start()
+        second.start()
+        nodes.wait_ready()
+        with first.client() as client:
+            for key in nodes.keys_of_shard(0, 3, "filler"):
+                client.set(key, b"x" * 1_500_000)  # in chunks
+        expected = datatypes.contents(first)
+        wait_until(lambda: all(int(each.shards()[0]["log_spool_bytes"]) for each in (first, second)), "both spool")
+        released.run(lagging)
+        nodes.start()
+        nodes.assert_replicas_equal()
+        assert "snapshot_installed" not in lagging.log()
         assert datatypes.contents(lagging) == expected
 
 

@@ -40,7 +40,8 @@ class Capacity:
             disk.free_bytes = lambda _directory: self.free_bytes()
 
     def used_bytes(self) -> int:
-        return sum(_used_bytes(Path(parent, name)) for parent, _, names in os.walk(self._disk.root) for name in names)
+        paths = [Path(parent, name) for parent, _, names in os.walk(self._disk.root) for name in names]
+        return sum(map(_used_bytes, paths + [_path_of(fd) for fd in self._disk.unnamed]))
 
     def free_bytes(self) -> int:
         free_bytes = max(0, self._size_bytes - self.used_bytes())
@@ -56,7 +57,7 @@ class Capacity:
 
     def _check(self, call: Call) -> None:
         """Fails a call that needs too much space. A failed write first stores the part that needs none."""
-        used_bytes = _used_bytes(call.path)
+        used_bytes = _used_bytes(_path_of(call.fd) if call.fd in self._disk.unnamed else call.path)
         end = call.offset + call.size_bytes
         if end > used_bytes and end - used_bytes + -end % PAGE_BYTES > self.free_bytes():
             if call.data and used_bytes > call.offset:
@@ -79,6 +80,10 @@ def refuse_opening(disk: SimDisk, patch: pytest.MonkeyPatch) -> None:
 def remove_limit(disk: SimDisk) -> None:
     if disk.capacity is not None:
         disk.capacity.remove()
+
+
+def _path_of(fd: int) -> Path:
+    return Path(f"/proc/self/fd/{fd}")
 
 
 def _used_bytes(path: Path) -> int:

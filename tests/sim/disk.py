@@ -39,6 +39,7 @@ class SimDisk(PowerLossDisk):
         reported_free_bytes: the free space. Writes do not lower it, and fail only when a fault is injected.
         capacity: if set, it decides the free space instead (`tests.sim.capacity`).
         reads: the node's `DiskReads`, once any data has been evicted (`tests.sim.cold`).
+        unnamed: the descriptors of the files without a name, which are those of log spools.
         can_probe: whether the file system supports `read_cached`.
     """
 
@@ -52,6 +53,15 @@ class SimDisk(PowerLossDisk):
         self.capacity = None
         self.reads = None
         self.can_probe = True
+        self.unnamed = set()
+
+    def create_unnamed(self, directory):
+        self.unnamed.add(fd := super().create_unnamed(directory))
+        return fd
+
+    def close(self, fd):
+        self.unnamed.discard(fd)
+        super().close(fd)
 
     def can_read_cached(self, fd):
         return self.can_probe
@@ -109,6 +119,7 @@ class SimDisk(PowerLossDisk):
         self.dies_in = 0
         self.has_failed = False
         self.fails.clear()
+        self.expendable_bytes = 0
         self.close_all()
 
     def _intercept(self, method, *call):

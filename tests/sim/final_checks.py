@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from respkv.keyspace.hash_slot import slot_of
-from tests.sim import cut_link, degraded, full_disk, list_check, model, operator_mistakes, watch_check
+from tests.sim import cut_link, degraded, full_disk, list_check, model, operator_mistakes, spools, watch_check
 from tests.sim.capacity import remove_limit
 from tests.sim.changes import Operator
 from tests.sim.clients import idle_client
@@ -43,6 +43,7 @@ def run(world: World, operator: Operator) -> None:
         check_leadership_settles(world, "no fault is left")
     last_reads = _read_all(world)
     _check_converged(world)
+    spools.check_released(world)
     _check_history(world, last_reads)
     for violation in order_workload.violations() if order_workload else ():
         raise Broken(violation)

@@ -78,6 +78,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     order_mutations,
     repair_mutations,
     search_mutations,
+    spool_mutations,
     unlogged_mutations,
 )
 from tests.sim.planting import MUTATIONS, Replace, mutation, wrap

@@ -106,6 +106,7 @@ class Parameters:
     segment_bytes: int = 8192
     journal_segment_bytes: int = 8192
     journal_keep_bytes: int = 4096
+    spool_data_multiple: float = 1.0  # higher if a few keys should not limit the log spool
     journal_idles: bool = False  # the journal counts as idle, and shrinks, after a short lull
     window_bytes: int = 8 << 20
     message_bytes: int = 1 << 20
@@ -191,6 +192,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         journal_idle_after_s=0.4 if parameters.journal_idles else math.inf,
         journal_idle_bytes=2048,
         members_connected_s=0.4,
+        spool_data_multiple=parameters.spool_data_multiple,
         clock_jump_accepted_after_s=1.5,
         placement_busy_per_s=parameters.busy_per_s,
         placement_sample_every_s=0.3,
@@ -296,6 +298,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
         parameters = replace(parameters, inline_sync=True)
     if not bias:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})
+        parameters = replace(parameters, spool_data_multiple=1.0 if seed % 13 < 4 else 100.0)
         parameters = _with_client_tasks(_with_other_families(parameters, seed), seed)
     if bias:
         merged = dict(bias)

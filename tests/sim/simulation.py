@@ -19,6 +19,7 @@ from tests.sim.faults import inject_fault
 from tests.sim.invariants import Broken
 from tests.sim.legacy_journals import write_legacy_journals
 from tests.sim.parameters import choose
+from tests.sim.spools import SpoolFaults
 from tests.sim.world import World
 
 
@@ -139,6 +140,8 @@ def _inject_faults(world: World, operator: Operator) -> None:
         world.change_step = AimedFaults(world).on_step
         operator.make_random_requests()
     world.run(rng.random() * 1.5)
+    spool_faults = SpoolFaults(world)
     for _ in range(parameters.steps):
         inject_fault(world, rng)
+        spool_faults.step()
         world.run(rng.choice((0.01, 0.1, 1, 1)) * rng.random() * parameters.step_s)

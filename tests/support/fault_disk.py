@@ -135,6 +135,11 @@ class FaultDisk(Disk):
         self.descriptors.add(fd := super().create(path, size_bytes, mode))
         return fd
 
+    def create_unnamed(self, directory):
+        self._intercept("create", directory)
+        self.descriptors.add(fd := super().create_unnamed(directory))
+        return fd
+
     def open(self, path):
         self._intercept("open", path)
         self.descriptors.add(fd := super().open(path))
@@ -299,6 +304,11 @@ class PowerLossDisk(FaultDisk):
         self._note_name(path, file)
         if size_bytes:
             self._note(fd, size_bytes, None)
+        return fd
+
+    def create_unnamed(self, directory):
+        fd = super().create_unnamed(directory)
+        self._open_files[fd] = _File()
         return fd
 
     def open(self, path):

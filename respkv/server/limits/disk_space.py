@@ -10,6 +10,9 @@ A delete writes a few bytes, and frees space only when its data files are merged
 it one at a time: a merge copies live data before it frees anything, so there may not be space for two. Merges leave the
 last quarter free for the journal and for the removal of expired and evicted keys, which is never refused.
 
+Log spools count as free space. They are dropped, and not written, once the journal could no longer grow by two files
+above `disk-headroom-bytes`.
+
 `respkv.server.limits.degradation` waives these restrictions for a shard that a healthy node can lead, and halts the
 followers that would use up the last quarter.
 """
@@ -25,6 +28,7 @@ from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.config import Live
 from respkv.fileio.disk import Disk
+from respkv.raft.spool import NO_SPACE
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.admission import Restriction
 from respkv.storage.engine import Maintenance
@@ -101,14 +105,17 @@ class DiskSpaceMonitor:
             self._usage_known = False
             return
         self._usage_known = True
-        if self._is_journal_full():  # the reported space does not reflect a quota
-            free = 0
+        is_journal_full = self._is_journal_full()  # the reported space does not reflect a quota
+        surplus_from_bytes = config.disk_headroom_bytes + 2 * config.journal_segment_bytes
+        is_full = is_journal_full or not all(map(_is_writable, self._handles))
+        self._limit_spools(surplus_from_bytes, must_yield=is_full or free < surplus_from_bytes)
+        free = 0 if is_journal_full else free + self._disk.expendable_bytes
         engines: list[Maintenance] = [
             handle.machine.engine for handle in self._handles if handle.machine is not None and _is_writable(handle)
         ]
         for engine in engines:
             engine.reserve_bytes = config.disk_headroom_bytes // RESERVE_DIVISOR
-        self.has_surplus = free >= config.disk_headroom_bytes + 2 * config.journal_segment_bytes
+        self.has_surplus = free >= surplus_from_bytes
         restriction = restriction_for(free, config.disk_headroom_bytes)
         self.is_critical = restriction is not None and restriction.least < Growth.ADDS
         is_below_reserve = free < config.disk_headroom_bytes // RESERVE_DIVISOR
@@ -121,3 +128,10 @@ class DiskSpaceMonitor:
         if restriction is not None and engines and not any(engine.reclaiming for engine in engines):
             self._reclaimed += 1
             engines[self._reclaimed % len(engines)].reclaim()
+
+    def _limit_spools(self, reserve_bytes: int, *, must_yield: bool) -> None:
+        for handle in self._handles:
+            if handle.group is not None and (spool := handle.group.spool) is not None:
+                spool.reserve_bytes = reserve_bytes
+                if must_yield:
+                    spool.abandon(NO_SPACE)

@@ -84,6 +84,11 @@ _SHARD: tuple[tuple[str, str, Callable[[Replica], float]], ...] = (
         "1 if this node rejects writes to the shard for lack of disk space, memory or file descriptors.",
         lambda replica: int(bool(rejecting_resources(replica))),
     ),
+    (
+        "shard_log_spool_bytes",
+        "Trimmed log entries that this replica keeps on disk for members that lack them.",
+        lambda replica: replica.spool.bytes,
+    ),
     ("shard_term", "Raft term.", lambda replica: replica.group.term),
     ("shard_commit_index", "Highest log index known to be committed.", lambda replica: replica.group.commit),
     ("shard_applied_index", "Highest log index applied on this node.", lambda replica: replica.group.applied),

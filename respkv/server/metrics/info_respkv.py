@@ -11,6 +11,7 @@
 | `commit`, `applied`, `last`   | log indexes: highest committed, highest applied here, last in the log              |
 | `durable`, `synced`           | the indexes up to which the journal and the data files are on disk                 |
 | `log_entries`, `log_bytes`    | the size of the retained Raft log                                                  |
+| `log_spool_bytes`             | the trimmed entries that are kept on disk for members that lack them               |
 | `keys`, `bytes`, `live_bytes` | the size of the data files; expired keys count until they are removed              |
 | `pending_bytes`               | client writes in flight                                                            |
 | `commands`                    | received from clients and other nodes; on a leader, its rate is the shard's load   |
@@ -62,6 +63,7 @@ def _replica_fields(replica: Replica) -> Fields:
         "synced": engine.synced,
         "log_entries": len(group.log) - 1,
         "log_bytes": group.log.bytes,
+        "log_spool_bytes": replica.spool.bytes,
         "keys": len(engine),
         "bytes": engine.file_bytes,
         "live_bytes": engine.live_bytes,

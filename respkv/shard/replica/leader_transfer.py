@@ -206,10 +206,13 @@ class LeaderTransfers:
         return rated
 
     def _has_caught_up(self, name: str) -> bool:
-        return self._group.log.last_index - self._group.matched(name) < CAUGHT_UP_ENTRIES
+        group = self._group
+        return group.log.last_index - group.matched(name) < CAUGHT_UP_ENTRIES and not group.needs_trimmed_entries(name)
 
     def _is_due(self, transfer: Transfer, now: float) -> bool:
         if now - self._cause_since < self._confirm_s(transfer) or now < self._retry_at.get(transfer.cause, now):
+            return False
+        if transfer.to in self._group.needs_spool:  # each attempt would stop writes, and time out
             return False
         return _TIMING[transfer.cause].interrupts or not self._role.is_executing
 

@@ -7,7 +7,8 @@ merges).
 
 Trimming normally leaves a tail for followers that takes `journal-keep-bytes` of memory. If few writes are arriving and
 that tail keeps an old segment from being deleted, the entries that all members of the shard have are trimmed too.
-Entries that the archiver of a continuous backup has not stored are exempt from both, up to a limit.
+Entries that the archiver of a continuous backup has not stored are exempt from both, up to a limit. Trimmed
+entries that a member lacks go to the log spool (`respkv.shard.replica.retention`).
 
 Blocking work runs as jobs in the worker thread. Each job holds the lock `files`, and so does the code that closes the
 engine.
@@ -23,12 +24,12 @@ from respkv.config import Config
 from respkv.raft.group import Group
 from respkv.raft.journal import Journal
 from respkv.raft.log import ENTRY_OVERHEAD_BYTES
+from respkv.shard.replica.retention import Retention
 from respkv.storage.engine import BUSY_PASSES, Maintenance
 from respkv.storage.errors import Damaged
 from respkv.system.threads import Worker
 
-KEEP_TIMES_MAX = 8  # during snapshot transfers, the journal may grow to this multiple of `journal-keep-bytes`
-ARCHIVE_TIMES_MAX = 4  # the same for a lagging archiver; less, so that snapshot transfers have room
+ARCHIVE_TIMES_MAX = 4  # for a lagging archiver, the journal may grow to this multiple of `journal-keep-bytes`
 SCRUB_EVERY_S = 6 * 3600  # a lost key makes comparisons fail, and they are then repeated every hour
 OVERSHOOT_BYTES_MIN = 1 << 20  # so that a very short log does not cause a sync at each step of a merge
 RELEASE_ENTRIES = 50_000  # per pass, of those that were kept for an archiver: trimming millions would block the loop
@@ -38,8 +39,7 @@ class ReplicaMaintenance:
     """Maintains one replica's storage engine and its Raft group's part of the journal.
 
     Corruption is passed to the engine's `on_damage`. `fatal` is called for any other error, after which the disk
-    cannot be trusted. `trimmable(index)` returns how far, up to `index`, the log may be trimmed without removing
-    entries that the receiver of a snapshot still needs. `needed_by_archivers` is that of `ServerHooks`.
+    cannot be trusted. `needed_by_archivers` is that of `ServerHooks`.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class ReplicaMaintenance:
         *,
         worker: Worker,
         fatal: Callable[[BaseException], None],
-        trimmable: Callable[[int], int],
+        retention: Retention,
         needed_by_archivers: Callable[[int], int | None],
     ) -> None:
         self.files = threading.Lock()
@@ -65,7 +65,7 @@ class ReplicaMaintenance:
         self._now = group.clock.now
         self._tunables = engine.tunables
         self._fatal = fatal
-        self._trimmable = trimmable
+        self._retention = retention
         self._needed_by_archivers = needed_by_archivers
         self._held_after: int | None = None  # the index after which entries are kept for an archiver
         self._synced_at = self._slice_began_at = self._now()
@@ -198,20 +198,6 @@ class ReplicaMaintenance:
             return 0
         return self._config.journal_keep_bytes // max(1, len(self._journal.logs))
 
-    def retention_used(self) -> float:
-        """Returns how full this shard's Raft log or the whole journal is, whichever is fuller, as a fraction.
-
-        1 is the most that is retained during snapshot transfers: `KEEP_TIMES_MAX` times the usual size. All that may
-        be kept for an archiver counts as the usual size, so that a stopped one does not hurry the transfers.
-        """
-        config = self._config
-        log_share = self.group.log.memory_bytes / max(1, KEEP_TIMES_MAX * self._keep_bytes)
-        journal_bytes = self._journal.file_bytes - 2 * config.journal_segment_bytes
-        used = max(log_share, journal_bytes / max(1, KEEP_TIMES_MAX * config.journal_keep_bytes))
-        if self._held_after is None:
-            return used
-        return 1 - (1 - used) * (KEEP_TIMES_MAX - 1) / (KEEP_TIMES_MAX - ARCHIVE_TIMES_MAX)
-
     def _track_members(self) -> None:
         """Advances the index up to which all members have the log."""
         group, now = self.group, self._now()
@@ -227,17 +213,12 @@ class ReplicaMaintenance:
 
     def _trim(self) -> None:
         """Trims the shard's Raft log up to the synced index, except for a tail that followers or archivers may need."""
-        shard_log = self.group.log
         synced = min(self.engine.synced, self.group.applied)
-        trimmable = self._trimmable(synced)
-        unneeded = self._archived(trimmable)
-        index = max(
-            self._tail(unneeded, 1), self._tail(trimmable, ARCHIVE_TIMES_MAX), self._tail(synced, KEEP_TIMES_MAX)
-        )
+        unneeded = self._archived(synced)
+        index = max(self._tail(unneeded, 1), self._tail(synced, ARCHIVE_TIMES_MAX))
         if self._journal.is_idle and self.group.shard in self._journal.pinned():
             index = max(index, min(self._stored_by_all, unneeded))
-        if index > shard_log.base_index:
-            shard_log.trim(index)
+        self._retention.trim(index, self._stored_by_all)
 
     def trim_unneeded(self) -> None:
         """Trims the synced entries that no member and no archiver needs, as in an idle journal.
@@ -245,7 +226,7 @@ class ReplicaMaintenance:
         A follower presumes that the members which have stayed connected have them.
         """
         stored = self._stored_by_all if self.group.nodes else self.group.applied
-        self.group.log.trim(self._archived(self._trimmable(min(self.engine.synced, self.group.applied, stored))))
+        self.group.log.trim(self._archived(min(self.engine.synced, self.group.applied, stored)))
 
     def _archived(self, limit: int) -> int:
         """Returns the index, at most `limit`, up to which no entry is kept for an archiver."""

@@ -235,7 +235,7 @@ class Membership:
         return Member(
             is_connected=group.is_connected(name),
             is_responsive=group.is_responsive(name),
-            is_replicating=group.matched(name) > 0 and name not in group.needs_snapshot,
+            is_replicating=group.matched(name) > 0 and not group.needs_trimmed_entries(name),
             status=None if report is None else report.status,
             incarnation="" if report is None else report.incarnation,
             lag=group.log.last_index - group.matched(name),

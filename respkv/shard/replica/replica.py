@@ -29,6 +29,8 @@ from respkv.raft.messages import (
     Invitation,
 )
 from respkv.raft.rejoin import VoterRecovery
+from respkv.raft.replication import SpoolAccess
+from respkv.raft.spool import LogSpool
 from respkv.raft.timing import Timing
 from respkv.raft.validation import check
 from respkv.shard.handle import ShardHandle
@@ -47,6 +49,7 @@ from respkv.shard.replica.maintenance import ReplicaMaintenance
 from respkv.shard.replica.membership import Membership, ShardProgress, prepare_start
 from respkv.shard.replica.repair import Repair
 from respkv.shard.replica.replacement import Condition
+from respkv.shard.replica.retention import Retention
 from respkv.shard.replica.snapshots import RateLimit, Snapshots
 from respkv.shard.replica.space import SpaceGuard
 from respkv.shard.replica.store import ReplicaStore, configuration_record
@@ -118,6 +121,7 @@ class Replica:
         self._large_index = 0  # of a chunk of the latest large command
         self.indexing = IndexingTask(handle, worker, hooks.announce_stall, fatal)
         machine = Machine(self.engine, unix_ms, clock, self._machine_settings(hooks))
+        self.spool = LogSpool(journal.logs[shard.id], config.dir, disk, worker, handle.tunables, config.segment_bytes)
         self.group = group = self._make_group(store.configuration if store.configuration.at > known.at else known)
         self._cold_entries = ColdEntries(group)
         trim_missing_entries(group, self.engine, journal.directory)
@@ -136,7 +140,14 @@ class Replica:
         )
         self.index_files.start(machine.indexes)
         self.snapshots = Snapshots(
-            group, send=send, rate_limit=snapshot_limit, retention_used=self._retention_used, pool=fetch_pool
+            group, send=send, rate_limit=snapshot_limit, is_urgent=self._is_spool_strained, pool=fetch_pool
+        )
+        self.retention: Retention = Retention(
+            group,
+            self.spool,
+            config.journal_keep_bytes,
+            data_bytes=lambda: self.engine.file_bytes,
+            snapshot_index=self.snapshots.index_for,
         )
         self.maintenance: ReplicaMaintenance = self._make_maintenance(hooks)
         on_error = self.space.on_error
@@ -250,6 +261,7 @@ class Replica:
             lease=config.read_mode == "lease",
             clock=self._clock,
             tunables=self.handle.tunables,
+            spool_access=SpoolAccess(self.spool, self._can_use_spool, self._take_bandwidth),
         )
 
     def _make_maintenance(self, hooks: ServerHooks) -> ReplicaMaintenance:
@@ -260,7 +272,7 @@ class Replica:
             self._journal,
             worker=self._worker,
             fatal=self.space.on_error,
-            trimmable=self.snapshots.trimmable,
+            retention=self.retention,
             needed_by_archivers=hooks.needed_by_archivers,
         )
 
@@ -302,6 +314,13 @@ class Replica:
         if self._before_apply is not None:
             self._before_apply(index)
         return self.handle.applier.apply_chunked(index, term, head, body)
+
+    def _can_use_spool(self, peer: str) -> bool:
+        """A corrupt follower cannot: it would hold all those entries in memory until it has installed a snapshot."""
+        return peer not in self.repair.replacement.peers or self.snapshots.has_just_delivered(peer)
+
+    def _take_bandwidth(self, peer: str, size_bytes: int) -> bool:
+        return self.snapshots.take_bandwidth(peer, size_bytes)
 
     def _role_changed(self) -> None:
         group = self.group
@@ -547,8 +566,8 @@ class Replica:
         elif is_stuck and replacement.has_given_up and not self.group.nodes:
             self._fatal(corruption)
 
-    def _retention_used(self) -> float:
-        return self.maintenance.retention_used()
+    def _is_spool_strained(self) -> bool:
+        return self.retention.is_strained
 
     def _install(self, engine: Engine) -> None:
         """Replaces the replica's data with the snapshot that `engine` has loaded."""
@@ -598,10 +617,12 @@ class Replica:
 
         That is the shard's first replica or, with `follow_clients`, the node through which most commands arrive.
 
-        No transfer starts while a snapshot is in flight, because the next leader would have to send it again.
+        No transfer starts while a snapshot is in flight, because the next leader would have to send it again. Nor
+        does one start while a follower needs the log spool, which a node that has restarted lacks.
         """
-        if not self.snapshots.senders:
+        if not (self.snapshots.senders or self.group.needs_spool):
             self.transfers.place_leader(follow_clients=follow_clients)
 
     def close(self) -> None:
+        self.spool.clear()
         self._close_files()

@@ -3,12 +3,12 @@
 A snapshot is the storage engine's data files, sent by `respkv.raft.snapshot`. `supervise` returns the followers that
 need one, and the caller calls `begin` if the files may be sent. A failed transfer is retried with exponential backoff.
 
-The log must keep the entries after a snapshot until the follower has received them too; see `trimmable`.
+The entries after a snapshot wait in the log spool until the follower has received them too
+(`respkv.shard.replica.retention`).
 
-A transfer competes with clients for the event loop, the disk and the network, so a node's transfers share a rate limit.
-A transfer exceeds the limit when it must: if the shard cannot commit without the receiver, or if writes would otherwise
-grow the log to its *retention limit*, the size at which it is trimmed regardless, before the transfer ends, which would
-make the snapshot useless.
+A transfer competes with clients for the event loop, the disk and the network, so a node's transfers share a rate limit,
+together with the entries that it sends from log spools. A transfer exceeds the limit when it must: if the shard cannot
+commit without the receiver, or if the spool has outgrown the shard or is short of disk space.
 """
 
 from __future__ import annotations
@@ -32,8 +32,6 @@ log = structlog.get_logger()
 RETRY_S = 2.0
 RETRY_MAX_S = 60.0
 BURST_S = 0.03  # how much unused time the rate limit saves up; a little more than one tick
-RETENTION_DEADLINE = 0.625  # a transfer is paced to end before this share of the log's retention is in use
-RETENTION_IDLE = 0.125  # the share that is in use without a transfer
 
 
 class RateLimit:
@@ -68,7 +66,7 @@ def chunk_reader(pool: Pool | None, files: list[SnapshotFile]) -> ChunkReader:
 class Snapshots:
     """The outgoing snapshot transfers of one replica. They end when it loses leadership.
 
-    `retention_used` returns the log's size as a fraction of its retention limit. The threads of `pool` read the files.
+    `is_urgent` returns whether the log spool may not outlast a slow transfer. The threads of `pool` read the files.
     """
 
     def __init__(
@@ -77,7 +75,7 @@ class Snapshots:
         *,
         send: Callable[[str, Any], bool],
         rate_limit: RateLimit | None = None,
-        retention_used: Callable[[], float] = lambda: 0.0,
+        is_urgent: Callable[[], bool] = lambda: False,
         pool: Pool | None = None,
     ) -> None:
         self._pool = pool
@@ -88,7 +86,7 @@ class Snapshots:
         self._send = send
         self._now = group.clock.now
         self._rate_limit = rate_limit
-        self._retention_used = retention_used
+        self._is_urgent = is_urgent
 
     def resume(self) -> None:
         """Continues the transfers that the rate limit has paused. Call it at least every `BURST_S`."""
@@ -101,10 +99,12 @@ class Snapshots:
         return (0, 0) if sender is None else (sender.sent_bytes, sender.total_bytes)
 
     def _may_send(self, peer: str) -> bool:
-        if self._awaits_entries(peer):
-            return False
+        return not self._awaits_entries(peer) and (self.take_bandwidth(peer, CHUNK_BYTES) or self._is_urgent())
+
+    def take_bandwidth(self, peer: str, size_bytes: int) -> bool:
+        """Returns whether `size_bytes` of a snapshot or of the log spool may be sent to `peer` now."""
         limit = self._rate_limit
-        return limit is None or limit.take(CHUNK_BYTES) or self._is_outpaced(peer) or self._blocks_commits(peer)
+        return limit is None or limit.take(size_bytes) or self._blocks_commits(peer)
 
     def _awaits_entries(self, peer: str) -> bool:
         """Whether `peer` has yet to receive entries up to the snapshot's index from the log.
@@ -114,19 +114,15 @@ class Snapshots:
         group = self._group
         return peer not in group.needs_snapshot and group.matched(peer) < self.senders[peer].source.index
 
-    def _is_outpaced(self, peer: str) -> bool:
-        """Whether the transfer to `peer` is too slow to end before the log nears its retention limit."""
-        sent_bytes, total_bytes = self.copied(peer)
-        due = (self._retention_used() - RETENTION_IDLE) / (RETENTION_DEADLINE - RETENTION_IDLE)
-        return sent_bytes <= due * total_bytes
-
     def _blocks_commits(self, peer: str) -> bool:
         """Whether the shard cannot commit without `peer`.
 
-        That is so if `peer` is a voter, and the responsive voters that need no snapshot are not a majority.
+        That is so if `peer` is a voter, and the responsive voters that need no trimmed entries are not a majority.
         """
         group = self._group
-        able = [name for name in group.other_voters if group.is_responsive(name) and name not in group.needs_snapshot]
+        able = [
+            name for name in filter(group.is_responsive, group.other_voters) if not group.needs_trimmed_entries(name)
+        ]
         return peer in group.other_voters and 2 * (len(able) + 1) <= len(group.other_voters) + 1
 
     def supervise(self, corrupt: Iterable[str] = ()) -> set[str]:
@@ -143,8 +139,9 @@ class Snapshots:
         if not group.leader:
             return set()
         waiting = {peer for peer, (_, end) in self._failed.items() if now < end}
-        served = {peer for peer, (_, end) in self._delivered.items() if now < end}  # they may not have said so yet
-        needy = group.needs_snapshot | {peer for peer in corrupt if peer in group.nodes and peer not in served}
+        needy = group.needs_snapshot | {
+            peer for peer in corrupt if peer in group.nodes and not self.has_just_delivered(peer)
+        }
         return {peer for peer in needy - self.senders.keys() - waiting if group.is_connected(peer)}
 
     def _note_end(self, peer: str, sender: SnapshotSender, now: float) -> None:
@@ -158,13 +155,15 @@ class Snapshots:
         self._failed[peer] = (wait, now + wait)
         log.warning("snapshot_failed", shard=self._group.shard, peer=peer, next_in_s=wait)
 
-    def trimmable(self, index: int) -> int:
-        """The highest index, at most `index`, up to which the log can be trimmed without removing entries that a
-        snapshot's receiver still needs."""
-        now, matched = self._now(), self._group.matched
-        in_flight = [sender.source.index for sender in self.senders.values()]
-        catching_up = [max(start, matched(peer)) for peer, (start, end) in self._delivered.items() if now < end]
-        return min([index, *in_flight, *catching_up])
+    def index_for(self, peer: str) -> int:
+        """Returns the index of the snapshot that `peer` is receiving or has just installed, or 0 if there is none."""
+        if peer in self.senders:
+            return self.senders[peer].source.index
+        return self._delivered[peer][0] if self.has_just_delivered(peer) else 0
+
+    def has_just_delivered(self, peer: str) -> bool:
+        """Whether `peer` has installed a snapshot so recently that it may still be reported as corrupt."""
+        return peer in self._delivered and self._now() < self._delivered[peer][1]
 
     def begin(self, peers: Iterable[str], engine: Reader) -> None:
         """Starts sending a snapshot of `engine` to each of `peers`, stopping early if file descriptors run out."""

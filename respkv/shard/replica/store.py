@@ -292,7 +292,7 @@ class ReplicaStore:
     def available_bytes(self) -> int:
         """The disk space that an incoming snapshot may use."""
         try:
-            free = self._disk.free_bytes(self.config.dir)
+            free = self._disk.usable_bytes(self.config.dir)
         except OSError as error:
             log.warning("disk_usage_unknown", reason=str(error))
             return 0

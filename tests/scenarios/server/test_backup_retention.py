@@ -9,7 +9,7 @@ import pytest
 from respkv.server.backup.archivers import RECENT_S
 from respkv.server.backup.log_pages import DROPPED_S
 from respkv.shard.replica.maintenance import ARCHIVE_TIMES_MAX
-from respkv.shard.replica.snapshots import RETENTION_IDLE
+from respkv.tunables import Tunables
 from tests.scenarios.server.archiver import page, report
 from tests.sim.cluster import Sim
 from tests.sim.degraded import degrade
@@ -122,18 +122,20 @@ def test_kept_entries_do_not_make_a_snapshot_transfer_exceed_its_rate(sim: Sim) 
     tell_all(sim, {0: write(sim, 0.1)})
     write(sim, ARCHIVE_TIMES_MAX - 0.5)
     assert not has_usual_size(sim, "a")
-    assert sim.replica("a").maintenance.retention_used() <= RETENTION_IDLE
+    assert not sim.replica("a").retention.is_strained
 
 
 @pytest.mark.slow
-def test_a_snapshot_is_transferred_while_entries_are_kept(sim: Sim) -> None:
-    sim.kill("c")
-    stored = write(sim, 3)
-    tell_all(sim, {0: stored})
-    write(sim, ARCHIVE_TIMES_MAX - 1)
-    sim.rejoin("c")
-    assert (len(sim.events("snapshot_installed")), sim.events("snapshot_failed")) == (1, [])
-    assert bases(sim)[:2] == [stored] * 2
+@pytest.mark.parametrize(("spool_multiple", "snapshots"), [(0, 1), (100, 0)])
+def test_a_member_catches_up_while_entries_are_kept(spool_multiple: int, snapshots: int) -> None:
+    with Sim(tunables=Tunables(spool_data_multiple=spool_multiple), **OPTIONS) as sim:
+        sim.kill("c")
+        stored = write(sim, 3)
+        tell_all(sim, {0: stored})
+        write(sim, ARCHIVE_TIMES_MAX - 1)
+        sim.rejoin("c")
+        assert (len(sim.events("snapshot_installed")), sim.events("snapshot_failed")) == (snapshots, [])
+        assert bases(sim)[:2] == [stored] * 2
 
 
 # -- dropped replicas

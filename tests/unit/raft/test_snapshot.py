@@ -397,7 +397,7 @@ def test_only_the_leftovers_of_transfers_are_removed(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["journal", "shard-0", "shard-1", "shard-1.damaged-17"]
 
 
-# -- the leader: when a transfer starts, and how much of the log it retains
+# -- the leader: when a transfer starts, and which entries its receiver needs
 
 
 class FakeGroup:
@@ -519,31 +519,23 @@ def test_nothing_is_sent_to_a_follower_without_a_link(leader: Leader) -> None:
     assert leader.begin() == {"n2"}
 
 
-def test_the_log_is_retained_from_the_oldest_snapshot_in_flight(leader: Leader) -> None:
-    assert leader.snapshots.trimmable(500) == 500
+def test_each_receiver_needs_the_entries_after_its_own_snapshot(leader: Leader) -> None:
+    indexes = leader.snapshots.index_for
     leader.begin(300)
     leader.group.needs_snapshot.add("n3")
     leader.begin(400)
-    assert leader.snapshots.trimmable(500) == 300
-    assert leader.snapshots.trimmable(200) == 200
+    assert (indexes("n2"), indexes("n3")) == (300, 400)
     leader.answer("n2", -1)
     leader.snapshots.supervise()
-    assert leader.snapshots.trimmable(500) == 400
+    assert (indexes("n2"), indexes("n3")) == (0, 400)
     leader.snapshots.stop()
-    assert leader.snapshots.trimmable(500) == 500
+    assert indexes("n3") == 0
 
 
-def test_the_log_is_kept_until_a_follower_with_a_new_snapshot_has_caught_up_but_not_for_ever(leader: Leader) -> None:
+def test_a_delivered_snapshot_is_remembered_but_not_for_ever(leader: Leader) -> None:
     leader.begin(300)
     leader.deliver("n2")
-    assert leader.snapshots.trimmable(500) == 300
-    leader.group.needs_snapshot.clear()
     leader.snapshots.supervise()
-    assert leader.snapshots.trimmable(500) == 300
-    leader.group.acknowledged["n2"] = 450
-    assert leader.snapshots.trimmable(500) == 450
-    leader.group.acknowledged["n2"] = 600
-    assert leader.snapshots.trimmable(500) == 500
-    leader.group.acknowledged["n2"] = 450
+    assert (leader.snapshots.senders, leader.snapshots.index_for("n2")) == ({}, 300)
     leader.time.advance(DEFAULT_TUNABLES.snapshot_catch_up_s)
-    assert leader.snapshots.trimmable(500) == 500
+    assert leader.snapshots.index_for("n2") == 0

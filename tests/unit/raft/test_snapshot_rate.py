@@ -13,7 +13,7 @@ import pytest
 
 from respkv.raft.messages import SNAPSHOT_ACK, SNAPSHOT_CHUNK, SnapshotAck
 from respkv.raft.snapshot import CHUNK_BYTES, STALLED_S
-from respkv.shard.replica.snapshots import RETENTION_DEADLINE, RETENTION_IDLE, RateLimit, Snapshots
+from respkv.shard.replica.snapshots import RateLimit, Snapshots
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime
 
@@ -25,7 +25,7 @@ class Leader:
     """Sends a file of `SIZE` bytes to the non-voters n4 and n5, which respond within the same tick."""
 
     def __init__(self, fd: int) -> None:
-        self.time, self.rate, self.retention_used = ManualTime(), SIZE // 4, RETENTION_IDLE
+        self.time, self.rate, self.is_urgent = ManualTime(), SIZE // 4, False
         self.responsive = {"n2", "n3"}
         self.group: Any = SimpleNamespace(
             clock=self.time.clock,
@@ -35,13 +35,14 @@ class Leader:
             leader=True,
             other_voters=("n2", "n3"),
             needs_snapshot=set(),
+            needs_trimmed_entries=lambda name: name in self.group.needs_snapshot,
             is_responsive=self.responsive.__contains__,
         )
         self.snapshots = Snapshots(
             self.group,
             send=self._send,
             rate_limit=RateLimit(lambda: self.rate, self.time.clock.now),
-            retention_used=lambda: self.retention_used,
+            is_urgent=lambda: self.is_urgent,
         )
         self._source = SimpleNamespace(
             index=9,
@@ -108,12 +109,11 @@ def test_a_paused_transfer_does_not_count_as_stalled(leader: Leader) -> None:
     assert not leader.snapshots.senders["n4"].finished
 
 
-def test_a_transfer_keeps_ahead_of_the_growing_log(leader: Leader) -> None:
+def test_a_transfer_is_not_limited_once_the_log_spool_is_strained(leader: Leader) -> None:
     leader.rate = 1
     leader.begin("n4")
-    leader.retention_used = (RETENTION_IDLE + RETENTION_DEADLINE) / 2
-    assert leader.run(1) == pytest.approx(0.5, rel=0.1)
-    leader.retention_used = RETENTION_DEADLINE
+    assert leader.run(1) < 0.1
+    leader.is_urgent = True
     leader.run(TICK_S)
     assert leader.has_delivered
 

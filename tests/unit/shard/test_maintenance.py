@@ -148,52 +148,26 @@ def trimmed_to(replica: Replica, entries: int) -> int:
     return replica.group.log.base_index
 
 
-@pytest.fixture
-def held_from(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> int:
-    """The index of a snapshot in flight. Its receiver needs the entries after that index."""
-    base = trimmed_to(replica, 2 * KEEP_ENTRIES)
-    assert base == replica.engine.applied - KEEP_ENTRIES
-    held = base + 5
-    monkeypatch.setattr(replica.maintenance, "_trimmable", lambda index: min(index, held))
-    return held
+def test_the_log_keeps_a_tail_of_the_configured_size(replica: Replica) -> None:
+    assert trimmed_to(replica, 2 * KEEP_ENTRIES) == replica.engine.applied - KEEP_ENTRIES
 
 
-def test_the_log_is_not_trimmed_beyond_a_snapshot_in_flight(
-    replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert trimmed_to(replica, 3 * KEEP_ENTRIES) == held_from
-    monkeypatch.setattr(replica.maintenance, "_trimmable", lambda index: index)
-    assert trimmed_to(replica, 1) == replica.engine.applied - KEEP_ENTRIES
-
-
-def test_a_stalled_snapshot_cannot_grow_the_log_without_bound(replica: Replica, held_from: int) -> None:
-    base = trimmed_to(replica, 2 * maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES)
-    assert base == replica.engine.applied - maintenance.KEEP_TIMES_MAX * KEEP_ENTRIES
-    config = replica._config
-    most = maintenance.KEEP_TIMES_MAX * config.journal_keep_bytes + 4 * config.journal_segment_bytes
-    assert replica._journal.file_bytes <= most
-
-
-def test_segments_pinned_for_a_snapshot_are_released_when_other_shards_fill_the_journal(
-    replica: Replica, held_from: int, monkeypatch: pytest.MonkeyPatch
+def test_segments_pinned_for_an_archiver_are_released_when_other_shards_fill_the_journal(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The shard's own log is within its limit; only the shared journal is too large."""
+    held_from = trimmed_to(replica, 2 * KEEP_ENTRIES) + 5
+    monkeypatch.setattr(replica.maintenance, "_needed_by_archivers", lambda _base: held_from)
     config, applied = replica._config, replica.engine.applied
     size = 0
     monkeypatch.setattr(Journal, "file_bytes", property(lambda _: size))
     monkeypatch.setattr(replica._journal, "pinned", lambda: {0: applied})
-    size = 2 * config.journal_segment_bytes + maintenance.KEEP_TIMES_MAX * config.journal_keep_bytes
+    size = 2 * config.journal_segment_bytes + maintenance.ARCHIVE_TIMES_MAX * config.journal_keep_bytes
     replica.maintenance._trim()
     assert replica.group.log.base_index <= held_from
     size += 1
     replica.maintenance._trim()
     assert replica.group.log.base_index == applied
-
-
-def test_the_log_is_kept_for_outgoing_snapshots(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
-    sender = SimpleNamespace(source=SimpleNamespace(index=7), stop=lambda: None)
-    monkeypatch.setattr(replica.snapshots, "senders", {"n2": sender})
-    assert trimmed_to(replica, 2 * KEEP_ENTRIES) == 7
 
 
 def test_many_entries_that_were_kept_for_an_archiver_are_trimmed_in_steps(
@@ -254,12 +228,6 @@ def test_an_idle_replica_keeps_its_tail_until_an_absent_member_has_been_back_for
     connected.add("n2")
     assert idle_rounds(replica, time, 101, 102) == base
     assert idle_rounds(replica, time, 101 + CONNECTED_S) == replica.engine.applied
-
-
-def test_an_idle_replica_keeps_the_log_for_a_snapshot_in_flight(
-    replica: Replica, held_from: int, time: ManualTime
-) -> None:
-    assert idle_rounds(replica, time, 0, 100) == held_from
 
 
 # -- verification
