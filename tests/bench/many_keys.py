@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import hiredis
 
@@ -384,7 +386,12 @@ def run(
 
     `options` are the nodes' variables without RESPKV_. With `checksums`, it ends with `respkv verify`.
     """
-    with running_cluster(directory, shards=shards, start=False) as cluster:
+    # As in an installed package, only the first start compiles the source.
+    bytecode = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(directory / "bytecode")}
+    with (
+        patch.dict(os.environ, bytecode),
+        running_cluster(directory / "cluster", shards=shards, start=False) as cluster,
+    ):
         for each in (cluster, *cluster.nodes):
             each.options = {**OPTIONS, **options}  # instead of the tests' small files
         try:
