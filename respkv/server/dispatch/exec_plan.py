@@ -1,8 +1,9 @@
 """Plans a transaction: decides which shard executes each of its commands.
 
 If all keys, including watched ones, are on one shard, that shard executes the commands as one atomic operation.
-Otherwise they take the cross-shard route together. Server commands run on this node at the end. The
-exception is a PUBLISH or SPUBLISH before a script: the script's shard sends it, ahead of the script's own messages.
+Otherwise they take the cross-shard route together. Server commands run on this node at the end. The exception is a
+PUBLISH or SPUBLISH before a script, or before a write that may cause keyspace events or invalidations: the shard sends
+it, ahead of that command's own messages.
 
 Redis Cluster clients take the cross-shard route only for scripts, and cluster version 1 has no such route. Without it,
 all keys must be on one shard. A keyspace-wide command (DBSIZE, KEYS, SCAN, RANDOMKEY, FLUSHALL, FLUSHDB) is then split
@@ -186,14 +187,19 @@ class ExecPlan:
         self.fanned_out.append((position, strategy, parts, indexes))
 
     def _assign_messages(self) -> None:
-        """Passes the messages before the last script that may publish to its shard.
+        """Passes to the shard the messages before the last command that may cause push messages itself.
 
         Those after a command such as SUBSCRIBE stay on this node, because it may change who receives them.
         """
         specs = [request.spec for request in self.requests]
-        scripts = [at for at, _, _ in self.keyed if specs[at].routing.uses_scripts and specs[at].is_write]
+        assigned = self.keyed
+        if self.fanned_out and len(self.work) == 1:
+            [shard] = self.work
+            assigned = sorted(assigned + [(at, shard, index) for at, _, _, own in self.fanned_out for index in own])
+        any_write = self.cross_shard.orders_messages_with_writes()
+        pushing = [at for at, _, _ in assigned if specs[at].is_write and (any_write or specs[at].routing.uses_scripts)]
         for position in self.local:
-            if not scripts or position > scripts[-1]:
+            if not pushing or position > pushing[-1]:
                 return
             spec, args = specs[position], self.requests[position].args
             if spec.name not in ("publish", "spublish"):
@@ -203,7 +209,7 @@ class ExecPlan:
             with suppress(RespError):  # SPUBLISH reports the error when it runs
                 if spec.name == "spublish":
                     self._router.check_channels(self._session, args[1:2])
-                _, shard, index = self.keyed[bisect(self.keyed, (position,))]
+                _, shard, index = assigned[bisect(assigned, (position,))]
                 work = self.work[shard]
                 work.messages = work.messages or {}
                 work.messages.setdefault(index, []).append((spec.name.upper().encode(), args[1], args[2]))

@@ -2,7 +2,7 @@
 
 A message is sent when its script's entry is applied: after the invalidations and keyspace events of the writes before
 it, and ahead of those of later writes. If the script has used other shards, it first waits until they have settled.
-The messages that precede a script in a transaction take the same path.
+Some messages of a transaction take the same path (`respkv.server.dispatch.exec_plan`).
 """
 
 from __future__ import annotations

@@ -238,6 +238,66 @@ def test_the_clients_node_publishes_what_a_released_leader_ignores():
         assert subscriber.replies(2) == [message("2"), message("1")]
 
 
+def event(key: str) -> list:
+    return [b"message", b"__keyevent@0__:set", key.encode()]
+
+
+def subscribe_to_events(sim: Sim, name: str):
+    subscriber = subscribe(sim, name)
+    sim.call(name, "CONFIG SET notify-keyspace-events E$")
+    subscriber("SUBSCRIBE __keyevent@0__:set")
+    return subscriber
+
+
+@pytest.mark.parametrize(
+    ("nodes", "shards", "through", "listener"), [(1, 2, "a", "a"), (3, 1, "b", "a"), (3, 1, "b", "c")]
+)
+def test_a_message_keeps_its_place_among_the_events_of_a_transaction_or_script(nodes, shards, through, listener):
+    with Sim(nodes=nodes, shards=shards) as sim:
+        key = sim.keys_of_shard(shards - 1)[0]
+        other, subscriber, client = f"{{{key}}}2", subscribe_to_events(sim, listener), sim.connect(through)
+        queued = ["PUBLISH news 1", f"SET {key} 1", "PUBLISH news 2", f"SET {other} 1", "PUBLISH news 3"]
+        assert client.pipeline("MULTI", *queued, "EXEC")[-1] == [1, b"OK", 1, b"OK", 1]
+        assert subscriber.replies(5) == [message("1"), event(key), message("2"), event(other), message("3")]
+        assert client.pipeline("MULTI", "PUBLISH news 4", f"SETNX {key} 2", "EXEC")[-1] == [1, 0]
+        client(["EVAL", PUBLISH_BETWEEN, 2, key, other])
+        assert subscriber.replies(4) == [message("4"), event(key), message("script"), event(other)]
+        assert not subscriber.socket.wait(0.05)
+
+
+def test_a_message_of_a_transaction_across_shards_follows_the_events_of_its_earlier_writes():
+    with Sim(nodes=1, shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        subscriber = subscribe_to_events(sim, "a")
+        client = sim.send("a", "MULTI", f"SET {key} 1", "PUBLISH news 1", f"SET {other} 1", "EXEC")
+        assert client.replies(5)[-1] == [b"OK", 1, b"OK"]
+        received = subscriber.replies(3)
+        received.remove(event(other))
+        assert received == [event(key), message("1")]
+
+
+def test_a_message_of_a_transaction_follows_an_earlier_event_from_another_leader():
+    with Sim(shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        subscriber, client = subscribe_to_events(sim, "b"), sim.connect("c")
+        link = sim.hold_from(EVENTS, "a", "b")
+        client(f"SET {key} 1")
+        client.send("MULTI", "PUBLISH news 1", f"SET {other} 1", "EXEC")
+        release_later(sim, link)
+        received = subscriber.replies(3)
+        received.remove(event(other))
+        assert received == [event(key), message("1")]
+
+
+@pytest.mark.parametrize(("write", "keys"), [("SET key 1", [b"key"]), ("FLUSHALL", None)])
+def test_a_message_precedes_the_invalidation_of_a_later_write_in_its_transaction(write, keys):
+    with Sim(nodes=1) as sim:
+        listener = tracking(sim, "a", "key")
+        listener("SUBSCRIBE news")
+        assert sim.connect("a").pipeline("MULTI", "PUBLISH news 1", write, "EXEC")[-1] == [1, b"OK"]
+        assert listener.replies(2) == [message("1"), [b"invalidate", keys]]
+
+
 def test_a_silent_subscriber_node_delays_only_the_first_script():
     with Sim() as sim, sim.connect("b") as client:
         subscribe(sim, "c")
@@ -347,6 +407,30 @@ def test_the_invalidation_of_a_pipelined_flush_passes_the_later_writes():
         client = tracking(sim, "a", "key")
         client.send("FLUSHALL", "INCR count", "PING")
         assert client.replies(4) == [b"OK", [b"invalidate", None], 1, b"PONG"]
+
+
+@pytest.mark.parametrize("through", ["a", "b"])
+def test_a_transaction_that_reads_what_it_has_written_gets_the_invalidation_after_the_value(through):
+    """The key is not tracked afterwards, so the client must not keep that value."""
+    with Sim() as sim:
+        client = tracking(sim, through)
+        client.send("MULTI", "SET key 1", "GET key", "EXEC", "PING")
+        assert client.replies(6)[3:] == [[b"OK", b"1"], invalidation("key"), b"PONG"]
+
+
+@pytest.mark.parametrize("mode", ["ON", "ON BCAST"])
+def test_an_invalidation_follows_an_old_value_whose_reply_waits_for_another_shard(mode):
+    with Sim(shards=2) as sim:
+        (key,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        sim.call("a", f"SET {key} old")
+        client = tracking(sim, "a", mode=f"{mode} PREFIX {key}" if "BCAST" in mode else mode)
+        commits = sim.hold(ACK, targets="b")
+        client.send(f"INCR {{{slow}}}", f"GET {key}")
+        sim.run(0.01)
+        sim.call("c", f"SET {key} new")
+        assert not client.socket.wait(0.05)
+        commits.release()
+        assert client.replies(3) == [1, b"old", invalidation(key)]
 
 
 @pytest.mark.parametrize("read", ["GET", "MULTI"])

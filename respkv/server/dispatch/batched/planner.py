@@ -244,6 +244,8 @@ class Planner:
                 return False
             if command.is_script and (self._router.only_handle is None or connection.publishing or messages):
                 return False
+            if messages and command.spec.is_write and self._cross_shard.orders_messages_with_writes():
+                return False
             handle, args[0] = owner, command.name
             keyed.append(command)
             queued.append(args)
