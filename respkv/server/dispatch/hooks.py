@@ -137,9 +137,15 @@ def is_restricted_script(session: Session, spec: Spec) -> bool:
     return spec.routing.uses_scripts and not session.user.everything
 
 
-def noloop_mark(session: Session) -> bytes:
-    """Returns the tag that identifies the client's writes if it uses CLIENT TRACKING NOLOOP, and otherwise b""."""
-    return session.tracker.mark if session.tracker is not None and session.tracker.noloop else b""
+def noloop_mark(session: Session, args: list[bytes]) -> bytes:
+    """Returns the tag that identifies a command's writes if its client uses CLIENT TRACKING NOLOOP, and otherwise b"".
+
+    As in Redis, NOLOOP does not cover scripts in broadcast mode.
+    """
+    tracker = session.tracker
+    if tracker is None or not tracker.noloop or (tracker.bcast and runs_scripts(args)):
+        return b""
+    return tracker.mark
 
 
 def for_shard(session: Session, args: list[bytes], database: int | None = None, flags: int = 0) -> list[bytes]:
@@ -154,7 +160,7 @@ def for_shard(session: Session, args: list[bytes], database: int | None = None, 
     has_scripts = (session.cluster_view or not user.everything) and runs_scripts(args)
     if not user.everything and (has_scripts or uses_indexes(args)):
         args = [AS_OP, user.name, *args]
-    mark = b"" if session.tracker is None else noloop_mark(session)
+    mark = b"" if session.tracker is None else noloop_mark(session, args)
     if has_scripts and session.cluster_view:
         flags |= CLUSTERED
     return sent_by(session.database if database is None else database, mark, args, flags)

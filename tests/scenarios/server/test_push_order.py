@@ -402,6 +402,20 @@ def test_a_pipelined_read_follows_the_invalidation_of_a_flush(mode):
         assert_tracked(sim, client, "other")
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("mode", ["ON NOLOOP", "ON BCAST NOLOOP"])
+def test_noloop_covers_a_script_except_in_broadcast_mode(shards, mode):
+    with Sim(nodes=1, shards=shards) as sim:
+        key, other = sim.keys_of_shard(0)[0], sim.keys_of_shard(shards - 1)[0]
+        client = tracking(sim, "a", key, other, mode=mode)
+        client(f"MSET {key} 0 {other} 0")
+        assert not client.socket.wait(0.05)
+        assert client(["EVAL", "redis.call('GET', KEYS[2]) return redis.call('INCR', KEYS[1])", 2, key, other]) == 1
+        if "BCAST" in mode:
+            assert client.reply() == invalidation(key)
+        assert not client.socket.wait(0.05)
+
+
 def test_the_invalidation_of_a_pipelined_flush_passes_the_later_writes():
     with Sim(nodes=1) as sim:
         client = tracking(sim, "a", "key")

@@ -213,8 +213,9 @@ class CrossShardRoute:
         `Transaction`.
         """
         yield from call.begin()
-        if mark := noloop_mark(call.session):
-            commands = [sent_by(database, mark, args) for database, args in map(command_of, commands)]
+        if call.session.tracker is not None:
+            unwrapped = map(command_of, commands)
+            commands = [sent_by(database, noloop_mark(call.session, args), args) for database, args in unwrapped]
         submission = _Submission(self, call, commands, watched, messages, on_overdue)
         split: SplitRead | None
         if not is_exec and call.spec.routing.is_measured:
