@@ -149,8 +149,10 @@ def test_a_restricted_user_takes_the_batched_route(setting, shards):
             replies = wire.pipeline("MULTI", "INCR app:c", "GET app:c", "EXEC", "MULTI", "GET app:c", "EXEC")
             assert replies == [b"OK", b"QUEUED", b"QUEUED", [4, b"4"], b"OK", b"QUEUED", [b"4"]]
             assert wire.pipeline("MULTI", "GET app:b", "EXEC") == [b"OK", b"QUEUED", [b"1"]]
-            replies = wire.pipeline("WATCH app:c", "GET app:c", "MULTI", "PUBLISH news m", "INCR app:c", "EXEC")
-            assert replies == [b"OK", b"4", b"OK", b"QUEUED", b"QUEUED", [0, 5]]
+            step = -1 if "TRACKING" in setting else 1  # a message before a reported write takes the general route
+            queued = ["PUBLISH news m", "INCR app:c"][::step]
+            replies = wire.pipeline("WATCH app:c", "GET app:c", "MULTI", *queued, "EXEC")
+            assert replies == [b"OK", b"4", b"OK", b"QUEUED", b"QUEUED", [0, 5][::step]]
             assert wire.pipeline("RPUSH app:{q} 1 2 3", "BLPOP app:{q} 0") == [3, [b"app:{q}", b"1"]]
             assert wire("BLMOVE app:{q} app:{q}2 LEFT LEFT 0") == b"2"
             assert wire("LMPOP 2 app:{q}0 app:{q} LEFT") == [b"app:{q}", [b"3"]]

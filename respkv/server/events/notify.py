@@ -97,6 +97,7 @@ class Notifier(Service):
         self._reports_misses = reports_misses
         self._mask = 0
         self._peer_masks: dict[str, int] = {}
+        self._wants_write_events = False  # on any node
         self._observers = [(handle, ShardObserver(handle, self, feed)) for handle in handles]
 
     def follow(self, _cluster_map: ClusterMap) -> None:
@@ -138,11 +139,12 @@ class Notifier(Service):
         for handle, observer in self._observers:
             observer.event_mask = event_mask
             handle.observe(observer if event_mask or self._feed.active else None)
+        self._wants_write_events = bool(event_mask & _WRITE_CLASSES)
         self._reports_misses(bool(event_mask & MISS))
 
     def reports_writes(self) -> bool:
         """Whether any node wants the events or the invalidations that a client's write causes."""
-        return self._feed.active or any(mask & _WRITE_CLASSES for mask in (self._mask, *self._peer_masks.values()))
+        return self._wants_write_events or self._feed.active
 
     def sources(self) -> set[str]:
         """Returns the leaders that send this node the events or the invalidations that a client's write causes."""
