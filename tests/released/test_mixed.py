@@ -290,15 +290,16 @@ def test_a_lagging_node_of_the_release_catches_up_from_the_log_spool(
     options = STABLE_LEADERS | {"JOURNAL_KEEP_BYTES": "1mb", "JOURNAL_SEGMENT_BYTES": "1mb"}
     with cluster(version.unpack("cluster", tmp_path), CURRENT, start=False, **options) as nodes:
         first, second, lagging = nodes.nodes
-        first.start()
-        second.start()
+        released.run(lagging)
+        nodes.start()
+        wait_until(lambda: first.is_log_trimmed(0) and second.is_log_trimmed(0), "the stored logs are trimmed")
+        assert lagging.stop() == 0
         nodes.wait_ready()
         with first.client() as client:
             for key in nodes.keys_of_shard(0, 3, "filler"):
                 client.set(key, b"x" * 1_500_000)  # in chunks
         expected = datatypes.contents(first)
         wait_until(lambda: all(int(each.shards()[0]["log_spool_bytes"]) for each in (first, second)), "both spool")
-        released.run(lagging)
         nodes.start()
         nodes.assert_replicas_equal()
         assert "snapshot_installed" not in lagging.log()
