@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from respkv.keyspace.slots import CopyAttempt
 from respkv.reply import Reply
@@ -17,6 +17,8 @@ from respkv.shard.protocol.migration import AdoptEpoch, Cancel, request_args
 from respkv.shard.replica.repair import Repair
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.migration import is_recreated
+
+_BUSY_SHARE: Final = 0.4  # an operator waits for it, and the clients' worst wait is one request at any share
 
 
 class Move(NamedTuple):
@@ -75,7 +77,7 @@ class Mover:
         self._handle_of = handle_of
         self._wake = wake
         self._announce_stall = announce_stall
-        self._throttle = Throttle(handle.load, self._on_rested)
+        self._throttle = Throttle(handle.load, self._on_rested, _BUSY_SHARE)
         self._has_rested = False
         self._dropper = Dropper(handle, self._throttle)
         self._sender: Sender | None = None

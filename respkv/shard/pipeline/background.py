@@ -17,7 +17,7 @@ from respkv.system.clock import Clock
 BUSY_COMMANDS_PER_S = 100
 """A node that receives at least this many commands per second throttles its jobs."""
 BUSY_SHARE: Final = 0.25
-"""The largest share of the event loop's time that the requests of a throttled job cost."""
+"""The largest share of the event loop's time that the requests of a throttled job cost, unless it sets its own."""
 WINDOW_S: Final = 0.5
 """The period over which the command rate is measured."""
 REST_S_MAX: Final = 0.2
@@ -52,9 +52,10 @@ class Load:
 class Throttle:
     """Makes one job rest after each request, so that clients wait for at most one. `on_rested` ends each rest."""
 
-    def __init__(self, load: Load, on_rested: Callable[[], None]) -> None:
+    def __init__(self, load: Load, on_rested: Callable[[], None], share: float = BUSY_SHARE) -> None:
         self._load = load
         self._on_rested = on_rested
+        self._share = share
         self._request_began_at = NEVER
         self._cpu_before_s = 0.0
         self._period_s = 0.0  # the last throttled request and its rest
@@ -81,7 +82,7 @@ class Throttle:
     def end_request(self) -> None:
         if self._load.is_busy:
             cost_s = self._load.cpu_s() - self._cpu_before_s
-            rest_s = min(cost_s * (1 / BUSY_SHARE - 1), REST_S_MAX)
+            rest_s = min(cost_s * (1 / self._share - 1), REST_S_MAX)
             self._period_s = self._load.now() - self._request_began_at + rest_s
             self.rest(rest_s)
 

@@ -36,7 +36,7 @@ def migrate(reads_per_s):
 
 def test_a_busy_node_copies_and_drops_more_slowly_than_an_idle_one():
     for idle_s, busy_s in zip(migrate(50), migrate(500), strict=True):
-        assert 3 * idle_s < busy_s < 8 * idle_s
+        assert 2 * idle_s < busy_s < 5 * idle_s
 
 
 def test_the_requests_of_a_busy_node_keep_their_size():
