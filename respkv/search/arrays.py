@@ -1,32 +1,17 @@
-"""numpy, and the conversions between its arrays and bitmaps.
-
-Other modules import `np` from here, so that numpy is always loaded without threads.
-"""
+"""The conversions between numpy's arrays and bitmaps."""
 
 from __future__ import annotations
 
-import os
 from array import array
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from pyroaring import BitMap
 
 from respkv.keyspace.suspension import Check
-
-# OpenBLAS starts a thread for each core when numpy loads it, although search never calls it.
-_was_set = "OPENBLAS_NUM_THREADS" in os.environ
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-try:
-    import numpy as np
-    from numpy.typing import NDArray
-finally:
-    if not _was_set:
-        del os.environ["OPENBLAS_NUM_THREADS"]
+from respkv.system.numeric import Array, np
 
 __all__ = ["Array", "chunks", "joined", "mask", "np", "spans", "to_array", "to_bitmap", "weighted"]
-
-Array = NDArray[Any]
 
 CHUNK_ITEMS: Final = 1 << 16
 _FEW_ITEMS: Final = 32  # copying these one by one takes less time than setting up a buffer
