@@ -42,10 +42,17 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The number of keydir entries that can be scanned in the time that it takes to read and skip one dead record."""
     data_file_numbers_max: int = 1 << 20
     """The number of file numbers that a Bitcask allocates before it reuses them. A location has no room for more."""
+    keydir_dict_keys_max: int = 4096
+    """A table of the keydir is packed above this size, which is at most `SCAN_KEYS_MAX`."""
+    keydir_unpacked_keys_max: int = 1_000_000
+    keydir_small_table_keys: int = 16
+    """A keydir with more keys than the first limit packs every table that has more keys than the second."""
+    keydir_packed_leaf_keys_max: int = 2048
+    """A packed leaf is split above this size. A lookup reads two bytes for each key of the leaf."""
+    keydir_chunk_records: int = 1 << 18
+    """The number of records that the loading of a keydir sorts at once. A log with fewer is loaded without numpy."""
     deadline_block_buckets: int = 128
     """The number of Bitcask's buckets that share a lower bound on their earliest deadline."""
-    deadline_leaf_keys_max: int = 4096
-    """A leaf of a table of deadlines is split above this size."""
     deadline_small_leaf_keys: int = 64
     """A bucket with at most this many deadlines is examined in full, and does not remember its earliest keys."""
     deadline_front_keys_max: int = 512

@@ -348,6 +348,10 @@ class Statistics(Protocol):
     def expiry_index_bytes(self) -> int:
         """The memory used by the table of expiries."""
 
+    @property
+    def packed_count(self) -> int:
+        """The number of keys, without the hidden ones, that the key index holds in its compact form."""
+
     def key_index_bytes(self, key: bytes) -> int:
         """The memory used by `key`, including its share of the key index and of the table of expiries."""
 

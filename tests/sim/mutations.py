@@ -468,9 +468,9 @@ def deadlines_of_own_runs(replace: Replace) -> None:
         original: Any, self: Bitcask, index: int, term: int, clock_ms: int, columns: Any, written: Any = None
     ) -> None:
         if not written and columns.fields and columns.fields[0] != CLEAR_FIELD:
-            vars(self.deadlines)["_lower_bounds"] = lambda *_: None
+            vars(self.deadlines)["lower_bounds"] = lambda *_: None
         original(self, index, term, clock_ms, columns, written or {})
-        vars(self.deadlines).pop("_lower_bounds", None)
+        vars(self.deadlines).pop("lower_bounds", None)
 
 
 @mutation("replies are sent after execution instead of after commit")

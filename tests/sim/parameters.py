@@ -88,6 +88,15 @@ LARGE_VALUES: dict[str, Any] = {
 }  # fmt: skip
 
 
+# Tunables with which a few keys are packed, split into leaves and loaded in bulk.
+_TINY_LEAVES = (("keydir_packed_leaf_keys_max", 2), ("keydir_chunk_records", 8), ("deadline_small_leaf_keys", 1))
+KEYDIRS = (
+    (),
+    (("keydir_dict_keys_max", 0), *_TINY_LEAVES),  # by writes
+    (("keydir_unpacked_keys_max", 4), ("keydir_small_table_keys", 0), *_TINY_LEAVES),  # by maintenance and by starts
+)
+
+
 COLLECTIONS: dict[str, Any] = {"kinds": ("list", "list", "hash", "sorted set"), "page_items": 4}
 
 # Extra workload for migrations: commands that execute on one shard, and name keys that it may have staged.
@@ -135,6 +144,7 @@ class Parameters:
     pipeline_max: int = 4
     value_bytes: tuple[int, ...] = (1,)
     cache_bytes: int = 1 << 14  # the read cache
+    keydir: tuple[tuple[str, int], ...] = ()  # one of `KEYDIRS`
     mib: int = 1 << 20  # replaces 1 MiB as the unit in which large values are chunked
     page_items: int = 512  # items per page of a collection
     kinds: tuple[str, ...] = ("string", "string", "counter", "append", "group")
@@ -204,6 +214,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         migration_large_key_bytes=1000,
         migration_probed_pages_max=4,
         migration_delete_keys=4,
+        **dict(parameters.keydir),
     )
 
 
@@ -297,7 +308,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
     if not bias and seed % 8 in {4, 5, 7}:
         parameters = replace(parameters, inline_sync=True)
     if not bias:
-        parameters = replace(parameters, journal_idles=seed % 10 in {1, 2})
+        parameters = replace(parameters, journal_idles=seed % 10 in {1, 2}, keydir=KEYDIRS[seed % 17 % 3])
         parameters = replace(parameters, spool_data_multiple=1.0 if seed % 13 < 4 else 100.0)
         parameters = _with_client_tasks(_with_other_families(parameters, seed), seed)
     if bias:

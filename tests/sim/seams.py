@@ -40,6 +40,7 @@ from respkv.shard.state.script_calls import Script
 from respkv.storage.bitcask import bitcask as bitcask_module
 from respkv.storage.bitcask import live as live_module
 from respkv.storage.bitcask import maintenance as cask_maintenance_module
+from respkv.storage.bitcask.table import walk
 from respkv.storage.errors import Damaged
 from tests.sim import rocksdb_engine
 from tests.support.damage import read_errors
@@ -62,7 +63,8 @@ def live_locations(buckets: list[Any]) -> Iterator[list[int]]:
         slice_end = start - (len(entries) - live_module.SLICE_KEYS) // live_module._BUCKET_COST
         window = buckets[number:slice_end]
         number = next(itertools.compress(itertools.count(number), window), number + len(window) - 1)
-        entries += buckets[number].values()
+        for leaf in walk(buckets[number]):
+            entries += leaf.values()
         number += 1
         if len(entries) + (number - start) * live_module._BUCKET_COST >= live_module.SLICE_KEYS:
             yield from live_module._slices(entries)

@@ -19,7 +19,7 @@ Limits:
   incomplete frame.
 - The caller handles expiry: a merge keeps an expired key until it is deleted.
 - One thread may use an object at a time, except where a docstring says otherwise.
-- All keys are in memory; a 20-byte key takes about 140 bytes.
+- All keys are in memory; a 20-byte key takes about 140 bytes, or 45 once there are more than a million.
 
 Read errors and externally truncated files are reported as corruption (see `respkv.fileio.reader`).
 """
@@ -735,3 +735,10 @@ class Bitcask(KeydirQueries):
         """Frees part of the keydir memory of the keys that a `Batch.clear` has deleted. Returns False when nothing is
         left to free."""
         return self._keydir.discard()
+
+    def pack_keydir(self) -> Iterator[None]:
+        """Packs the keydir in slices if it has many keys."""
+        for _ in self._keydir.pack():
+            self._positions = None
+            yield
+        self._positions = None

@@ -9,7 +9,7 @@ A *finding* reports one problem: its file, offset, kind and description.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -148,7 +148,7 @@ class _OrphanTrackingKeydir(Keydir):
             self.orphans[key] = location
         super().put(bucket, key, location, field)
 
-    def load_bucket(self, bucket: int, keys: Sequence[bytes], locations: Iterable[int], fields: Sequence[int]) -> None:
+    def load_bucket(self, bucket: int, keys: Sequence[bytes], locations: Sequence[int], fields: Sequence[int]) -> None:
         for key in keys if self.orphans else ():
             self.orphans.pop(key, None)
         super().load_bucket(bucket, keys, locations, fields)

@@ -19,9 +19,11 @@ from respkv.storage import record
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, locate, offset_of
+from respkv.storage.bitcask.packed import PackedTable
+from respkv.storage.bitcask.packed_leaf import Leaf
 from respkv.storage.bitcask.read_plan import ReadPlan, plans_in
 from respkv.storage.bitcask.sizes import RecordSizes
-from respkv.storage.bitcask.table import SplitTable, Table
+from respkv.storage.bitcask.table import Table
 from respkv.storage.bulk_reads import BulkRead
 from respkv.storage.columns import SIZE_MASK
 from respkv.storage.errors import Damaged
@@ -57,8 +59,8 @@ class DataMeter:
         self._measure()
         work = 0
         while self._is_measured and self._next_bucket < len(self._buckets) and work < _SLICE_WORK:
-            table = self._buckets[self._next_bucket]
-            if isinstance(table, SplitTable):
+            table: Table | Leaf = self._buckets[self._next_bucket]
+            if isinstance(table, PackedTable):
                 following = bisect_right(table.starts, self._next_hash)
                 self._next_hash = table.starts[following] if following < len(table.starts) else 0
                 table = table.leaves[following - 1]

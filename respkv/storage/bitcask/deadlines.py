@@ -1,8 +1,8 @@
 """The expiries of a Bitcask's keys, and the search for those that are due.
 
-A key's *deadline* is its expiry time. Each bucket has a table from key to deadline, made of one or more leaves. Nothing
-else is stored per key. Renewing or removing a deadline therefore leaves nothing behind, and there is no index to
-rebuild.
+A key's *deadline* is its expiry time. Each bucket has a table from key to deadline: a dict, or a view of the bucket's
+packed table. Nothing else is stored per key. Renewing or removing a deadline therefore leaves nothing behind, and
+there is no index to rebuild.
 
 Due keys are found through lower bounds on the earliest deadline: one for each *block* of 128 buckets, one for each
 bucket, and one for each large leaf. A write can only lower a bound. When a bound has passed, the keys under it are
@@ -13,30 +13,31 @@ examined in full only after those have expired.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress
 from math import isqrt
 from operator import contains
 from typing import Any, Final
 
-from respkv.storage.bitcask.table import (
-    SHRINK_AT,
-    Leaf,
-    Positions,
-    SplitTable,
-    Table,
-    bounded,
-    leaves_of,
-    select,
-    shrink,
-)
+from respkv.storage.bitcask.packed import LeafExpiries, PackedExpiries
+from respkv.storage.bitcask.packed_leaf import select
+from respkv.storage.bitcask.table import SHRINK_AT, Positions, leaves_of, shrink
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NEVER: Final = 1 << 62
 # The work of a search is counted in deadlines examined.
 _LEAF_WORK: Final = 32  # the fixed cost of visiting a leaf
 _WORK_PER_KEY: Final = 64  # allowed in addition for each key that the caller asks for
-_NO_KEYS: Final[Leaf] = {}  # shared by all buckets without expiries, and never written
+_NO_KEYS: Final[dict[bytes, int]] = {}  # shared by all buckets without expiries, and never written
+
+_Leaf = dict[bytes, int] | LeafExpiries
+
+
+def _before(leaf: _Leaf, end_ms: int) -> dict[bytes, int]:
+    """Returns the deadlines of `leaf` that are before `end_ms`."""
+    if isinstance(leaf, dict):
+        return {key: at_ms for key, at_ms in leaf.items() if at_ms < end_ms}
+    return leaf.before(end_ms)
 
 
 class _Front:
@@ -62,45 +63,47 @@ class _Front:
         if len(self.keys) > self._keys_max:
             self.keys, self.horizon_ms = {}, self.earliest_ms
 
-    def due(self, leaf: Leaf, now_ms: int) -> list[bytes]:
-        """Returns the keys of `leaf` that are due, and updates `keys`, `earliest_ms` and `horizon_ms`."""
+    def due(self, leaf: _Leaf, now_ms: int) -> dict[bytes, int]:
+        """Returns the deadlines of `leaf` that are due, and updates `keys`, `earliest_ms` and `horizon_ms`."""
         if now_ms < self.horizon_ms:
             near = {key: at_ms for key in self.keys if (at_ms := leaf.get(key, _NEVER)) < self.horizon_ms}
         else:
             later = sorted([at_ms for at_ms in leaf.values() if at_ms > now_ms])
             size = isqrt(len(leaf))
-            self.horizon_ms = horizon_ms = later[size] if size < len(later) else _NEVER
-            near = {key: at_ms for key, at_ms in leaf.items() if at_ms < horizon_ms}
+            self.horizon_ms = later[size] if size < len(later) else _NEVER
+            near = _before(leaf, self.horizon_ms)
         self.earliest_ms = min(near.values(), default=self.horizon_ms)
         if len(near) > self._keys_max:
             self.keys, self.horizon_ms = {}, self.earliest_ms
         else:
             self.keys = dict.fromkeys(near)
-        return [key for key, at_ms in near.items() if at_ms <= now_ms]
+        return _before(near, now_ms + 1)
 
 
 class Deadlines:
     """The deadlines, in Unix milliseconds, of the keys in `buckets` buckets. Implements `ExpiryIndex`, the storage
     engine's interface for finding expired keys.
 
+    The deadlines of a packed table are written with its entries. Its writer updates `count`, and calls `lower_bounds`.
+
     Attributes:
         tables: the deadlines by bucket. Callers must not modify them.
         count: the number of keys that have a deadline.
+        horizons_ms: by bucket, the time from which on a deadline affects none of its bounds and fronts.
         work: the work that all searches have done, in deadlines examined.
     """
 
     def __init__(self, buckets: int, tunables: Tunables = DEFAULT_TUNABLES) -> None:
         self._block_buckets = tunables.deadline_block_buckets
         self._small_leaf_keys = tunables.deadline_small_leaf_keys
-        self._leaf_keys_max = tunables.deadline_leaf_keys_max
         self._front_keys_max = tunables.deadline_front_keys_max
         self._search_work = tunables.deadline_search_work
-        self.tables: list[Table] = [_NO_KEYS] * buckets
+        self.tables: list[Any] = [_NO_KEYS] * buckets  # each a dict or `PackedExpiries`
         self.count = 0
         self.work = 0
         self._earliest_ms = [_NEVER] * buckets
         self._block_earliest_ms = [_NEVER] * -(-buckets // self._block_buckets)
-        self._horizon_ms = [_NEVER] * buckets  # a deadline from this time on affects no bound or front of the bucket
+        self.horizons_ms = [_NEVER] * buckets
         self._end = 0  # no bucket from this one on has ever had a deadline
         self._fronts: dict[int, dict[int, _Front]] = {}  # by bucket, then by the lowest hash of the leaf
 
@@ -108,7 +111,7 @@ class Deadlines:
 
     def set_all(self, buckets: Sequence[int], keys: Iterable[bytes], deadlines: Iterable[int]) -> None:
         """Sets the deadline of each key, in order. A deadline of 0 removes it."""
-        tables, horizons_ms, count = self.tables, self._horizon_ms, self.count
+        tables, horizons_ms, count = self.tables, self.horizons_ms, self.count
         select(tables, buckets)  # loads the tables into the CPU cache faster than the loop below would
         for bucket, key, at_ms in zip(buckets, keys, deadlines, strict=True):
             table = tables[bucket]
@@ -126,10 +129,8 @@ class Deadlines:
                     self._end = bucket + 1
             table[key] = at_ms
             count += len(table) - size
-            if size >= self._leaf_keys_max:
-                tables[bucket] = bounded(table, self._leaf_keys_max)
             if at_ms < horizons_ms[bucket]:
-                self._lower_bounds(bucket, key, at_ms)
+                self.lower_bounds(bucket, key, at_ms)
         self.count = count
 
     def set_in_bucket(self, bucket: int, keys: Sequence[bytes], deadlines: Sequence[int]) -> None:
@@ -142,9 +143,9 @@ class Deadlines:
         size = len(table)
         table.update(zip(keys, deadlines, strict=True))
         self.count += len(table) - size
-        self.tables[bucket] = bounded(table, self._leaf_keys_max)
+        self.tables[bucket] = table
         self._end = max(self._end, bucket + 1)
-        self._lower_bounds(bucket, keys[deadlines.index(earliest_ms)], earliest_ms)
+        self.lower_bounds(bucket, keys[deadlines.index(earliest_ms)], earliest_ms)
 
     def remove(self, bucket: int, key: bytes) -> None:
         table = self.tables[bucket]
@@ -162,15 +163,26 @@ class Deadlines:
     def clear(self, buckets: range) -> list[dict[bytes, Any]]:
         """Removes the deadlines of `buckets`, and returns the dicts that held them, for the caller to free."""
         span = slice(buckets.start, buckets.stop)
-        leaves: list[dict[bytes, Any]] = leaves_of(self.tables[span])
-        self.count -= sum(map(len, leaves))
+        tables = list(filter(None, self.tables[span]))
+        self.count -= sum(map(len, tables))
+        leaves = [table for table in tables if isinstance(table, dict)]
         self.tables[span] = [_NO_KEYS] * len(buckets)
-        self._earliest_ms[span] = self._horizon_ms[span] = [_NEVER] * len(buckets)
+        self._earliest_ms[span] = self.horizons_ms[span] = [_NEVER] * len(buckets)
         for bucket in [bucket for bucket in self._fronts if bucket in buckets]:
             leaves += [front.keys for front in self._fronts.pop(bucket).values()]
         return leaves
 
-    def _lower_bounds(self, bucket: int, key: bytes, at_ms: int) -> None:
+    def replace(self, bucket: int, table: PackedExpiries) -> None:
+        """Replaces the dict of `bucket` with `table`."""
+        self.count += len(table) - len(self.tables[bucket])
+        self.tables[bucket] = table
+        self._fronts.pop(bucket, None)
+        self._end = max(self._end, bucket + 1)
+        earliest_ms = min([min(leaf.values(), default=_NEVER) for leaf in table.leaves])
+        self.lower_bounds(bucket, b"", earliest_ms)
+
+    def lower_bounds(self, bucket: int, key: bytes, at_ms: int) -> None:
+        """Lets searches find `key`, which got a deadline before the horizon of its bucket."""
         if at_ms < self._earliest_ms[bucket]:
             self._earliest_ms[bucket] = at_ms
             block = bucket // self._block_buckets
@@ -178,10 +190,10 @@ class Deadlines:
                 self._block_earliest_ms[block] = at_ms
         fronts = self._fronts.get(bucket)
         if fronts is None:
-            self._horizon_ms[bucket] = self._earliest_ms[bucket]
+            self.horizons_ms[bucket] = self._earliest_ms[bucket]
             return
         table = self.tables[bucket]
-        front = fronts.get(table.starts[table.index_of(key)] if isinstance(table, SplitTable) else 0)
+        front = fronts.get(0 if isinstance(table, dict) else table.table.starts[table.table.index_of(key)])
         if front is not None and at_ms < front.horizon_ms:
             front.add(key, at_ms)
 
@@ -191,21 +203,21 @@ class Deadlines:
         """Returns up to `limit` keys that expire at or before `now_ms`. Its work is bounded, so it may miss some."""
         found: dict[bytes, int] = {}
         work_max = self.work + self._search_work + _WORK_PER_KEY * limit
-        for leaf, keys in self._search(range(len(self.tables)), now_ms):
-            found.update(zip(keys, map(leaf.__getitem__, keys), strict=True))
+        for due in self._search(range(len(self.tables)), now_ms):
+            found.update(due)
             if len(found) >= limit or self.work >= work_max:
                 break
         return sorted(found, key=found.__getitem__)[:limit]
 
     def due_in(self, buckets: range, now_ms: int) -> Iterator[list[bytes]]:
         """Yields all keys of `buckets` that expire at or before `now_ms`, one leaf at a time."""
-        return (keys for _, keys in self._search(buckets, now_ms))
+        return map(list, self._search(buckets, now_ms))
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         """The number of keys that `due_in` yields, or an estimate from a sample if counting them is too much work."""
         count, work_max = 0, self.work + self._search_work
-        for _, keys in self._search(buckets, now_ms):
-            count += len(keys)
+        for due in self._search(buckets, now_ms):
+            count += len(due)
             if self.work >= work_max:
                 return max(count, self._extrapolate_due(buckets, now_ms))
         return count
@@ -216,9 +228,9 @@ class Deadlines:
         sampled = [at_ms for leaf in leaves[:: 1 + total // self._search_work] for at_ms in leaf.values()]
         return total * sum(map(now_ms.__ge__, sampled)) // max(1, len(sampled))
 
-    def _search(self, buckets: range, now_ms: int) -> Iterator[tuple[Leaf, list[bytes]]]:
-        """Yields each leaf whose lower bound is at or before `now_ms`, with its due keys. The blocks with the earliest
-        bounds come first.
+    def _search(self, buckets: range, now_ms: int) -> Iterator[dict[bytes, int]]:
+        """Yields the due deadlines of each leaf whose lower bound is at or before `now_ms`. The blocks with the
+        earliest bounds come first.
 
         The bounds are valid at every yield, so the caller may stop there or start another search.
         """
@@ -232,26 +244,26 @@ class Deadlines:
                     yield from self._search_bucket(bucket, now_ms)
             block_earliest_ms[block] = min(earliest_ms[start:stop])
 
-    def _search_bucket(self, bucket: int, now_ms: int) -> Iterator[tuple[Leaf, list[bytes]]]:
+    def _search_bucket(self, bucket: int, now_ms: int) -> Iterator[dict[bytes, int]]:
         table = self.tables[bucket]
-        if isinstance(table, dict) and len(table) <= self._small_leaf_keys:
+        leaves: dict[int, _Leaf] = (
+            {0: table} if isinstance(table, dict) else dict(zip(table.table.starts, table.leaves, strict=True))
+        )
+        if len(leaves) == 1 and len(table) <= self._small_leaf_keys:
             self.work += _LEAF_WORK + len(table)
             self._fronts.pop(bucket, None)
-            self._earliest_ms[bucket] = self._horizon_ms[bucket] = min(table.values(), default=_NEVER)
-            yield table, [key for key, at_ms in table.items() if at_ms <= now_ms]
+            self._earliest_ms[bucket] = self.horizons_ms[bucket] = min(leaves[0].values(), default=_NEVER)
+            yield _before(leaves[0], now_ms + 1)
             return
-        leaves: Mapping[int, Leaf] = (
-            {0: table} if isinstance(table, dict) else dict(zip(table.starts, table.leaves, strict=True))
-        )
         fronts = self._fronts.setdefault(bucket, {})
-        self._horizon_ms[bucket] = _NEVER  # until all fronts are known
+        self.horizons_ms[bucket] = _NEVER  # until all fronts are known
         for start, leaf in leaves.items():
             front = fronts.get(start) or fronts.setdefault(start, _Front(self._front_keys_max))
             if front.earliest_ms <= now_ms:
                 self.work += _LEAF_WORK + (len(front.keys) if now_ms < front.horizon_ms else 2 * len(leaf))
-                yield leaf, front.due(leaf, now_ms)
+                yield front.due(leaf, now_ms)
         self._earliest_ms[bucket] = min(front.earliest_ms for front in fronts.values())
-        self._horizon_ms[bucket] = max(front.horizon_ms for front in fronts.values())
+        self.horizons_ms[bucket] = max(front.horizon_ms for front in fronts.values())
 
     def count_in(self, buckets: range) -> int:
         """The number of keys in `buckets` that have a deadline."""

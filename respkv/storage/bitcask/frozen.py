@@ -20,10 +20,10 @@ from respkv.fileio.reader import Read, read_once
 from respkv.storage import delta, record
 from respkv.storage.bitcask.chain import CHAIN_MIN, links
 from respkv.storage.bitcask.datafile import DataFile
+from respkv.storage.bitcask.frozen_values import FrozenValues
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, offset_of
 from respkv.storage.bitcask.live import Pieces
 from respkv.storage.bitcask.read_plan import OpenFile, ReadPlan, plans
-from respkv.storage.bitcask.table import FrozenValues
 from respkv.storage.bulk_reads import BulkRead
 from respkv.storage.columns import SIZE_MASK
 from respkv.storage.engine import FrozenKey, StoredRecord

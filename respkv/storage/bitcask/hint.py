@@ -32,10 +32,10 @@ them may not be durable yet.
 
 from __future__ import annotations
 
+import re
 import sys
 from array import array
 from collections import deque
-from collections.abc import Callable
 from itertools import accumulate, compress
 from operator import sub
 from pathlib import Path
@@ -47,7 +47,8 @@ from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import DataFile
-from respkv.storage.bitcask.keydir import LOAD_SLICE_KEYS, Keydir, split_keys
+from respkv.storage.bitcask.loading import LOAD_SLICE_KEYS, KeydirLoader
+from respkv.storage.bitcask.packed_leaf import split_keys
 from respkv.storage.bitcask.sizes import RecordSizes
 from respkv.storage.bitcask.slices import Steps, Task
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK, Records
@@ -166,7 +167,7 @@ class Hint:
         """
         lengths = self._lengths[start_row : start_row + count]
         end_byte = start_byte + sum(lengths)
-        keys = split_keys(self._blob[start_byte:end_byte], lengths)
+        keys = list(split_keys(self._blob[start_byte:end_byte], lengths))
         return keys, self._extents[start_row : start_row + count], end_byte
 
     def deleting_rows(self) -> dict[int, int]:
@@ -185,11 +186,13 @@ class Hint:
             if sys.byteorder != "little":
                 column.byteswap()
         self._blob = bytearray(columns[ends[-1] :])
-        self._derive_sizes()
+        self._derive_sizes(bytes(columns[: 8 * rows])[::8])
 
-    def _derive_sizes(self) -> None:
+    def _derive_sizes(self, low_bytes: bytes) -> None:
+        """`low_bytes` has the first byte of each extent, in which a search skips most small records."""
         extents, sizes = self._extents, self.sizes
-        for row in [row for row, extent in enumerate(extents) if extent & SIZE_MASK == SIZE_MASK]:
+        candidates = map(re.Match.start, re.finditer(b"\xff", low_bytes))
+        for row in [row for row in candidates if extents[row] & SIZE_MASK == SIZE_MASK]:
             start = extents[row] >> OFFSET_SHIFT
             end = extents[row + 1] >> OFFSET_SHIFT if row + 1 < len(extents) else self.data_bytes
             sizes.add(start, (end - start,))
@@ -200,19 +203,18 @@ class Hint:
             total = sum(extent & SIZE_MASK for extent in extents) + sum(sizes.bounds) - SIZE_MASK * len(sizes.bounds)
             sizes.clean_bytes = total - sum(sizes.bound(extents[row]) for row in self.deleting_rows())
 
-    def apply(self, keydir: Keydir, number: int, pause: Callable[[], None]) -> None:
-        """Updates the keydir as replaying the data file would. `number` identifies that file in the keydir, and `pause`
-        is called periodically so that the caller can limit its CPU usage."""
+    def apply(self, loader: KeydirLoader, number: int) -> None:
+        """Updates the keydir as replaying the data file would. `number` identifies that file in the keydir."""
         if self.cleared:
-            keydir.clear()
+            loader.clear()
         fields = self._expiries
         if 0 < len(fields) < len(self):
             fields = array("q", bytes(8 * len(self)))
             for start in range(0, len(self._expiries), LOAD_SLICE_KEYS):
                 part = slice(start, start + LOAD_SLICE_KEYS)
                 deque(map(fields.__setitem__, self._special_rows[part], self._expiries[part]), maxlen=0)
-                pause()
-        keydir.load(number, split_keys(self._blob, self._lengths), self._extents, fields, pause)
+                loader.pause()
+        loader.add(number, split_keys(self._blob, self._lengths), self._extents, fields)
 
     def equals(self, other: Hint) -> bool:
         """Whether both hints have the same content."""

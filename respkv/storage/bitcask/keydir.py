@@ -8,36 +8,30 @@ above. A key with deltas has several live records, which one larger int locates:
 Keys are divided into `buckets`, one table each (`respkv.storage.bitcask.table`), so that a caller who buckets by hash
 slot can count, scan and move a slot's keys. Only keys with an expiry are also in `deadlines`, the index of expiry
 times.
+
+A table starts as a dict. It is packed when it becomes too large for one, or when the whole keydir has become so large
+that memory matters more than speed (`Keydir.pack`). It then stays packed until it is cleared.
 """
 
 from __future__ import annotations
 
-from array import array
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, chain, compress, count, islice, pairwise, repeat
 from operator import lshift, or_, setitem
+from typing import Any
 
 from respkv.fileio.checksum import crc32
 from respkv.storage.bitcask.chain import extended
 from respkv.storage.bitcask.deadlines import Deadlines
-from respkv.storage.bitcask.table import (
-    LEAF_KEYS_MAX,
-    SHRINK_AT,
-    FrozenValues,
-    Leaf,
-    Table,
-    bounded,
-    leaves_of,
-    preserve,
-    select,
-    shrink,
-    walk,
-)
+from respkv.storage.bitcask.frozen_values import FrozenValues, preserve
+from respkv.storage.bitcask.packed import PackedExpiries, PackedTable, Packing
+from respkv.storage.bitcask.packed_leaf import Leaf, select
+from respkv.storage.bitcask.table import SHRINK_AT, Table, leaves_of, shrink, walk
 from respkv.storage.columns import OFFSET_SHIFT, SIZE_MASK
 from respkv.storage.delta import expiry_of
 from respkv.storage.errors import UnknownGroup
-from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD
+from respkv.storage.record import TOMBSTONE_FIELD
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 NUMBER_SHIFT = 44
@@ -45,8 +39,9 @@ OFFSET_MASK = 0xFFFFFFFF
 FILE_BYTES_MAX = 1 << 32
 """The maximum size of a data file, limited by the 32-bit offset in a location."""
 
-LOAD_SLICE_KEYS = 1000
 _DISCARD_LEAVES = 16  # kept small: near the end the allocator releases whole arenas, which is slow
+_DISCARD_KEYS = 4096
+_PACKED_SLICE_KEYS = 1000
 
 
 def locate(number: int, offset: int, size: int) -> int:
@@ -95,7 +90,11 @@ class Keydir:
         """The buckets that are not hidden, divided at the boundaries of the groups."""
         self._discarded: list[Leaf] = []
         self.readers: list[FrozenValues] = []
-        """The frozen entries that still share leaves. The list is shared with the split tables."""
+        """The frozen entries that still share leaves."""
+        self.packing = Packing(tunables.keydir_packed_leaf_keys_max, self.readers)
+        self._has_packed_tables = False
+        self._dict_keys_max = tunables.keydir_dict_keys_max
+        self.tunables = tunables
 
     def __iter__(self) -> Iterator[bytes]:
         """Yields every key that is not hidden. Each leaf's keys are copied when the iteration reaches it."""
@@ -106,16 +105,12 @@ class Keydir:
 
     def freeze(self, buckets: range) -> FrozenValues:
         """Returns a point-in-time view of the entries of `buckets`, which are copied on write (see `preserve`)."""
-        tables = list(filter(None, self.buckets[buckets.start : buckets.stop]))
-        frozen = FrozenValues(leaves_of(tables))
-        for table in tables:
-            if not isinstance(table, dict):
-                table.readers = self.readers
+        frozen = FrozenValues(leaves_of(self.buckets[buckets.start : buckets.stop]))
         self.readers[:] = [reader for reader in (*self.readers, frozen) if reader.shares_leaves]
         return frozen
 
     def preserve(self, buckets: Iterable[int]) -> None:
-        """While there are `readers`, call this before changing keys of `buckets`. A split table preserves itself."""
+        """While there are `readers`, call this before changing keys of `buckets`. A packed table preserves itself."""
         for table in map(self.buckets.__getitem__, buckets):
             if isinstance(table, dict):
                 preserve(self.readers, table)
@@ -134,7 +129,10 @@ class Keydir:
     def clear(self, key: bytes = b"") -> None:
         """Removes every key at once, or every key in the group of `key`. `discard` frees the memory later."""
         group = self.group_of(key) if key else range(len(self.buckets))
-        self._discarded += leaves_of(self.buckets[group.start : group.stop])
+        leaves = leaves_of(self.buckets[group.start : group.stop])
+        if self._has_packed_tables:
+            self.packing.size -= sum(len(leaf) for leaf in leaves if not isinstance(leaf, dict))
+        self._discarded += leaves
         self._discarded += self.deadlines.clear(group)
         self.buckets[group.start : group.stop] = [{} for _ in group]  # in place: other objects refer to the list
 
@@ -142,32 +140,60 @@ class Keydir:
         """Frees part of the memory that `clear` left. Returns False when nothing is left to free."""
         keys = 0
         for _ in range(_DISCARD_LEAVES):
-            if not self._discarded or keys >= LEAF_KEYS_MAX:
+            if not self._discarded or keys >= _DISCARD_KEYS:
                 break
             leaf = self._discarded.pop()
             keys += len(leaf)
-            preserve(self.readers, leaf)
-            leaf.clear()
+            if isinstance(leaf, dict):  # a packed leaf is a few buffers, which are freed with it
+                preserve(self.readers, leaf)
+                leaf.clear()
         return bool(self._discarded)
+
+    def pack(self) -> Iterator[None]:
+        """Packs all but the smallest tables if the keydir has many keys. Yields after each slice."""
+        tunables, keys = self.tunables, 0
+        if sum(map(len, self.buckets)) <= tunables.keydir_unpacked_keys_max:
+            return
+        for bucket in list(compress(count(), map(isinstance, self.buckets, repeat(dict)))):
+            if (size := len(self.buckets[bucket])) > tunables.keydir_small_table_keys:
+                self._pack(bucket)
+                keys += size
+            if keys >= _PACKED_SLICE_KEYS:
+                keys = 0
+                yield
+
+    def _pack(self, bucket: int) -> None:
+        if isinstance(entries := self.buckets[bucket], dict):
+            self.load_table(bucket, PackedTable.of(self.packing, entries, self.deadlines.tables[bucket]))
+
+    def load_table(self, bucket: int, table: PackedTable) -> None:
+        """Replaces the dict of `bucket`."""
+        self.buckets[bucket], self._has_packed_tables = table, True
+        self.deadlines.replace(bucket, PackedExpiries(table))
 
     def put(self, bucket: int, key: bytes, location: int, field: int) -> None:
         """Makes the record at `location` the newest of `key`.
 
         `field` is the record's `expire_ms`: its expiry in Unix milliseconds, 0 for none, or negative for a delta.
         """
-        keys, expire_ms = self.buckets[bucket], field
+        table, expire_ms, deadlines = self.buckets[bucket], field, self.deadlines
         if field < 0:
-            before = keys.get(key)
+            before = table.get(key)
             if before is None:  # a delta without a base is dead; a later record supersedes it
                 return
             location, expire_ms = extended(before, location, field), expiry_of(field)
-        keys[key] = location
-        if len(keys) > LEAF_KEYS_MAX:
-            self.buckets[bucket] = bounded(keys)
+        if not isinstance(table, dict):
+            deadlines.count += table.put(key, location, expire_ms)
+            if expire_ms and expire_ms < deadlines.horizons_ms[bucket]:
+                deadlines.lower_bounds(bucket, key, expire_ms)
+            return
+        table[key] = location
         if expire_ms:
-            self.deadlines.set_all((bucket,), (key,), (expire_ms,))
-        elif self.deadlines.count:
-            self.deadlines.remove(bucket, key)
+            deadlines.set_all((bucket,), (key,), (expire_ms,))
+        elif deadlines.count:
+            deadlines.remove(bucket, key)
+        if len(table) > self._dict_keys_max:
+            self._pack(bucket)
 
     def put_all(
         self, buckets: list[int], keys: list[bytes], locations: Iterable[int], fields: Sequence[int] = ()
@@ -175,10 +201,14 @@ class Keydir:
         """Does `put` for each key, with the corresponding element of `buckets`, `locations` and `fields` (the records'
         `expire_ms`). Without `fields`, none of the keys has an expiry.
 
-        The cost is almost all CPU cache misses, so the work is split into passes that do little per bucket, which lets
-        the CPU overlap the misses.
+        For dicts, the cost is almost all CPU cache misses, so the work is split into passes that do little per bucket,
+        which lets the CPU overlap the misses.
         """
-        chosen = select(self.buckets, buckets)
+        chosen: Sequence[Any] = select(self.buckets, buckets)
+        if self._has_packed_tables and PackedTable in map(type, chosen):
+            for bucket, key, location, field in zip(buckets, keys, locations, fields or repeat(0), strict=False):
+                self.put(bucket, key, location, field)
+            return
         expiries = fields
         if fields and min(fields) < 0:
             expiries = []
@@ -193,16 +223,19 @@ class Keydir:
                     expiries.append(0)
         else:
             deque(map(setitem, chosen, keys, locations), maxlen=0)
-        if chosen and max(map(len, chosen)) > LEAF_KEYS_MAX:
-            for number in set(buckets):
-                self.buckets[number] = bounded(self.buckets[number])
         if any(expiries):
             self.deadlines.set_all(buckets, keys, expiries)
         else:
             self.deadlines.remove_all(buckets, keys)
+        if chosen and max(map(len, chosen)) > self._dict_keys_max:
+            for bucket in compress(buckets, map(self._dict_keys_max.__lt__, map(len, chosen))):
+                self._pack(bucket)
 
     def delete(self, bucket: int, key: bytes) -> None:
         table = self.buckets[bucket]
+        if not isinstance(table, dict):
+            self.deadlines.count += table.delete(key)
+            return
         table.pop(key, None)
         if len(table) in SHRINK_AT:
             shrink(table)
@@ -210,63 +243,28 @@ class Keydir:
 
     def delete_all(self, buckets: list[int], keys: list[bytes]) -> None:
         """Does `delete` for each key, with the corresponding element of `buckets`."""
-        for table, key in zip(select(self.buckets, buckets), keys, strict=True):
+        chosen: Sequence[Any] = select(self.buckets, buckets)
+        if self._has_packed_tables and PackedTable in map(type, chosen):
+            for bucket, key in zip(buckets, keys, strict=True):
+                self.delete(bucket, key)
+            return
+        for table, key in zip(chosen, keys, strict=True):
             table.pop(key, None)
             if len(table) in SHRINK_AT:
                 shrink(table)
         self.deadlines.remove_all(buckets, keys)
 
-    def load(
-        self, number: int, keys: list[bytes], extents: Sequence[int], fields: Sequence[int], pause: Callable[[], None]
-    ) -> None:
-        """Applies records of file `number`, which are given in log order. `extents` are their locations without the
-        file number, and `fields` holds each one's `expire_ms` or the marker for a tombstone (`TOMBSTONE_FIELD`) or a
-        clear (`CLEAR_FIELD`); it is empty if all are 0. `pause` is called periodically, and may sleep to limit the CPU
-        usage.
-
-        Between clears, the records are applied one bucket at a time, which avoids most CPU cache misses.
-        """
-        base, start = number << NUMBER_SHIFT, 0
-        for stop in [*_rows_of_clears(fields, pause), len(keys)]:
-            rows_of: defaultdict[int, array[int]] = defaultdict(lambda: array("I"))
-            for first in range(start, stop, LOAD_SLICE_KEYS):
-                end = min(first + LOAD_SLICE_KEYS, stop)
-                groups = map(rows_of.__getitem__, map(self.bucket_of, keys[first:end]))
-                deque(map(array.append, groups, range(first, end)), maxlen=0)
-                pause()
-            for bucket, rows in rows_of.items():
-                for at in range(0, len(rows), LEAF_KEYS_MAX):
-                    part = rows[at : at + LEAF_KEYS_MAX]
-                    locations = map(or_, select(extents, part), repeat(base))
-                    self.load_bucket(bucket, select(keys, part), locations, select(fields, part) if fields else ())
-                    pause()
-            if stop < len(keys):
-                self.clear(keys[stop])
-            start = stop + 1
-
-    def load_bucket(self, bucket: int, keys: Sequence[bytes], locations: Iterable[int], fields: Sequence[int]) -> None:
+    def load_bucket(self, bucket: int, keys: Sequence[bytes], locations: Sequence[int], fields: Sequence[int]) -> None:
         """Applies puts, deltas and tombstones of one bucket in order."""
-        if fields and min(fields) < 0:
-            for key, location, field in zip(keys, locations, fields, strict=True):
-                if field == TOMBSTONE_FIELD:
-                    self.delete(bucket, key)
-                else:
-                    self.put(bucket, key, location, field)
+        table = self.buckets[bucket]
+        if isinstance(table, dict) and min(fields) >= 0:
+            table.update(zip(keys, locations, strict=True))
+            self.deadlines.set_in_bucket(bucket, keys, fields)
+            if len(table) > self._dict_keys_max:
+                self._pack(bucket)
             return
-        self.buckets[bucket].update(zip(keys, locations, strict=True))
-        self.buckets[bucket] = bounded(self.buckets[bucket])
-        self.deadlines.set_in_bucket(bucket, keys, fields or [0] * len(keys))
-
-
-def _rows_of_clears(fields: Sequence[int], pause: Callable[[], None]) -> Iterator[int]:
-    """Yields the indexes in `fields` that mark a clear record. It searches in slices, because a call into C holds the
-    GIL."""
-    for start in range(0, len(fields), LOAD_SLICE_KEYS):
-        yield from compress(count(start), map(CLEAR_FIELD.__eq__, fields[start : start + LOAD_SLICE_KEYS]))
-        pause()
-
-
-def split_keys(blob: bytes | bytearray, lengths: Iterable[int]) -> list[bytes]:
-    """Splits concatenated keys, given their lengths."""
-    data = bytes(blob)
-    return [data[start:end] for start, end in pairwise(accumulate(lengths, initial=0))]
+        for key, location, field in zip(keys, locations, fields, strict=True):
+            if field == TOMBSTONE_FIELD:
+                self.delete(bucket, key)
+            else:
+                self.put(bucket, key, location, field)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Protocol
 
@@ -54,3 +54,4 @@ class Log(Protocol):
     def relocate(self, key: bytes, old: int, new: int) -> None: ...
     def let_go(self, file: DataFile) -> None: ...
     def discard(self) -> bool: ...
+    def pack_keydir(self) -> Iterator[None]: ...

@@ -128,7 +128,7 @@ class KeydirQueries(BitcaskReader):
 
     def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, keys) for each non-empty bucket. A large bucket is yielded in ascending ranges of key hashes,
-        starting with the range that contains `first_hash`. Only the keys of joined buckets are copied."""
+        starting with the range that contains `first_hash`. A dict is not copied."""
         tables, start, width = self.buckets, buckets.start, _JOINED_BUCKETS_MIN
         while joined_max and start < buckets.stop:
             stop = min(start + width, buckets.stop)
@@ -147,7 +147,7 @@ class KeydirQueries(BitcaskReader):
             if isinstance(table, dict):
                 yield number, table
             else:
-                yield from ((number, leaf) for leaf in walk(table, first_hash) if leaf)
+                yield from ((number, list(leaf)) for leaf in walk(table, first_hash) if leaf)
 
     def freeze(self, buckets: range) -> FrozenView:
         """A point-in-time view of `buckets`. It holds up to 8 bytes per key and a descriptor per data file."""
@@ -219,11 +219,19 @@ class KeydirQueries(BitcaskReader):
 
     def key_index_bytes(self, key: bytes) -> int:
         """The memory used by `key`, including its share of its bucket and of the table of expiries."""
-        usage, bucket = getsizeof(key), self.bucket_of(key)
+        bucket = self.bucket_of(key)
+        has_objects = isinstance(self.buckets[bucket], dict)
+        usage = getsizeof(key) if has_objects else len(key)
         for table in (self.buckets[bucket], self._expiries[bucket]):
             if key in table:
-                usage += getsizeof(table[key]) + getsizeof(table) // len(table)
+                usage += has_objects * getsizeof(table[key]) + getsizeof(table) // len(table)
         return usage
+
+    @property
+    def packed_count(self) -> int:
+        """The number of keys in packed tables, without the hidden ones."""
+        hidden = self.buckets[self.hidden.start : self.hidden.stop]
+        return self._keydir.packing.size - sum(len(table) for table in hidden if not isinstance(table, dict))
 
 
 class _Expiries(Mapping[bytes, int]):

@@ -25,6 +25,7 @@ fdatasync, such bytes may exist only in the page cache, marked as clean.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, pairwise
@@ -49,6 +50,7 @@ from respkv.storage.bitcask.frame import (
 )
 from respkv.storage.bitcask.key_log import KeyLog
 from respkv.storage.bitcask.keydir import Keydir
+from respkv.storage.bitcask.loading import KeydirLoader
 from respkv.storage.columns import Records, read_all
 from respkv.storage.errors import Damaged
 from respkv.system import platform
@@ -56,6 +58,7 @@ from respkv.system import platform
 log = structlog.get_logger(__name__)
 
 _COPY_BYTES = 8 << 20
+_PROGRESS_EVERY_S = 5.0
 
 
 class Recovery:
@@ -77,7 +80,7 @@ class Recovery:
         self.files: list[DataFile] = []
         self.salt: int | None = None
         self._path = path
-        self._keydir = keydir
+        self._loader = KeydirLoader(keydir, pause)
         self._segment_bytes = segment_bytes
         self._disk = disk
         self._pause = pause
@@ -88,6 +91,7 @@ class Recovery:
         self.synced_index = 0  # the highest index that the replayed frames prove to be synced
         self.loss: Damaged | None = None  # of frames that the caller has to commit again (`lost_frames`)
         self._is_dry_run = False
+        self._progress_due_at = time.monotonic() + _PROGRESS_EVERY_S
         self._headless: list[Name] = []  # trailing files, starting at the first with an invalid header
 
     def run(self, required_index: int = 0) -> None:
@@ -97,6 +101,7 @@ class Recovery:
             listing = list_directory(self._path)
             self._open_files(listing.names)
             self._replay(listing.hints)
+            self._loader.finish()
             if loss := lost_frames.find(self._path, self.files, required_index):
                 log.warning("file_not_usable", file=str(loss.file), reason=loss.reason)
             for leftover in listing.leftovers:  # only now, because they may show or hold what is lost
@@ -120,6 +125,7 @@ class Recovery:
             listing = list_directory(self._path)
             self._open_files(listing.names)
             self._replay(listing.hints)
+            self._loader.finish()
             self.loss = lost_frames.find(self._path, self.files, 0)
             yield self._index
         finally:
@@ -226,6 +232,7 @@ class Recovery:
             if file.name not in hints or not self._load_hint(file):
                 self._scan(file)
             self._index, self._term, self._clock_ms = file.index, file.term, file.clock_ms
+            self._log_progress(position + 1)
             is_whole = file.sealed or (file.key_log is not None and file.key_log.end == file.length)
             for following in self.files[position + 1 : position + 2]:
                 if following.corrupt and is_whole:  # its header is derived
@@ -243,6 +250,11 @@ class Recovery:
             if is_torn:  # the next file continues this one, so only the seal is torn
                 self._truncate_tail(file)
 
+    def _log_progress(self, files_done: int) -> None:
+        if time.monotonic() >= self._progress_due_at:
+            self._progress_due_at = time.monotonic() + _PROGRESS_EVERY_S
+            log.info("loading_keys", directory=str(self._path), files_done=files_done, files=len(self.files))
+
     def _load_hint(self, file: DataFile) -> bool:
         """Fills the keydir from the file's hint. Returns False if the file must be scanned instead."""
         loaded = hint.read(file.hint_path, file)
@@ -257,7 +269,7 @@ class Recovery:
         loaded.copy_sizes_to(file)
         file.length = file.size
         file.sealed = file.hinted = True
-        loaded.apply(self._keydir, file.number, self._pause)
+        loaded.apply(self._loader, file.number)
         return True
 
     def _scan(self, file: DataFile) -> None:
@@ -271,7 +283,7 @@ class Recovery:
         if file.key_log is not None and file.length < file.key_log.end:
             self._scan_past_corruption(file, file.key_log, found)
         file.put_bytes, file.tombstone_bytes, file.sizes = found.put_bytes, found.tombstone_bytes, found.sizes
-        found.apply(self._keydir, file.number, self._pause)
+        found.apply(self._loader, file.number)
         if file.name.generation and not file.sealed:
             raise Damaged(file.path, self._bad_offset(file), "a merged file is incomplete")
 

@@ -58,7 +58,7 @@ class RocksDB(RocksDBReader):
     """
 
     has_keys_in_memory = False
-    expiry_index_bytes = 0
+    expiry_index_bytes = packed_count = 0
 
     def __init__(
         self,

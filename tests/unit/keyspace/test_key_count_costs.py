@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from respkv.keyspace.victims import keys_bytes, victims
-from respkv.storage.bitcask.keydir import LOAD_SLICE_KEYS, Keydir
 from tests.support.one_shard import OneShard
 
 FEW, MANY = 5000, 30_000
@@ -72,19 +71,3 @@ def test_renewed_ttls_leave_every_key_a_candidate_for_volatile_eviction(shard: O
     for seconds in range(1000, 1400):
         shard(f"EXPIRE {seconds % 20} {seconds}")
     assert len(victims(shard.db, "volatile-lru", 20, 5, random.Random(1))) == 20
-
-
-def test_loading_reads_the_expiries_of_a_file_in_slices() -> None:
-    """A pass over all of them would hold the GIL, and so block the event loop while a snapshot is loaded."""
-    visits = [0]
-
-    class Fields(list[int]):
-        def __iter__(self) -> Iterator[int]:
-            visits[-1] += len(self)
-            return super().__iter__()
-
-    keys = [b"%d" % number for number in range(5 * LOAD_SLICE_KEYS)]
-    keydir = Keydir(16, None)
-    keydir.load(0, keys, [1] * len(keys), Fields([1000] * len(keys)), lambda: visits.append(0))
-    assert keydir.deadlines.count == len(keys)
-    assert max(visits) <= LOAD_SLICE_KEYS

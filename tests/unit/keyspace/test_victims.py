@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import ClassVar
@@ -17,7 +18,8 @@ from respkv.keyspace.system import LAYOUT, PAGES_BUCKET, client_key
 from respkv.keyspace.usage import GENERATION_MAX, LFU_INIT, LFU_MAX, NEVER, Frequency, Recency
 from respkv.keyspace.victims import EXPIRY_BYTES, KEY_BYTES, PAGE_BYTES, enough, keys_bytes, random_keys, victims
 from respkv.storage import Bitcask
-from tests.support.one_shard import writing
+from tests.support.engine_data import entry
+from tests.support.one_shard import OneShard, writing
 
 RNG = random.Random(1)
 
@@ -191,3 +193,25 @@ def test_the_fast_path_does_not_record_a_key_that_it_leaves_to_the_slow_path() -
     get = RecordingRecency().recording_uses(lambda slot, key: found[key])
     assert [get(0, key) for key in found] == [b"value", None, False]
     assert RecordingRecency.noted == [b"plain", b"absent"]
+
+
+@pytest.mark.parametrize("is_renewed", [False, True], ids=["SET EX", "SET and EXPIRE"])
+def test_the_estimate_for_packed_keys_is_close_to_their_memory(tmp_path: Path, is_renewed: bool) -> None:
+    shard, count = OneShard(tmp_path), 10_000
+    engine, before = shard.engine, 0
+    tracemalloc.start()
+    try:
+        before = tracemalloc.get_traced_memory()[0]
+        for first in range(0, count, 1000):
+            for is_expire in range(1 + is_renewed):
+                with entry(engine) as batch:
+                    for key in (b"{session}%031d" % number for number in range(first, first + 1000)):
+                        batch.expire(key, 1 << 50) if is_expire else batch.put(key, b"v", expire_ms=1 << 50)
+        del batch
+        size_bytes = tracemalloc.get_traced_memory()[0] - before
+    finally:
+        tracemalloc.stop()
+    assert engine.packed_count == count
+    assert size_bytes <= keys_bytes(shard.db, RNG) <= min(1.6 * size_bytes, 110 * count)
+    assert len(enough(shard.db, list(engine), keys_bytes(shard.db, RNG) // 10)) == count // 10
+    engine.close()

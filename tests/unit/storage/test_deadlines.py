@@ -6,21 +6,27 @@ import gc
 import random
 import tracemalloc
 from collections.abc import Iterable
-from zlib import crc32
 
 import pytest
 
 from respkv.storage.bitcask.deadlines import Deadlines
-from respkv.storage.bitcask.table import LEAF_KEYS_MAX, leaves_of
+from respkv.storage.bitcask.keydir import Keydir
+from respkv.storage.bitcask.table import leaves_of
+from respkv.storage.engine import SCAN_KEYS_MAX
 from respkv.tunables import Tunables
 from tests.support.seeds import seeds
 
 LAYOUTS = pytest.mark.parametrize("buckets", [1, 300], ids=["one hash tag", "many slots"])
 
 
-def set_all(deadlines: Deadlines, items: Iterable[tuple[bytes, int]]) -> None:
+def new(buckets: int, **tunables: int) -> tuple[Keydir, Deadlines]:
+    keydir = Keydir(buckets, None, groups=[range(1)], tunables=Tunables(**tunables))
+    return keydir, keydir.deadlines
+
+
+def set_all(keydir: Keydir, items: Iterable[tuple[bytes, int]]) -> None:
     for key, at_ms in items:
-        deadlines.set_all([crc32(key) % len(deadlines.tables)], [key], [at_ms])
+        keydir.put(keydir.bucket_of(key), key, 99, at_ms)
 
 
 def all_due(deadlines: Deadlines, now_ms: int) -> list[bytes]:
@@ -32,43 +38,47 @@ def test_it_agrees_with_a_dict_under_random_writes_and_clock_changes(seed: int) 
     """The limits are so small that leaves split, fronts overflow and searches stop early all the time."""
     rng = random.Random(seed)
     buckets, key_count = rng.choice([1, 3, 5]), rng.choice([10, 100])
-    tunables = Tunables(
-        deadline_block_buckets=2, deadline_small_leaf_keys=2, deadline_leaf_keys_max=8, deadline_front_keys_max=4
+    keydir, deadlines = new(
+        buckets,
+        deadline_block_buckets=2,
+        deadline_small_leaf_keys=2,
+        deadline_front_keys_max=4,
+        keydir_dict_keys_max=8,
+        keydir_packed_leaf_keys_max=8,
     )
-    deadlines = Deadlines(buckets, tunables)
     model, now_ms = dict[bytes, int](), 50
     for _ in range(1500):
         choice, key = rng.random(), b"%d" % rng.randrange(key_count)
         due = sorted(key for key, at_ms in model.items() if at_ms <= now_ms)
         if choice < 0.6:
             model[key] = max(1, now_ms + rng.randrange(-5, 100))
-            set_all(deadlines, [(key, model[key])])
+            set_all(keydir, [(key, model[key])])
         elif choice < 0.7:
             model.pop(key, None)
-            deadlines.remove(crc32(key) % buckets, key)
+            keydir.delete(keydir.bucket_of(key), key)
         elif choice < 0.8:
             now_ms = max(0, now_ms + rng.randrange(-10, 20))
         elif choice < 0.9:
             limit = rng.randrange(1, 6)
             found = deadlines.due(now_ms, limit)
             assert (len(found), set(found) <= set(due)) == (min(limit, len(due)), True)
-            set_all(deadlines, [(key, 0) for key in found])
+            set_all(keydir, [(key, 0) for key in found])
             model = {key: at_ms for key, at_ms in model.items() if key not in found}
         elif choice < 0.995:
             assert (all_due(deadlines, now_ms), deadlines.count) == (due, len(model))
-        else:
-            deadlines.clear(range(1))
-            model = {key: at_ms for key, at_ms in model.items() if crc32(key) % buckets}
+        elif not keydir.bucket_of(key):
+            keydir.clear(key)
+            model = {key: at_ms for key, at_ms in model.items() if keydir.bucket_of(key)}
 
 
 @pytest.mark.slow
 @LAYOUTS
 def test_renewing_jittered_ttls_takes_no_memory(buckets: int) -> None:
-    deadlines, rng = Deadlines(buckets), random.Random(1)
+    (keydir, deadlines), rng = new(buckets), random.Random(1)
 
     def renew(rounds: range) -> int:
         for now_ms in rounds:
-            set_all(deadlines, ((b"%0200d" % key, now_ms + 5 + rng.randrange(10**8)) for key in range(1000)))
+            set_all(keydir, ((b"%0200d" % key, now_ms + 5 + rng.randrange(10**8)) for key in range(1000)))
             deadlines.due(now_ms, 10)
         return tracemalloc.get_traced_memory()[0]
 
@@ -83,23 +93,23 @@ def test_renewing_jittered_ttls_takes_no_memory(buckets: int) -> None:
 
 @LAYOUTS
 def test_no_table_is_large_or_visited_by_the_garbage_collector(buckets: int) -> None:
-    deadlines = Deadlines(buckets)
-    set_all(deadlines, ((b"%d" % key, 1000 + key) for key in range(30_000)))
+    keydir, deadlines = new(buckets)
+    set_all(keydir, ((b"%d" % key, 1000 + key) for key in range(30_000)))
     leaves = leaves_of(deadlines.tables)
-    assert max(map(len, leaves)) <= LEAF_KEYS_MAX
+    assert max(map(len, leaves)) <= SCAN_KEYS_MAX
     if not gc.is_tracked({b"": 0}):  # Python 3.14 tracks every dict
-        assert not any(map(gc.is_tracked, leaves))
+        assert not any(gc.is_tracked(leaf) for leaf in leaves if isinstance(leaf, dict))
 
 
 @pytest.mark.slow
 @LAYOUTS
 def test_steady_expiry_examines_few_deadlines_per_key(buckets: int) -> None:
-    deadlines = Deadlines(buckets)
-    set_all(deadlines, ((b"%d" % key, 1 + key) for key in range(60_000)))
+    keydir, deadlines = new(buckets)
+    set_all(keydir, ((b"%d" % key, 1 + key) for key in range(60_000)))
     removed = 0
     for now_ms in range(20, 10_001, 20):
         found = deadlines.due(now_ms, 256)
-        set_all(deadlines, [(key, 0) for key in found])
+        set_all(keydir, [(key, 0) for key in found])
         removed += len(found)
     assert removed == 10_000
     assert deadlines.work < 200 * removed
@@ -107,10 +117,10 @@ def test_steady_expiry_examines_few_deadlines_per_key(buckets: int) -> None:
 
 @LAYOUTS
 def test_one_call_does_bounded_work_when_all_bounds_pass_at_once(buckets: int) -> None:
-    deadlines = Deadlines(buckets, Tunables(deadline_search_work=5000))
-    keys, work_max = [b"%d" % key for key in range(60_000)], 6000 + 2 * LEAF_KEYS_MAX
-    set_all(deadlines, ((key, 100) for key in keys))
-    set_all(deadlines, ((key, 200 + number % 2) for number, key in enumerate(keys[1:])))
+    keydir, deadlines = new(buckets, deadline_search_work=5000)
+    keys, work_max = [b"%d" % key for key in range(60_000)], 6000 + 2 * SCAN_KEYS_MAX
+    set_all(keydir, ((key, 100) for key in keys))
+    set_all(keydir, ((key, 200 + number % 2) for number, key in enumerate(keys[1:])))
     for _ in range(100):
         before = deadlines.work
         found = deadlines.due(100, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,11 +16,13 @@ from respkv.histogram import Histogram
 from respkv.shard.state.watches import KEYS_BYTES_MAX, Watches
 from respkv.storage import delta
 from respkv.storage.bitcask.keydir import Keydir
+from respkv.storage.bitcask.loading import LOAD_SLICE_KEYS, KeydirLoader
 from respkv.storage.cache import ReadCache
 from respkv.storage.fetching import Fetcher
 from respkv.storage.opening import ENGINES
 from respkv.storage.overlay import Overlay
 from respkv.storage.record import STRING, Record
+from respkv.tunables import Tunables
 from tests.support.clock import stopped_clock
 from tests.support.one_shard import OneShard
 
@@ -143,7 +146,47 @@ def test_long_keys_that_were_fetched() -> None:
 @pytest.mark.parametrize("count", [2000, 5000])
 def test_a_slot_frees_the_index_entries_of_its_deleted_keys(count: int) -> None:
     keydir, keys = Keydir(1, None), [b"%d" % number for number in range(count)]
-    keydir.put_all([0] * count, keys, range(count), [5] * count)
-    keydir.delete_all([0] * (count - 3), keys[3:])
-    assert dict(keydir.buckets[0]) == {b"0": 0, b"1": 1, b"2": 2}
-    assert keydir.buckets[0].__sizeof__() + keydir.deadlines.tables[0].__sizeof__() < 10_000
+    with keeping_at_most(10_000):
+        keydir.put_all([0] * count, keys, [99] * count, [5] * count)
+        keydir.delete_all([0] * (count - 3), keys[3:])
+    assert dict(keydir.buckets[0]) == dict.fromkeys(keys[:3], 99)
+
+
+def renewals(keys: int, rounds: int) -> Iterator[tuple[Iterator[bytes], array, array]]:
+    """Yields the columns of files in which keys are set, and then only get new expiries."""
+    for field in (0, *[delta.flagged(77, empty=True)] * rounds):
+        yield (b"%040d" % number for number in range(keys)), array("Q", [4096 + 99] * keys), array("q", [field] * keys)
+
+
+@pytest.mark.slow
+def test_loading_keeps_few_dead_records() -> None:
+    keydir = Keydir(2, None, tunables=Tunables(keydir_chunk_records=1000))
+    loader = KeydirLoader(keydir, lambda: None)
+    for number, columns in enumerate(renewals(1000, 2)):  # also imports numpy
+        loader.add(number, *columns)
+    with keeping_at_most(1000 * 4 * 80):
+        for number, columns in enumerate(renewals(1000, 60), 3):
+            loader.add(number, *columns)
+    loader.finish()
+    assert keydir.deadlines.count == 1000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("chunk_records", [10_000, 1 << 18], ids=["in bulk", "without numpy"])
+def test_loading_pauses_after_few_keys(chunk_records: int) -> None:
+    """A snapshot is loaded beside the event loop, which needs the GIL."""
+    steps = [0]
+
+    def bucket_of(_key: bytes) -> int:
+        steps[-1] += 1
+        return 0
+
+    keydir = Keydir(1, bucket_of, tunables=Tunables(keydir_chunk_records=chunk_records))
+    loader = KeydirLoader(keydir, lambda: steps.append(0))
+    for number, columns in enumerate(renewals(30_000, 0)):
+        loader.add(number, *columns)
+    steps.append(0)
+    before = len(steps)
+    loader.finish()
+    assert (len(keydir.buckets[0]), max(steps)) == (30_000, LOAD_SLICE_KEYS)
+    assert len(steps) - before >= 30_000 // LOAD_SLICE_KEYS
