@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import inspect
+import re
+import shlex
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Annotated, Any
 
 from cyclopts import App, CycloptsError, Group, Parameter
-from cyclopts.exceptions import UnusedCliTokensError
+from cyclopts.exceptions import UnknownOptionError, UnusedCliTokensError
 from cyclopts.help import ColumnSpec, DefaultFormatter, DescriptionRenderer, NameRenderer
 
+from respkv.address import HostPort
 from respkv.admin.client import ClientError
 from respkv.admin.tls import move_to_environment
 from respkv.cli import backup_commands, change_commands, node_commands
@@ -271,6 +275,7 @@ NAME is one of:
     grafana             a dashboard
 """
 
+_SERVER_FLAGS = ("--port", "-p", "--host", "--hostname", "--tls", "-u", "--uri")
 _PASSWORD = f"The password can be given in {AUTH_VARIABLE}."
 _SOURCE_PASSWORD = f"The password can be given in {SOURCE_AUTH_VARIABLE}."
 
@@ -295,12 +300,27 @@ def run(words: Sequence[str]) -> int:
     except UnusedCliTokensError as error:
         reason = f"unexpected argument {error.unused_tokens[0]!r}" if error.unused_tokens else str(error)
         return refuse(redacted(reason, words))
+    except UnknownOptionError as error:
+        return refuse(redacted(_url_advice(error, words) or str(error), words))
     except CycloptsError as error:
         return refuse(redacted(str(error), words))
     except ClientError as error:
         print_error(with_login_hint(str(error)))
         return 1
     return result if isinstance(result, int) else 0
+
+
+def _url_advice(error: UnknownOptionError, words: Sequence[str]) -> str | None:
+    """Returns the `--url` to use if the unknown flag is one with which other tools select their server."""
+    flag = (error.token.keyword or error.token.value).partition("=")[0]
+    if flag not in _SERVER_FLAGS or not any("--url" in argument.names for argument in error.argument_collection):
+        return None
+    given = dict(pairwise([*(part for word in words for part in word.split("=", 1)), ""]))
+    host = given.get("--host") or given.get("--hostname") or "127.0.0.1"
+    port = given.get("--port") or given.get("-p") or "6379"
+    address = HostPort(host, int(port)) if port.isdecimal() and re.fullmatch(r"[\w.:-]+", host) else "HOST:PORT"
+    url = f"{'rediss://' if '--tls' in given else ''}{'HOST:PORT' if flag in ('-u', '--uri') else address}"
+    return f"{flag}: unknown option; this command takes the server's address as --url {shlex.quote(url)}"
 
 
 def _server(**flags: str | None) -> int:

@@ -23,8 +23,20 @@ from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_conf import Directive, Reader, is_redis_conf
 from respkv.config.toml import parse_toml
 from respkv.config.tree import ENVIRONMENT_PREFIX, Cluster, ClusterNode, Config, ConfigWarning, Option, options
-from respkv.config.typed import did_you_mean, resolve_path, shown_name, unquote
-from respkv.config.values import HOST, NODE_ID, PORT, PORT_OR_ZERO, ZONE, Parser, directory, lines, path, shown
+from respkv.config.typed import did_you_mean, resolve_path, shown_name, size_advice, unquote
+from respkv.config.values import (
+    HOST,
+    NODE_ID,
+    PORT,
+    PORT_OR_ZERO,
+    ZONE,
+    NotASize,
+    Parser,
+    directory,
+    lines,
+    path,
+    shown,
+)
 
 CLUSTER_PORT_OFFSET: Final = 1_000
 PEER_PORT_OFFSET: Final = 10_000
@@ -214,10 +226,21 @@ def _from_toml(file: Path, data: bytes, warnings: list[ConfigWarning]) -> dict[s
         if name == NODES:
             values[name] = _nodes_from_tables(written, value)
             continue
+        if name not in options() and name not in tables:
+            _refuse_misplaced(written, name.removeprefix("cluster."), "[cluster]")
         if name not in options():
             raise ConfigError(written, "unknown option" + did_you_mean(name, [*options(), NODES]))
         values[name] = _value(written, options()[name], value, warnings, file.parent)
     return values
+
+
+def _refuse_misplaced(written: str, key: str, table: str) -> None:
+    """Raises ConfigError if `key`, which `table` does not have, is an option that belongs higher up in the file."""
+    cause = f"TOML makes every line below {table} a part of that table"
+    if key in options():
+        raise ConfigError(written, f"{cause}; move {key} to the top of the file, above all tables")
+    if f"cluster.{key}" in options():
+        raise ConfigError(written, f"{cause}; move {key} directly below [cluster]")
 
 
 def _from_environment(environ: Mapping[str, str], warnings: list[ConfigWarning]) -> dict[str, Any]:
@@ -286,7 +309,10 @@ def _value(written: str, option: Option, value: object, warnings: list[ConfigWar
 
 def _parse(written: str, parse: Parser, value: object) -> Any:
     with parsing(written):
-        return parse(value)
+        try:
+            return parse(value)
+        except NotASize as error:
+            raise ValueError(f"{error}; {size_advice(value)}") from None
 
 
 def _nodes_from_tables(written: str, tables: object) -> tuple[ClusterNode, ...]:
@@ -297,6 +323,7 @@ def _nodes_from_tables(written: str, tables: object) -> tuple[ClusterNode, ...]:
         location = f"{written} {number}"
         for key in table:
             if key not in _NODE_KEYS:
+                _refuse_misplaced(f"{location}: {key}", key, "[[cluster.nodes]]")
                 raise ConfigError(f"{location}: {key}", "unknown option" + did_you_mean(key, _NODE_KEYS))
         for key in ("id", "host", "port"):
             if key not in table:

@@ -9,6 +9,7 @@ import difflib
 import os
 import re
 from collections.abc import Iterable
+from fractions import Fraction
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,7 @@ _INVISIBLE: Final = r"[\s\ufeff\u200b-\u200f\u2060]+"
 _AROUND: Final = re.compile(rf"^{_INVISIBLE}|{_INVISIBLE}$")
 _QUOTES: Final = frozenset({'""', "''", "\u201c\u201d", "\u2018\u2019"})
 _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\})")
+_FOREIGN_SIZE: Final = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?) *([kmgt])(i?b?)")
 
 
 def unquote(text: str) -> str:
@@ -52,6 +54,18 @@ def _is_in_use(path: Path) -> bool:
         return any(path.iterdir()) if path.is_dir() else path.exists()
     except OSError:
         return True  # it exists but cannot be inspected
+
+
+def size_advice(value: object) -> str:
+    """Says how to write a rejected size. It converts notations such as `2Gi`, `1.5gb`, `512 MiB` and `1tb`."""
+    match = _FOREIGN_SIZE.fullmatch(str(value).lower())
+    if match is None:
+        return "write a whole number of bytes, or of kb, mb or gb"
+    base, suffix = (1024, "b") if match[3] else (1000, "")
+    size_bytes = int(Fraction(match[1]) * base ** ("kmgt".index(match[2]) + 1))
+    units = ((f"{letter}{suffix}", base**power) for power, letter in ((3, "g"), (2, "m"), (1, "k")))
+    unit, factor = next((each for each in units if size_bytes % each[1] == 0), ("", 1))
+    return f"sizes are whole numbers with Redis's units, so write {value} as {size_bytes // factor}{unit}"
 
 
 def shown_name(name: str) -> str:

@@ -37,6 +37,10 @@ _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _ADDRESS: Final = re.compile(rf"-?({_HOST.pattern}|\*|::\*)")
 
 
+class NotASize(ValueError):
+    """The value of an option is not a size in Redis's notation. The text is Redis's, which does not say why."""
+
+
 def integer(low: int, high: int) -> Parser:
     def parse(value: object) -> int:
         if isinstance(value, str) and _INTEGER.fullmatch(value):
@@ -55,7 +59,7 @@ def size(low: int, high: int) -> Parser:
         if isinstance(value, str) and (match := _SIZE.fullmatch(value.lower())) and match[2] in _UNITS:
             value = min(int(match[1]), ULONG_MAX) * _UNITS[match[2]]
         if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-            raise ValueError("argument must be a memory value")
+            raise NotASize("argument must be a memory value")
         return _between(low, value, high)
 
     return parse
@@ -255,7 +259,7 @@ def share(value: object) -> Share:
     try:
         found = Share(int(digits), digits != "0") if _DIGITS.fullmatch(digits) else Share(memory(0, ULONG_MAX)(value))
     except ValueError:
-        raise ValueError("argument must be a memory or percent value") from None
+        raise NotASize("argument must be a memory or percent value") from None
     if found.amount > (100 if found.percent else LONG_MAX):
         raise ValueError("percentage argument must be less or equal to 100")
     return found

@@ -71,6 +71,15 @@ def _names_file(call: _Call) -> _Call:
     return cast("_Call", named)
 
 
+def _explain_sync_error(error: OSError, kind: str) -> None:
+    """Adds the cause to the error of a sync if the file system does not implement it for this `kind` of file."""
+    if error.errno in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
+        error.strerror = (
+            f"{error.strerror} (this file system cannot sync a {kind}, so writes would not be durable; use a local"
+            " disk or a Docker volume instead of a shared folder)"
+        )
+
+
 class Disk:
     """The real disk. One instance may serve any number of files and threads."""
 
@@ -143,13 +152,21 @@ class Disk:
     @_names_file
     def sync(self, fd: int) -> None:
         """Returns once the file's data is on the disk (fdatasync)."""
-        platform.sync_data(fd)
+        try:
+            platform.sync_data(fd)
+        except OSError as error:
+            _explain_sync_error(error, "file")
+            raise
 
     def sync_dir(self, path: Path) -> None:
         """Makes the creations, renames and deletions of files in the directory `path` durable (fsync)."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             platform.sync_all(fd)
+        except OSError as error:
+            error.filename = os.fspath(path)
+            _explain_sync_error(error, "directory")
+            raise
         finally:
             os.close(fd)
 

@@ -169,8 +169,10 @@ class Node:
         log.info(
             "node_started",
             node=config.node,
+            bind=" ".join(config.bind_addresses),
             port=config.port,
             cluster_port=config.cluster_port,
+            dir=str(config.dir.absolute()),
             shards=len(core.topology.live_shards),
             replicas=len(core.replicas),
             pid=os.getpid(),

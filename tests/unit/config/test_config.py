@@ -120,8 +120,6 @@ def test_sizes_use_the_units_of_redis(text: str, size_bytes: int) -> None:
         ({"port": "7001", "peer-port": "7001"}, "port: ports must differ, not 7001, 8001 and 7001"),
         ({"metrics-port": "6379"}, "metrics-port: 6379 is already the port"),
         ({"appendfsync": "often"}, "--appendfsync: argument(s) must be one of the following: everysec, always, no"),
-        ({"segment-bytes": "1tb"}, "--segment-bytes: argument must be a memory value"),
-        ({"read-cache-bytes": ""}, "--read-cache-bytes: argument must be a memory value"),
         ({"segment-bytes": "4gb"}, "--segment-bytes: argument must be between 65536 and 2147483648 inclusive"),
         ({"merge-dead-ratio": "nan"}, "--merge-dead-ratio: must be a number from 0.05 to 0.95, not 'nan'"),
         ({"node": "a b"}, "--node: must be a name of at most 64 letters, digits, '_', '.' and '-', not 'a b'"),

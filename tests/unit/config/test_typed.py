@@ -180,7 +180,7 @@ def outcome(change: Any) -> str:
     try:
         change()
     except ConfigError as error:
-        return error.reason
+        return error.reason.partition("; ")[0]  # CONFIG SET keeps to Redis's text, without advice
     return "accepted"
 
 
