@@ -5,7 +5,8 @@ from __future__ import annotations
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-_LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing is bound here
+IPV6_LOOPBACK: Final = "::1"
+_LOOPBACK_OF_WILDCARD: Final = {"0.0.0.0": "127.0.0.1", "::": IPV6_LOOPBACK}  # noqa: S104 - nothing is bound here
 
 
 class HostPort(NamedTuple):

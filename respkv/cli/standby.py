@@ -51,13 +51,22 @@ def run(
         if metrics_port is not None:
             metrics = Metrics()
             metrics.register("standby_lag_seconds", "Age of the point that the standby has", lambda: follower.lag_s)
-            asyncio.run(serve(metrics.application(), metrics_port, [metrics_bind]))
+            _serve_metrics(metrics, metrics_bind, metrics_port)
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: signals.append(number))
         follower.run()
     except (StandbyError, *FAILURES) as error:
         return failed_with_periods(error)
     return 0
+
+
+def _serve_metrics(metrics: Metrics, bind: str, port: int) -> None:
+    try:
+        asyncio.run(serve(metrics.application(), port, [bind]))
+    except ConfigError as error:
+        if error.option != "bind":
+            raise
+        raise ConfigError("--metrics-bind", error.reason.partition(";")[0]) from None  # the remedy is for a node
 
 
 def _query_nodes(addresses: list[Address]) -> list[NodeStatus]:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from respkv.address import connect_host, is_loopback
+from respkv.address import IPV6_LOOPBACK, connect_host, is_loopback
 from respkv.config import redis_directives, secret_file
 from respkv.config.cumulative import CUMULATIVE, combine
 from respkv.config.environment import variables
@@ -376,6 +376,7 @@ def _resolve(values: dict[str, Any]) -> Config:
     _check_nodes(nodes)
     mine = next((node for node in nodes if node.id == node_id), None)
     own["is_listed"] = mine is not None and len(nodes) > 1
+    own["has_bind"] = "bind" in own
     if mine is not None:
         own.setdefault("bind", mine.host)
         own.setdefault("zone", mine.zone)
@@ -386,12 +387,14 @@ def _resolve(values: dict[str, Any]) -> Config:
         if own.get("host") and "bind" not in own:
             own["bind"] = own["host"]
             # With a loopback address, it may share its machine with a node that needs 127.0.0.1.
-            own["keeps_loopback"] = not is_loopback(own["host"])
+            own["loopback_addresses"] = () if is_loopback(own["host"]) else (Config.bind, IPV6_LOOPBACK)
         address = Config(bind=own.get("bind", Config.bind)).bind_addresses[0]
         host = own.get("host") or connect_host(address)
         ports = (own.get("port", Config.port), own.get("cluster_port", 0), own.get("peer_port", 0))
         mine = _with_ports("port", ClusterNode(node_id, host, *ports))
         nodes = (*nodes, mine)
+    if not own["has_bind"] and mine.host == Config.bind:
+        own["loopback_addresses"] = (IPV6_LOOPBACK,)  # some clients try only that address of `localhost`
     for field in ("port", "cluster_port", "peer_port"):
         own[field] = own.get(field) or getattr(mine, field)
     config = Config(**own, cluster=Cluster(**cluster, nodes=nodes, shards_open="shards" not in cluster))

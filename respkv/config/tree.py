@@ -146,8 +146,12 @@ class Config:
     zone: str = option("", "zone", ZONE, "This node's failure domain, such as a rack; empty means its host.", own=True)
     # This node has an entry in the `cluster.nodes` that the operator wrote.
     is_listed: bool = False
-    # `bind` was taken from `host`, and the client ports stay open on 127.0.0.1 too, where they are without `host`.
-    keeps_loopback: bool = False
+    # The operator has set `bind`, so the node listens on no other address.
+    has_bind: bool = dataclasses.field(default=False, compare=False)
+    # Without `bind`, the client ports are also opened on those of these addresses where that is possible.
+    loopback_addresses: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    # See `respkv.node.own_address`.
+    routed_addresses: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 
     announce_ip: str = option(
         "", "cluster-announce-ip", announced_address, "Address of the cluster view announced to clients.", live=True
@@ -476,8 +480,11 @@ class Config:
 
     @property
     def bind_addresses(self) -> tuple[str, ...]:
-        """The addresses in `bind`, with wildcards expanded. One with the prefix `-` is skipped if unavailable."""
-        return tuple(_WILDCARDS.get(word, word) for word in self.bind.split())
+        """The addresses in `bind`, with wildcards expanded, and then `routed_addresses`.
+
+        One with the prefix `-` is skipped if unavailable.
+        """
+        return (*(_WILDCARDS.get(word, word) for word in self.bind.split()), *self.routed_addresses)
 
     @property
     def has_no_host(self) -> bool:

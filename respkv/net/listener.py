@@ -129,7 +129,15 @@ def no_address_error(addresses: Sequence[str]) -> ConfigError:
 
 def _cannot_bind(option: str, address: str, port: int, error: OSError) -> ConfigError:
     if error.errno != errno.EADDRINUSE:
-        return cannot_listen("bind", f"{address}, port {port}", error)
+        failure = cannot_listen("bind", f"{address}, port {port}", error)
+        if error.errno != errno.EADDRNOTAVAIL:
+            return failure
+        resolved = ", ".join(each for each in resolver.known(address) if each != address)
+        return ConfigError(
+            "bind",
+            f"{failure.reason}: no interface of this machine has {resolved or 'this address'}; set bind to an address"
+            " that it has, or to * for all. Behind NAT, the public address belongs only in host or cluster.nodes",
+        )
     if platform.has_listener(port):
         remedy = "stop the process that listens there, or choose another port"
     else:

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final
 
 import structlog
 
+from respkv.address import connect_host
 from respkv.config import Config, ConfigError
 from respkv.config.live import Live
 from respkv.net import handshakes, shared_port, tls
@@ -26,8 +27,6 @@ from respkv.net.pending import PendingConnections
 log = structlog.get_logger()
 
 READY_POLL_S: Final = 0.05
-_LOOPBACK: Final = "127.0.0.1"
-_COVER_LOOPBACK: Final = (_LOOPBACK, "0.0.0.0")  # noqa: S104 - only compared
 
 Accept = Callable[[bool], asyncio.BaseProtocol]
 """Creates the protocol for a new connection. The argument says whether the client gets the cluster view."""
@@ -48,7 +47,7 @@ class ClientListeners:
         self._pending = pending
         self._listeners: list[_Listener] = []
         self._context: ssl.SSLContext | None = None
-        self._shared = shared_port.SharedPort()
+        self._shared = ExitStack()
         self._opening_shared: asyncio.Task[object] | None = None
 
     async def open(self) -> None:
@@ -78,14 +77,22 @@ class ClientListeners:
             sockets = await handshakes.bind(addresses, port, config.tcp_backlog, option=option)
             return [self._serve_tls(sockets, factory, pending)]
 
+        await self._open_everywhere(option, listen_at)
+
+    async def _open_everywhere(
+        self, option: str, listen_at: Callable[[Sequence[str]], Awaitable[Sequence[_Listener]]]
+    ) -> None:
+        """Opens the port that `option` sets on the bind addresses, and where possible on the loopback addresses."""
+        config = self._live.config
         listeners = await listen_at(config.bind_addresses)
         self._listeners += listeners
-        bound = {sock.getsockname()[0] for listener in listeners for sock in listener.sockets}
-        if config.keeps_loopback and bound.isdisjoint(_COVER_LOOPBACK):
+        covered = {connect_host(sock.getsockname()[0]) for listener in listeners for sock in listener.sockets}
+        for address in config.loopback_addresses:
             try:
-                self._listeners += await listen_at([_LOOPBACK])
-            except ConfigError as error:  # another server on this machine may use the same port
-                log.warning("loopback_listener_failed", option=option, reason=error.reason)
+                self._listeners += [] if address in covered else await listen_at([address])
+            except ConfigError as error:
+                if error.option == option:  # another server has the port; any other error means a machine without IPv6
+                    log.warning("loopback_listener_failed", option=option, reason=error.reason)
 
     def _serve_tls(self, sockets: Sequence[socket.socket], factory: _Factory, pending: PendingConnections) -> _Listener:
         self._context = self._context or tls.for_clients(self._live.config)
@@ -115,11 +122,16 @@ class ClientListeners:
         while not (is_ready() and cluster_id()):  # noqa: ASYNC110 - readiness has no event
             await asyncio.sleep(READY_POLL_S)
         config, factory = self._live.config, partial(self._accept, False)
-        sockets = await self._shared.open(config.bind_addresses, config.shared_port, config.tcp_backlog, cluster_id())
-        if config.tls_port:
-            self._listeners.append(self._serve_tls(sockets, factory, self._pending))
-        else:
-            self._listeners += await serve(self._loop, factory, sockets, config.tcp_backlog)
+
+        async def listen_at(addresses: Sequence[str]) -> Sequence[_Listener]:
+            shared = shared_port.SharedPort()
+            self._shared.callback(shared.close)
+            sockets = await shared.open(addresses, config.shared_port, config.tcp_backlog, cluster_id())
+            if config.tls_port:
+                return [self._serve_tls(sockets, factory, self._pending)]
+            return await serve(self._loop, factory, sockets, config.tcp_backlog)
+
+        await self._open_everywhere(shared_port.OPTION, listen_at)
         self._opening_shared = None
 
     def renew(self, config: Config) -> None:

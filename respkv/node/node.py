@@ -40,6 +40,7 @@ from respkv.node.heap import free_closed_engines, free_unused_documents
 from respkv.node.identity import manifest
 from respkv.node.identity.claims import State
 from respkv.node.listeners import ClientListeners
+from respkv.node.own_address import with_routed_addresses
 from respkv.node.recovery.start import prepare_directory
 from respkv.node.reset_users import ResetRequests
 from respkv.node.secret_reload import SecretReloader
@@ -522,6 +523,7 @@ async def _run_once(config: Config, on_listening: Callable[[], None], on_progres
     """Runs a node until it stops, and returns whether it must be started again."""
     prepare_directory(config)
     clock, tunables, joined = SYSTEM_CLOCK, Tunables.from_environment(), None
+    config = await with_routed_addresses(config, tunables.link_lookup_s)
     if startup.must_join(config):
         from respkv.node.join import join
 

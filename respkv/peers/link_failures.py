@@ -11,7 +11,8 @@ from typing import Any, Final, NamedTuple
 
 import structlog
 
-from respkv.address import HostPort
+from respkv.address import HostPort, is_loopback
+from respkv.net import resolver
 from respkv.net.resolver import LookupFailed
 
 log = structlog.get_logger()
@@ -23,6 +24,7 @@ DIAL_LOG_DELAY_S = 3.0  # a peer that restarts refuses connections for a moment
 DIAL_LOG_INTERVAL_S = 60.0
 
 ALIGN_TLS: Final = "check tls-cluster, the certificates and the CA on both nodes"
+_REFUSED: Final = os.strerror(errno.ECONNREFUSED).lower()
 _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 
@@ -65,6 +67,15 @@ def _describe(error: OSError) -> str:
     if error.errno is not None and error.errno > 0:
         return os.strerror(error.errno).lower()
     return "connection timed out" if isinstance(error, TimeoutError) else str(error) or "the peer closed the connection"
+
+
+def _refusal_remedy(host: str) -> str:
+    """Says what to check if `host` refuses connections to its peer port."""
+    addresses = [address for address in resolver.known(host) if address != host]
+    if addresses and all(map(is_loopback, addresses)) and not is_loopback(host):
+        return f"start that node; if it is on another machine, {host} must not resolve to {addresses[0]} on this one"
+    where = ", ".join(addresses) or host
+    return f"start that node; if it runs, check that its bind includes {where}, and that no firewall rejects the port"
 
 
 class _Dials(NamedTuple):
@@ -127,6 +138,7 @@ class FailureLog:
             return
         self._dials[peer] = _Dials(now, failures)
         for address, (reason, remedy, _) in failures.items():
+            remedy = remedy or (_refusal_remedy(address.host) if reason == _REFUSED else "")
             advice = {"remedy": remedy} if remedy else {}
             log.warning("peer_dial_failed", peer=peer, address=str(address), reason=reason, **advice)
 

@@ -15,7 +15,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from respkv import errors
-from respkv.address import HostPort
+from respkv.address import IPV6_LOOPBACK, HostPort
 from respkv.cluster.map import ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import Config
@@ -83,6 +83,7 @@ class Endpoints(Service):
         self._preferred_type = "ip"
         self._tls_port_offset: int | None = None  # TLS port minus plain cluster port, assumed equal on all nodes
         self._bind_addresses: frozenset[str] = frozenset()
+        self._prefers_ipv4 = False  # `::1` is only an extra address, which other nodes may lack
 
     def follow(self, cluster_map: ClusterMap) -> None:
         self._topology = cluster_map.topology
@@ -91,6 +92,7 @@ class Endpoints(Service):
         self._preferred_type = config.preferred_endpoint
         self._tls_port_offset = config.tls_cluster_port - config.cluster_port if config.tls_cluster_port else None
         self._bind_addresses = frozenset(address.removeprefix("-") for address in config.bind_addresses)
+        self._prefers_ipv4 = IPV6_LOOPBACK in config.loopback_addresses
         own = self._addresses[self._node] = (config.announce_ip, config.announce_port, config.announce_hostname)
         self._own.set(Announce(0, *own))
 
@@ -104,7 +106,10 @@ class Endpoints(Service):
         if not ip:
             # The bind addresses of a single node are interchangeable.
             interchangeable = len(self._topology.nodes) == 1 and node.host in self._bind_addresses
-            ip = node.host if client.is_unix else _seen_from(node.host, client.local_ip, interchangeable)
+            reached = client.local_ip
+            if self._prefers_ipv4 and reached == IPV6_LOOPBACK:
+                reached = Config.bind
+            ip = node.host if client.is_unix else _seen_from(node.host, reached, interchangeable)
         plain_port, tls_port = announced_port or node.cluster_port, 0
         if self._tls_port_offset == 0:  # TLS only
             plain_port, tls_port = 0, plain_port

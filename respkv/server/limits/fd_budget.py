@@ -62,7 +62,7 @@ def _needed(config: Config, data_files: int, nodes: int = 0) -> tuple[int, int]:
     plain = {config.port, config.cluster_port} - secure - {0}
     (secure if config.tls_port else plain).update({config.sentinel_port, config.shared_port} - {0})
     sockets = ACCEPTS_PER_ITERATION * len(plain) + len(secure) + has_peer_port
-    listeners = sockets * (len(config.bind_addresses) + config.keeps_loopback)
+    listeners = sockets * (len(config.bind_addresses) + len(config.loopback_addresses))
     pending = _PENDING_FDS * (1 + bool(config.sentinel_port) + has_peer_port)
     metrics = PENDING_MIN + SAMPLES_MAX * min(nodes, QUERIES_IN_FLIGHT) if config.metrics_port else 0
     journal = config.journal_keep_bytes // config.journal_segment_bytes + _EXTRA_SEGMENTS

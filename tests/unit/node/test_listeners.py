@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 import socket
 import ssl
@@ -16,6 +17,7 @@ import uvloop
 from structlog.testing import capture_logs
 
 from respkv.config import Config, ConfigError, Live, load
+from respkv.net import listener
 from respkv.net.pending import PendingConnections
 from respkv.node import listeners
 from tests.support.cluster import free_ports
@@ -88,7 +90,8 @@ def test_host_without_bind_keeps_the_loopback_listeners(
     async def bound() -> set[tuple[str, int]]:
         opened = make_listeners(config)
         await opened.open()
-        found = {sock.getsockname() for server in opened._listeners for sock in server.sockets}
+        sockets = [sock for server in opened._listeners for sock in server.sockets]
+        found = {sock.getsockname() for sock in sockets if sock.family == socket.AF_INET}
         opened.close()
         return found
 
@@ -97,3 +100,67 @@ def test_host_without_bind_keeps_the_loopback_listeners(
             others.enter_context(socket.create_server(("127.0.0.1", port)))
         assert uvloop.run(bound()) == set(itertools.product(expected, ports))
     assert [each["event"] for each in logs] == ["loopback_listener_failed"] * 2 * is_taken
+
+
+def has_ipv6() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
+
+
+async def hosts_by_port(config: Config) -> dict[int, set[str]]:
+    opened, found = make_listeners(config), dict[int, set[str]]()
+    try:
+        await opened.open()
+        await opened.open_sentinel(asyncio.Protocol, PendingConnections())
+        await opened.open_shared(lambda: True, lambda: "id")
+        for host, port, *_ in (sock.getsockname() for server in opened._listeners for sock in server.sockets):
+            found.setdefault(port, set()).add(host)
+    finally:
+        opened.close()
+    return found
+
+
+@pytest.mark.skipif(not has_ipv6(), reason="needs IPv6")
+@pytest.mark.parametrize("source", ["default", "host", "cluster-nodes", "bind"])
+def test_every_client_port_is_opened_on_ipv6_loopback_unless_bind_is_set(source: str, tmp_path: Path) -> None:
+    port, file = free_ports(4), tmp_path / "server.pem"
+    issue_certificate(file)
+    flags = {name: str(port + at) for at, name in enumerate(("port", "sentinel-port", "shared-port", "tls-port"))}
+    flags |= {"tls-cert-file": str(file), "tls-auth-clients": "no"}
+    if source != "default":
+        flags[source] = f"n1=127.0.0.1:{port}" if source == "cluster-nodes" else "127.0.0.1"
+    found = uvloop.run(hosts_by_port(load(environ={}, flags=flags)))
+    assert list(found.values()) == [{"127.0.0.1"} if source == "bind" else {"127.0.0.1", "::1"}] * 5
+
+
+@pytest.mark.skipif(not has_ipv6(), reason="needs IPv6")
+def test_a_port_that_is_taken_on_ipv6_loopback_is_skipped_with_a_warning() -> None:
+    config = load(environ={}, flags={"port": str(free_ports(1))})
+    with socket.create_server(("::1", config.port), family=socket.AF_INET6), capture_logs() as logs:
+        found = uvloop.run(hosts_by_port(config))
+    assert found == {config.port: {"127.0.0.1"}, config.cluster_port: {"127.0.0.1", "::1"}}
+    assert [(each["event"], each["option"]) for each in logs] == [("loopback_listener_failed", "port")]
+
+
+@pytest.mark.parametrize("number", [errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPERM])
+def test_a_machine_without_ipv6_starts_silently(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    bind = listener._bind_with_retry
+
+    async def bind_ipv4(port: int, open_at):
+        if open_at.args == ("::1",):
+            raise OSError(number, "no IPv6")
+        return await bind(port, open_at)
+
+    monkeypatch.setattr(listener, "_bind_with_retry", bind_ipv4)
+    with capture_logs() as logs:
+        found = uvloop.run(hosts_by_port(load(environ={}, flags={"port": str(free_ports(1))})))
+    assert (list(found.values()), logs) == ([{"127.0.0.1"}] * 2, [])
+
+
+@pytest.mark.parametrize("flags", [{"host": "192.0.2.1"}, {"cluster-nodes": "n1=192.0.2.1:7001"}])
+def test_an_address_that_no_interface_has_points_to_bind(flags: dict[str, str]) -> None:
+    with pytest.raises(ConfigError, match="no interface of this machine has this address; set bind to"):
+        uvloop.run(hosts_by_port(load(environ={}, flags=flags)))

@@ -106,3 +106,8 @@ def test_a_tls_client_is_given_the_tls_port(
     for uses_tls, ports in ((False, plain), (True, secure)):
         found = known.of("n1", client("127.0.0.1", tls=uses_tls))
         assert (found.port, found.plain_port, found.tls_port) == ports
+
+
+@pytest.mark.parametrize("flags", [{}, TWO_LOCAL])
+def test_a_client_of_the_default_ipv6_listener_is_given_the_ipv4_addresses(flags: dict[str, str]) -> None:
+    assert endpoints(**flags).of("n2" if flags else "n1", client("::1")).ip == "127.0.0.1"
