@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from array import array
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 
 from respkv.storage import Bitcask, check
 from respkv.storage.bitcask.chain import extended
+from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, locate
 from respkv.storage.bitcask.loading import KeydirLoader
 from respkv.storage.bitcask.packed import PackedTable
@@ -19,7 +19,7 @@ from respkv.storage.bitcask.packed_leaf import TAG_MASK
 from respkv.storage.bitcask.table import Positions, leaves_of
 from respkv.storage.delta import expiry_of, flagged
 from respkv.storage.engine import hash_of
-from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD, Record
+from respkv.storage.record import CLEAR_FIELD, DELETING_TYPES, TOMBSTONE_FIELD, Record
 from respkv.tunables import Tunables
 from tests.support.engine_data import entry, frozen_contents, run
 from tests.support.seeds import seeds
@@ -195,12 +195,14 @@ def test_a_bitcask_agrees_with_a_dict_however_its_keydir_is_packed(tmp_path: Pat
     assert [finding for finding in findings if finding.kind != "leftover"] == []
 
 
-def load(keydir: Keydir, files: list[list[tuple[bytes, int]]], pause=lambda: None) -> None:
+def load(keydir: Keydir, files: list[list[tuple[bytes, int]]]) -> None:
     """Loads files of (key, field). Record n of a file is at offset n + 1."""
-    loader = KeydirLoader(keydir, pause)
+    loader = KeydirLoader(keydir, lambda: None)
     for number, rows in enumerate(files):
-        extents = array("Q", (locate(0, 1 + row, 99) for row in range(len(rows))))
-        loader.add(number, (key for key, _ in rows), extents, array("q", [field for _, field in rows]))
+        hint = Hint()
+        for row, (key, field) in enumerate(rows):
+            hint.add(DELETING_TYPES.get(field, 1), field, key, 1 + row, 99)
+        hint.apply(loader, number)
     loader.finish()
 
 

@@ -7,36 +7,55 @@ is checked for them whenever it has doubled.
 
 from __future__ import annotations
 
-from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import count, islice, pairwise
 from typing import Final, NamedTuple
 
+from respkv.storage.bitcask.hint_rows import SLICE_ROWS, HintRows
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir
 from respkv.storage.bitcask.packed import LEAF_NAMES_BYTES_MAX, PackedTable
-from respkv.storage.bitcask.packed_leaf import TAG_MASK, PackedLeaf, select, split_keys
+from respkv.storage.bitcask.packed_leaf import TAG_MASK, PackedLeaf, split_keys
 from respkv.storage.delta import EMPTY, JOINED
 from respkv.storage.engine import hash_of
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD
 from respkv.system.numeric import Array, np
 
 _ROW: Final = np.dtype([("location", "u8"), ("field", "i8"), ("hash", "i8"), ("length", "u4")])
-_SLICE_ROWS: Final = 4096
 _FIRST_CHECK_ROWS: Final = 256
+_SLICE_BUCKETS: Final = 128
 
 
 class _Records(NamedTuple):
-    """Records of one bucket. Those of each key are in log order."""
+    """Concatenated keys, and a `_ROW` for each. The records of one key are in log order."""
 
     names: bytes | bytearray
     rows: Array
 
     def keys(self) -> Iterator[bytes]:
-        return split_keys(self.names, self.rows["length"].tolist())
+        return split_keys(self.names, self.rows["length"].copy().data)
+
+    def name_starts(self) -> Array:
+        """Returns the offset of each key in `names`, followed by the end."""
+        return np.concatenate(([0], self.rows["length"].cumsum(dtype=np.intp)))
 
     def where(self, mask: Array) -> _Records:
         return _Records(np.frombuffer(self.names, "u1")[mask.repeat(self.rows["length"])].tobytes(), self.rows[mask])
+
+    def take(self, order: Array) -> _Records:
+        """Returns the records at the positions in `order`. The keys of each length are copied in one step."""
+        rows = self.rows.take(order)
+        taken, lengths = _Records(bytearray(int(rows["length"].sum())), rows), rows["length"]
+        sources, targets, by_length = self.name_starts()[order], taken.name_starts(), lengths.argsort(kind="stable")
+        for some in np.split(by_length, np.flatnonzero(np.diff(lengths[by_length])) + 1):
+            if len(some) and (length := int(lengths[some[0]])):
+                _windows(taken.names, length)[targets[some]] = _windows(self.names, length)[sources[some]]
+        return taken
+
+
+def _windows(data: bytes | bytearray, length: int) -> Array:
+    """Returns a view whose item `n` is the `length` bytes at the offset `n`."""
+    return np.ndarray(len(data) - length + 1, f"V{length}", data, strides=1)
 
 
 class _Staged:
@@ -65,41 +84,42 @@ class BulkLoader:
         self._pause = pause
         self._staged = defaultdict[int, _Staged](_Staged)
 
-    def stage(self, slices: list[list[bytes]], numbers: list[int], extents: array[int], fields: array[int]) -> None:
-        """Stages the records of a `Chunk`, and consumes its `slices` of keys."""
-        keydir, keys = self._keydir, list[bytes]()
-        rows, buckets = np.empty(len(extents), _ROW), np.empty(len(extents), np.min_scalar_type(len(keydir.buckets)))
-        rows["location"], rows["field"] = np.frombuffer(extents, "u8"), np.frombuffer(fields, "i8")
-        for number, part in zip(numbers, slices, strict=True):
-            span = slice(len(keys), len(keys) + len(part))
-            keys += part
-            rows["location"][span] |= number << NUMBER_SHIFT
-            rows["hash"][span] = np.fromiter(map(hash, part), "i8", len(part))
-            rows["length"][span] = np.fromiter(map(len, part), "u4", len(part))
-            buckets[span] = np.fromiter(map(keydir.bucket_of, part), buckets.dtype, len(part))
+    def stage(self, chunk: list[HintRows]) -> None:
+        """Stages the next records of the log."""
+        keydir, size = self._keydir, sum(len(part.lengths) for part in chunk)
+        records = _Records(b"".join([part.names for part in chunk]), np.empty(size, _ROW))
+        buckets, start = np.empty(size, np.min_scalar_type(len(keydir.buckets))), 0
+        for part in chunk:
+            keys = list(split_keys(part.names, part.lengths))
+            rows = records.rows[start : start + len(keys)]
+            rows["location"] = np.asarray(part.extents) | part.number << NUMBER_SHIFT
+            rows["field"], rows["length"] = part.fields, part.lengths
+            rows["hash"] = np.fromiter(map(hash, keys), "i8", len(keys))
+            buckets[start : start + len(keys)] = np.fromiter(map(keydir.bucket_of, keys), buckets.dtype, len(keys))
+            start += len(keys)
             self._pause()
-        kept = np.flatnonzero(self._apply_clears(keys, rows, buckets))
+        kept = np.flatnonzero(self._apply_clears(records, buckets))
         order = kept[buckets[kept].argsort(kind="stable")]
-        for start in range(0, len(order), _SLICE_ROWS):
-            some = order[start : start + _SLICE_ROWS]
-            self._append(b"".join(select(keys, some.tolist())), rows.take(some), buckets[some])
-            self._pause()
-        del keys
-        while slices:
-            slices.pop()
-            self._pause()
+        if len(order):
+            self._append(records.take(order), buckets[order])
 
-    def _apply_clears(self, keys: list[bytes], rows: Array, buckets: Array) -> Array:
-        """Drops the staged records that these records clear. Returns a mask of those of them that remain."""
-        remains: Array = rows["field"] != CLEAR_FIELD
-        for group, end in {self._keydir.group_of(keys[row]): row for row in np.flatnonzero(~remains)}.items():
+    def _apply_clears(self, records: _Records, buckets: Array) -> Array:
+        """Drops the staged records that `records` clear. Returns a mask of those of `records` that remain."""
+        name_starts = records.name_starts()
+        remains: Array = records.rows["field"] != CLEAR_FIELD
+        last_clears = {
+            self._keydir.group_of(bytes(records.names[name_starts[row] : name_starts[row + 1]])): row
+            for row in np.flatnonzero(~remains)
+        }
+        for group, end in last_clears.items():
             remains[:end] &= (buckets[:end] < group.start) | (buckets[:end] >= group.stop)
             for bucket in list(filter(group.__contains__, self._staged)):
                 del self._staged[bucket]
         return remains
 
-    def _append(self, names: bytes, rows: Array, buckets: Array) -> None:
+    def _append(self, records: _Records, buckets: Array) -> None:
         """Stages records that are sorted by bucket."""
+        names, rows = records
         lasts = np.append(np.flatnonzero(buckets[1:] != buckets[:-1]), len(buckets) - 1)
         name_ends, row_ends = rows["length"].cumsum()[lasts].tolist(), ((lasts + 1) * _ROW.itemsize).tolist()
         data, name_start, row_start = rows.tobytes(), 0, 0
@@ -110,6 +130,8 @@ class BulkLoader:
             name_start, row_start = name_end, row_end
             if len(staged.rows) >= staged.check_at_bytes:
                 self._check(bucket)
+            if not bucket % _SLICE_BUCKETS:
+                self._pause()
 
     def _check(self, bucket: int) -> None:
         """Drops the dead records of `bucket` if there may be many."""
@@ -121,6 +143,7 @@ class BulkLoader:
                 live = self._live(part)
                 staged.names += live.names
                 staged.rows += live.rows.tobytes()
+                self._pause()
         staged.check_at_bytes = max(staged.check_at_bytes, 2 * len(staged.rows))
         self._pause()
 
@@ -152,9 +175,9 @@ class BulkLoader:
     def _load(self, bucket: int, records: _Records) -> None:
         """Applies `records` as Python objects."""
         keys = records.keys()
-        for start in range(0, len(records.rows), _SLICE_ROWS):
-            rows = records.rows[start : start + _SLICE_ROWS]
-            some = list(islice(keys, _SLICE_ROWS))
+        for start in range(0, len(records.rows), SLICE_ROWS):
+            rows = records.rows[start : start + SLICE_ROWS]
+            some = list(islice(keys, SLICE_ROWS))
             self._keydir.load_bucket(bucket, some, rows["location"].tolist(), rows["field"].tolist())
             self._pause()
 
@@ -179,24 +202,19 @@ class BulkLoader:
         if fullness <= 1:
             yield 0, records
             return
-        hashes, ends = np.empty(len(rows), "u8"), rows["length"].cumsum()
-        starts = ends - rows["length"]
-        for at in range(0, len(rows), _SLICE_ROWS):
-            some = slice(at, at + _SLICE_ROWS)
-            keys = _Records(names[starts[at] : ends[some][-1]], rows[some]).keys()
-            hashes[some] = np.fromiter(map(hash_of, keys), "u8")
+        hashes, keys = np.empty(len(rows), "u8"), records.keys()
+        for at in range(0, len(rows), SLICE_ROWS):
+            hashes[at : at + SLICE_ROWS] = np.fromiter(map(hash_of, islice(keys, SLICE_ROWS)), "u8")
             self._pause()
         order = hashes.argsort(kind="stable")
         hashes = hashes[order]
         step = -(-len(rows) // (int(fullness * 4 / 3) + 1))  # leaves room for more keys
         cuts = sorted({0, *hashes.searchsorted(hashes[step::step]).tolist()})
+        names, rows = records = records.take(order)
+        name_starts = records.name_starts()
         for first, end in pairwise([*cuts, len(rows)]):
-            part = bytearray()
-            for at in range(first, end, _SLICE_ROWS):
-                chosen = order[at : min(at + _SLICE_ROWS, end)]
-                part += b"".join(map(names.__getitem__, map(slice, starts[chosen].tolist(), ends[chosen].tolist())))
-                self._pause()
-            yield int(hashes[first]) if first else 0, _Records(part, rows.take(order[first:end]))
+            part = _Records(names[name_starts[first] : name_starts[end]], rows[first:end])
+            yield int(hashes[first]) if first else 0, part
 
     def _live(self, records: _Records) -> _Records:
         """Omits the tombstones, and the records that a later one supersedes. Each key then has at most one base."""
@@ -205,9 +223,9 @@ class BulkLoader:
             return records
         keys, first_rows, rows = records.keys(), dict[bytes, int](), np.arange(len(fields))
         firsts = np.empty_like(rows)  # identifies the key of each row; a hash could be that of another key
-        for at in range(0, len(rows), _SLICE_ROWS):
-            found = map(first_rows.setdefault, islice(keys, _SLICE_ROWS), count(at))
-            firsts[at : at + _SLICE_ROWS] = np.fromiter(found, rows.dtype)
+        for at in range(0, len(rows), SLICE_ROWS):
+            found = map(first_rows.setdefault, islice(keys, SLICE_ROWS), count(at))
+            firsts[at : at + SLICE_ROWS] = np.fromiter(found, rows.dtype)
             self._pause()
 
         def is_followed_by(mask: Array) -> Array:

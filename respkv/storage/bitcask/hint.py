@@ -35,8 +35,9 @@ from __future__ import annotations
 import re
 import sys
 from array import array
+from bisect import bisect_left
 from collections import deque
-from itertools import accumulate, compress
+from itertools import accumulate, compress, count, repeat
 from operator import sub
 from pathlib import Path
 from struct import Struct
@@ -47,7 +48,11 @@ from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import DataFile
-from respkv.storage.bitcask.loading import LOAD_SLICE_KEYS, KeydirLoader
+from respkv.storage.bitcask.frame import FRAME_HEAD_BYTES
+from respkv.storage.bitcask.hint_rows import SLICE_ROWS, HintRows
+from respkv.storage.bitcask.key_log import ListedFrame
+from respkv.storage.bitcask.keydir import locate_all
+from respkv.storage.bitcask.loading import KeydirLoader
 from respkv.storage.bitcask.packed_leaf import split_keys
 from respkv.storage.bitcask.sizes import RecordSizes
 from respkv.storage.bitcask.slices import Steps, Task
@@ -156,6 +161,23 @@ class Hint:
         self._lengths.extend(map(len, records.keys))
         self._blob += b"".join(records.keys)
 
+    def extend_listed(self, frame: ListedFrame) -> None:
+        """Adds the records of a frame, which the caller has verified."""
+        fields, offset = frame.fields, frame.offset + FRAME_HEAD_BYTES
+        if fields and min(fields) <= record.CLEAR_FIELD:
+            for row in frame.rows():
+                self.add(*row)
+            return
+        if fields:
+            self._special_rows.fromlist(list(compress(count(len(self)), fields)))
+            self._expiries.fromlist(list(filter(None, fields)))
+        self.put_bytes += (size_bytes := sum(frame.sizes))
+        if size_bytes >= SIZE_MASK and max(frame.sizes) >= SIZE_MASK:
+            self.sizes.add(offset, frame.sizes)
+        self._extents.fromlist(list(locate_all(0, offset, frame.sizes)))
+        self._lengths.fromlist(list(map(len, frame.keys)))
+        self._blob += b"".join(frame.keys)
+
     def finish(self, data_bytes: int, index: int, term: int, clock_ms: int) -> None:
         """Records the length of the sealed data file, and the Raft index, term and timestamp of its last frame."""
         self.data_bytes, self.index, self.term, self.clock_ms = data_bytes, index, term, clock_ms
@@ -207,14 +229,17 @@ class Hint:
         """Updates the keydir as replaying the data file would. `number` identifies that file in the keydir."""
         if self.cleared:
             loader.clear()
-        fields = self._expiries
-        if 0 < len(fields) < len(self):
-            fields = array("q", bytes(8 * len(self)))
-            for start in range(0, len(self._expiries), LOAD_SLICE_KEYS):
-                part = slice(start, start + LOAD_SLICE_KEYS)
-                deque(map(fields.__setitem__, self._special_rows[part], self._expiries[part]), maxlen=0)
-                loader.pause()
-        loader.add(number, split_keys(self._blob, self._lengths), self._extents, fields)
+        name_start = first_special = 0
+        for start in range(0, len(self), SLICE_ROWS):
+            lengths = self._lengths[start : start + SLICE_ROWS]
+            specials = slice(first_special, bisect_left(self._special_rows, start + SLICE_ROWS))
+            fields = self._expiries[specials]
+            if len(fields) < len(lengths):
+                fields, rows = array("q", [0]) * len(lengths), map(sub, self._special_rows[specials], repeat(start))
+                deque(map(fields.__setitem__, rows, self._expiries[specials]), maxlen=0)
+            names = self._blob[name_start : name_start + sum(lengths)]
+            loader.add(HintRows(number, names, lengths, self._extents[start : start + SLICE_ROWS], fields))
+            name_start, first_special = name_start + len(names), specials.stop
 
     def equals(self, other: Hint) -> bool:
         """Whether both hints have the same content."""

@@ -2,8 +2,9 @@
 
 A corrupt record cannot be trusted to name its own key. The *key log* lists the keys and sizes in every synced frame, so
 that recovery can continue past a corrupt frame, and knows which keys it affects. It also proves that those frames were
-durable. Each sync appends one block, and the key log is deleted once the data file has a hint. It is optional: a write
-that fails is repeated by the next sync, and recovery lists whatever is missing.
+durable, and lets recovery verify a frame without parsing it. Each sync appends one block, and the key log is deleted
+once the data file has a hint. It is optional: a write that fails is repeated by the next sync, and recovery lists
+whatever is missing.
 
 | bytes      | field      | meaning                                                                              |
 | ---------- | ---------- | ------------------------------------------------------------------------------------ |

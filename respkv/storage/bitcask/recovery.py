@@ -28,11 +28,13 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from io import BytesIO
 from itertools import chain, pairwise
 from pathlib import Path
 
 import structlog
 
+from respkv.fileio.checksum import crc32
 from respkv.fileio.disk import Disk
 from respkv.fileio.reader import AHEAD_BYTES, Contents
 from respkv.storage import record
@@ -48,7 +50,7 @@ from respkv.storage.bitcask.frame import (
     find_headers,
     frames,
 )
-from respkv.storage.bitcask.key_log import KeyLog
+from respkv.storage.bitcask.key_log import KeyLog, ListedFrame
 from respkv.storage.bitcask.keydir import Keydir
 from respkv.storage.bitcask.loading import KeydirLoader
 from respkv.storage.columns import Records, read_all
@@ -297,6 +299,10 @@ class Recovery:
 
     def _scan_frames(self, file: DataFile, found: hint.Hint) -> None:
         contents, key_log = file.contents(), file.key_log
+        listing: Iterator[ListedFrame] = iter(())
+        if key_log is not None and not file.corrupt:  # otherwise it would be read again after each corrupt frame
+            listing = chain.from_iterable(key_log.frames(file.key_log_path))
+        listed = next(listing, None)
         for frame in frames(contents, file.seed, file.length, file.size):
             if frame.index < file.index or frame.is_seal:
                 if frame.is_seal and frame.body_end == file.size:
@@ -304,15 +310,13 @@ class Recovery:
                     file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
                     file.length = file.size
                 return
-            try:
-                parts = read_all(contents, frame.body_start, frame.body_end)
-            except record.BadRecord:
+            while listed is not None and listed.offset < frame.offset:
+                listed = next(listing, None)
+            if listed is not None and _is_intact(contents, frame, listed):  # five times as fast as parsing the frame
+                found.extend_listed(listed)
+                file.rows += len(listed.keys)
+            elif not _parse_frame(file, contents, frame, found):
                 return
-            for records in parts:
-                found.extend(records)
-                file.rows += len(records.keys)
-            if key_log is not None and frame.offset >= key_log.end:
-                key_log.add(frame.offset, frame.index, frame.term, frame.clock_ms, *_columns_of(parts))
             file.index, file.term, file.clock_ms = frame.index, frame.term, frame.clock_ms
             self.synced_index = max(self.synced_index, frame.synced_index)
             file.length = frame.body_end
@@ -480,6 +484,35 @@ class Recovery:
             self._pause()
         for at in range(start, file.length, _COPY_BYTES):
             self._disk.write(file.fd, contents[at : min(at + _COPY_BYTES, file.length)], at)
+
+
+def _is_intact(contents: Contents, frame: Frame, listed: ListedFrame) -> bool:
+    """Whether `listed` describes `frame`, and all its records are valid. Returns False for a very large frame."""
+    if (listed.offset, listed.index, listed.term, listed.end) != (
+        frame.offset,
+        frame.index,
+        frame.term,
+        frame.body_end,
+    ):
+        return False
+    if frame.body_end - frame.body_start > _COPY_BYTES:
+        return False
+    records = map(BytesIO(contents[frame.body_start : frame.body_end]).read, listed.sizes)
+    return set(map(crc32, records)) <= {record.CRC_RESIDUE}
+
+
+def _parse_frame(file: DataFile, contents: Contents, frame: Frame, found: hint.Hint) -> bool:
+    """Adds the records of `frame` to `found`, and to the key log if it lacks them. Returns False if one is invalid."""
+    try:
+        parts = read_all(contents, frame.body_start, frame.body_end)
+    except record.BadRecord:
+        return False
+    for records in parts:
+        found.extend(records)
+        file.rows += len(records.keys)
+    if file.key_log is not None and frame.offset >= file.key_log.end:
+        file.key_log.add(frame.offset, frame.index, frame.term, frame.clock_ms, *_columns_of(parts))
+    return True
 
 
 def _has_key_log(path: Path, seed: int) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tracemalloc
-from array import array
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,8 +14,10 @@ import pytest
 from respkv.histogram import Histogram
 from respkv.shard.state.watches import KEYS_BYTES_MAX, Watches
 from respkv.storage import delta
+from respkv.storage.bitcask.hint import Hint
+from respkv.storage.bitcask.hint_rows import SLICE_ROWS
 from respkv.storage.bitcask.keydir import Keydir
-from respkv.storage.bitcask.loading import LOAD_SLICE_KEYS, KeydirLoader
+from respkv.storage.bitcask.loading import KeydirLoader
 from respkv.storage.cache import ReadCache
 from respkv.storage.fetching import Fetcher
 from respkv.storage.opening import ENGINES
@@ -152,21 +153,22 @@ def test_a_slot_frees_the_index_entries_of_its_deleted_keys(count: int) -> None:
     assert dict(keydir.buckets[0]) == dict.fromkeys(keys[:3], 99)
 
 
-def renewals(keys: int, rounds: int) -> Iterator[tuple[Iterator[bytes], array, array]]:
-    """Yields the columns of files in which keys are set, and then only get new expiries."""
-    for field in (0, *[delta.flagged(77, empty=True)] * rounds):
-        yield (b"%040d" % number for number in range(keys)), array("Q", [4096 + 99] * keys), array("q", [field] * keys)
+def hint_of(keys: int, field: int = 0) -> Hint:
+    hint = Hint()
+    for number in range(keys):
+        hint.add(1, field, b"%040d" % number, 1 + number, 99)
+    return hint
 
 
 @pytest.mark.slow
 def test_loading_keeps_few_dead_records() -> None:
     keydir = Keydir(2, None, tunables=Tunables(keydir_chunk_records=1000))
     loader = KeydirLoader(keydir, lambda: None)
-    for number, columns in enumerate(renewals(1000, 2)):  # also imports numpy
-        loader.add(number, *columns)
+    renewals = hint_of(1000, delta.flagged(77, empty=True))
+    hint_of(1000).apply(loader, 0)  # also imports numpy
     with keeping_at_most(1000 * 4 * 80):
-        for number, columns in enumerate(renewals(1000, 60), 3):
-            loader.add(number, *columns)
+        for number in range(1, 60):
+            renewals.apply(loader, number)
     loader.finish()
     assert keydir.deadlines.count == 1000
 
@@ -183,10 +185,9 @@ def test_loading_pauses_after_few_keys(chunk_records: int) -> None:
 
     keydir = Keydir(1, bucket_of, tunables=Tunables(keydir_chunk_records=chunk_records))
     loader = KeydirLoader(keydir, lambda: steps.append(0))
-    for number, columns in enumerate(renewals(30_000, 0)):
-        loader.add(number, *columns)
+    hint_of(30_000).apply(loader, 0)
     steps.append(0)
     before = len(steps)
     loader.finish()
-    assert (len(keydir.buckets[0]), max(steps)) == (30_000, LOAD_SLICE_KEYS)
-    assert len(steps) - before >= 30_000 // LOAD_SLICE_KEYS
+    assert (len(keydir.buckets[0]), max(steps)) == (30_000, SLICE_ROWS)
+    assert len(steps) - before >= 30_000 // SLICE_ROWS
