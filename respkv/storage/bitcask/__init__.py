@@ -9,5 +9,6 @@
   range* is a sequence of adjacent sealed files.
 - A *location* is one int with a record's file number, offset and size. A *live record* is one whose location is in the
   keydir. Once it is overwritten or deleted, it is a *dead record*.
-- The keydir has one table per bucket. The dicts that make up a table are its *leaves*.
+- The keydir has one table per bucket, made of one or more *leaves*. A table is a dict, which is its only leaf, or
+  *packed*: its leaves keep their keys in flat arrays.
 """

@@ -151,13 +151,13 @@ class Keydir:
 
     def pack(self) -> Iterator[None]:
         """Packs all but the smallest tables if the keydir has many keys. Yields after each slice."""
-        tunables, keys = self.tunables, 0
-        if sum(map(len, self.buckets)) <= tunables.keydir_unpacked_keys_max:
+        sizes, keys = list(map(len, self.buckets)), 0
+        if sum(sizes) <= self.tunables.keydir_unpacked_keys_max or sum(sizes) == self.packing.size:
             return
-        for bucket in list(compress(count(), map(isinstance, self.buckets, repeat(dict)))):
-            if (size := len(self.buckets[bucket])) > tunables.keydir_small_table_keys:
+        for bucket in compress(count(), map(self.tunables.keydir_small_table_keys.__lt__, sizes)):
+            if isinstance(self.buckets[bucket], dict):
+                keys += sizes[bucket]
                 self._pack(bucket)
-                keys += size
             if keys >= _PACKED_SLICE_KEYS:
                 keys = 0
                 yield
