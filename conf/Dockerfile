@@ -9,6 +9,7 @@
 #
 #   docker run --rm -p 6379:6379 -e RESPKV_REQUIREPASS=... -v respkv:/data respkv
 #
+# RESPKV_REQUIREPASS_FILE=/run/secrets/NAME reads the password from a Docker secret instead.
 # Set options with variables (`-e RESPKV_MAXMEMORY=1gb`) or flags (`respkv server --port 7000`). With your own file
 # (`respkv server --config FILE`), outside clients need a password unless the file sets `protected-mode = "no"`.
 #

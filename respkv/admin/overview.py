@@ -14,7 +14,7 @@ from respkv.admin.client import Address, Client, ClientError, ignoring_refusal, 
 from respkv.admin.concurrency import QUERIES_IN_FLIGHT
 from respkv.admin.probe import readiness_problem
 from respkv.cluster.topology import redis_id
-from respkv.config.advice import cluster_warnings, overridden_warning
+from respkv.config.advice import cluster_warnings, mistake_warning, overridden_warning
 from respkv.control.status import ClusterStatus
 from respkv.control.status_info import from_info
 from respkv.printable import counted, printable
@@ -315,11 +315,17 @@ def find_warnings(nodes: Collection[NodeStatus], omit: Collection[str] = ()) -> 
     """Returns a warning for each unsafe cluster option that the INFO of any node shows, except those in `omit`."""
     found: dict[str, str] = {}
     overridden: dict[str, list[str]] = {}
+    mistakes: dict[str, list[str]] = {}
     for node in nodes:
         count, replicas = int(node.info.get("nodes", 0)), int(node.info.get("replication_factor", 0))
         found |= cluster_warnings(count, replicas, has_example_secret=node.info.get("example_secret") == "1")
         for option in filter(None, node.info.get("overridden_credentials", "").split("+")):
             overridden.setdefault(option, []).append(node.node)
+        for mistake in filter(None, node.info.get("secret_mistakes", "").split("+")):
+            mistakes.setdefault(mistake, []).append(node.node)
+    for mistake, names in mistakes.items():
+        option, _, kind = mistake.partition("/")
+        found[mistake] = mistake_warning(option, kind, names)
     found |= {option: overridden_warning(option, names) for option, names in overridden.items()}
     lenient = [node.node for node in nodes if not node.error and not node.is_strict]
     if lenient and any(node.is_strict for node in nodes):

@@ -9,7 +9,7 @@
 | `--sni`    | RESPKVCLI_SNI      | `sni`                | the name to expect in certificates, instead of the host  |
 
 The flags are those of redis-cli, and the `ssl_` parameters those of redis-py. The command line adds the options to the
-URL, which then describes a connection completely.
+URL, which then describes a connection completely. RESPKVCLI_KEY_PASS_FILE names a file with the passphrase.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
 from respkv.config import Config
+from respkv.config.secret_file import password_from_environment
 
 VARIABLE_PREFIX: Final = "RESPKVCLI_"
 FLAGS: Final = ("cert", "key", "cacert", "sni")
@@ -61,7 +62,9 @@ class TlsOptions:
 
     @classmethod
     def from_environment(cls, prefix: str = VARIABLE_PREFIX) -> TlsOptions:
-        return cls(**{name: os.environ.get(prefix + name.upper(), "") for name in _PARAMETERS})
+        """Returns the options in the variables that start with `prefix`. Raises ConfigError."""
+        given = {name: os.environ.get(prefix + name.upper(), "") for name in FLAGS}
+        return cls(**given, key_pass=password_from_environment(f"{prefix}KEY_PASS"))
 
     @classmethod
     def of_node(cls, config: Config) -> TlsOptions:

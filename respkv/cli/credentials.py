@@ -1,7 +1,8 @@
 """Keeps passwords that are given to the command line out of the process list and out of error messages.
 
 Every user of a machine can read a process's arguments, but not its environment. The tools therefore take passwords from
-environment variables. Passwords in arguments are overwritten after startup, which leaves them visible for a moment.
+environment variables, or from files that these name. Passwords in arguments are overwritten after startup, which leaves
+them visible for a moment.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 from urllib.parse import quote
 
 from respkv.config import options
+from respkv.config.secret_file import password_from_environment
 from respkv.config.typed import unquote
 from respkv.errors import KnownError
 from respkv.system import platform
@@ -31,8 +33,8 @@ _FLAG: Final = re.compile(r"(?<![^\s\"'])(-[\w.-]+)(\W?)")
 
 
 def with_password(url: str, variable: str = AUTH_VARIABLE) -> str:
-    """Returns `url` with the password from the environment `variable`, unless it has its own."""
-    password = os.environ.get(variable)
+    """Returns `url` with the password from `variable` or `variable`_FILE, unless it has its own. Raises ConfigError."""
+    password = password_from_environment(variable)
     scheme, _, rest = url.partition("://") if "://" in url else ("redis", "", url)
     login, _, address = rest.rpartition("@")
     user, _, given = login.partition(":")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Sequence
 
 from respkv.admin.client import Address
@@ -12,6 +11,7 @@ from respkv.admin.tls import TlsOptions
 from respkv.cli.credentials import AUTH_VARIABLE
 from respkv.cluster.topology import Node
 from respkv.config import Config, ConfigError
+from respkv.config.secret_file import password_from_environment
 from respkv.control.planning.planner import Refused
 from respkv.node.recovery.plan import newest_map
 from respkv.node.recovery.survey import Survivor
@@ -74,7 +74,8 @@ def _other_members(survivors: Sequence[Survivor], config: Config) -> list[Node]:
 
 def _access(config: Config, tls: TlsOptions) -> Address:
     """Returns the password and TLS context for reading a member's INFO. Raises ConfigError if `tls` is invalid."""
-    password = os.environ.get(AUTH_VARIABLE) or ("" if config.tls_port not in {0, config.port} else config.requirepass)
+    own = "" if config.tls_port not in {0, config.port} else config.requirepass
+    password = password_from_environment(AUTH_VARIABLE) or own
     access = Address("", 0, password, tls_options=tls)
     if tls != TlsOptions():
         return access.with_node_tls(config)

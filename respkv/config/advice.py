@@ -1,12 +1,13 @@
-"""Warnings about cluster settings that are valid but unsafe, for the startup log and for `respkv status`."""
+"""Warnings about settings that are valid but unsafe, for the startup log and for `respkv status`."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
 from respkv.config.example import is_example_secret
-from respkv.config.tree import Cluster
+from respkv.config.tree import Cluster, Config, options
 
 SECRET_LENGTH_MIN: Final = 32  # 128 bits as hexadecimal digits
 _REMEDIES: Final = {
@@ -14,6 +15,46 @@ _REMEDIES: Final = {
     "user": "apply them with `respkv reset-users DIR`, or update them from ACL LIST",
     "aclfile": "apply them with ACL LOAD, or update them with ACL SAVE",
 }
+_COMMENT: Final = re.compile(r"#|(//|;|--)\s")
+# `${NAME}`, `$(NAME)`, `{{ name }}` or a word `$NAME`, as shells, Compose, Kubernetes and templates write them.
+_PLACEHOLDER: Final = re.compile(
+    r"\$\{[A-Za-z_][\w.]*([:?-][^}]*)?\}|\$\([A-Za-z_][\w ./-]*\)|\{\{-? *[\w.]+[^{}]*\}\}"
+    r"|(?<![^\s>])\$[A-Z_]{3}[A-Z0-9_]*(?!\S)"
+)
+_ROTATION: Final = (
+    "on all nodes, one step at a time, make the output of openssl rand -hex 32 the alternate secret (the second line of"
+    " cluster.secret-file), swap the two secrets, and remove the old one"
+)
+_MISTAKES: Final = {
+    "comment": "`{option}` on {nodes} looks like a comment, but is used as a secret, so anyone who knows that text can"
+    " act as a node: {remedy}",
+    "placeholder": "`{option}` on {nodes} looks like a variable that was not expanded, and that text itself is the"
+    " secret: {remedy}",
+    "variable": "an unknown environment variable on {nodes} looks like a password, but none is set, so only local"
+    " clients are served: rename it to RESPKV_REQUIREPASS or RESPKV_REQUIREPASS_FILE, or unset it",
+}
+
+
+def secret_mistakes(config: Config) -> dict[str, str]:
+    """Returns the kind of mistake, by option name, for each secret that is probably not what the operator meant."""
+    found = {}
+    for name, option in options().items():
+        if option.secret:
+            value = getattr(config.cluster if "." in name else config, option.field)
+            if "." in name and _COMMENT.match(value):
+                found[name] = "comment"
+            elif any(map(_PLACEHOLDER.search, (value,) if isinstance(value, str) else value)):
+                found[name] = "placeholder"
+    if config.has_misnamed_password and config.protected_mode and not config.requirepass:
+        found["requirepass"] = "variable"
+    return found
+
+
+def mistake_warning(option: str, kind: str, nodes: Sequence[str]) -> str:
+    """Returns the warning for an entry of `secret_mistakes` on `nodes`. A newer node may report an unknown `kind`."""
+    remedy = _ROTATION if "." in option else f"respkv expands no variables, so write the value, or use {option}-file"
+    text = _MISTAKES.get(kind, "`{option}` on {nodes} is probably wrong: see the log")
+    return text.format(option=option, nodes=", ".join(nodes), remedy=remedy)
 
 
 def overridden_warning(option: str, nodes: Sequence[str]) -> str:
@@ -38,8 +79,14 @@ def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> 
     return found
 
 
-def secret_warnings(cluster: Cluster) -> dict[str, str]:
-    """Returns a warning for each short secret, by option name.
+def secret_warnings(config: Config) -> dict[str, str]:
+    """Returns a warning for each secret that is short or probably a mistake, by option name."""
+    mistakes = {name: mistake_warning(name, kind, [config.node]) for name, kind in secret_mistakes(config).items()}
+    return _short_secret_warnings(config.cluster) | mistakes
+
+
+def _short_secret_warnings(cluster: Cluster) -> dict[str, str]:
+    """Returns a warning for each short cluster secret, by option name.
 
     A node answers anyone who connects to its peer port with an HMAC of known data, against which guesses can be tested.
     """

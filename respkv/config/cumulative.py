@@ -2,7 +2,8 @@
 
 The source with the higher precedence normally replaces a value. A *cumulative option* is a set of entries instead:
 users, renamed commands or client classes. As in Redis, each source adds to it, so that a flag for one user cannot drop
-a restriction on another.
+a restriction on another. Any other secret option and its file option count as one, but an empty value never replaces a
+file, which would leave a node open because of an unset shell variable.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from respkv.config.limits import OutputLimits
+from respkv.config.secret_file import FILE_OPTIONS
 from respkv.config.typed import unquote
 
 
@@ -20,6 +22,13 @@ def combine(lower: Mapping[str, Any], higher: Mapping[str, Any]) -> dict[str, An
     values = {**lower, **higher}
     for name in CUMULATIVE.keys() & lower.keys() & higher.keys():
         values[name] = CUMULATIVE[name](lower[name], higher[name])
+    for name, file_option in FILE_OPTIONS.items():
+        if name in CUMULATIVE:
+            continue
+        if higher.get(file_option) and not higher.get(name):
+            values.pop(name, None)
+        elif higher.get(name) and not higher.get(file_option):
+            values.pop(file_option, None)
     return values
 
 

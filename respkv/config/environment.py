@@ -12,11 +12,15 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from respkv.config.tree import ENVIRONMENT_PREFIX
-from respkv.config.typed import did_you_mean
+from respkv.config.typed import did_you_mean, password_option
 
 CONFIG_VARIABLE: Final = ENVIRONMENT_PREFIX + "CONFIG"  # names the file; read by the command line
 _ADDRESS: Final = re.compile(r"(tcp|udp|sctp)://\S+")
 _LINK: Final = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)|[^_]+_ENV_\w+")
+# Container images of Redis and Valkey take a password from these.
+_FOREIGN_PASSWORD: Final = re.compile(r"((REDIS|VALKEY)_)?REQUIREPASS(_FILE)?|(REDIS|VALKEY)_PASSWORD(_FILE)?")
+_FOREIGN_FLAGS: Final = re.compile(r"(REDIS|VALKEY)_(ARGS|EXTRA_FLAGS)")
+_USERS: Final = re.compile(r"(ACL|USER)S?_?(FILE|PATH)?", re.IGNORECASE)
 
 
 def variables(environ: Mapping[str, str], known: Collection[str]) -> tuple[dict[str, str], list[str]]:
@@ -26,16 +30,34 @@ def variables(environ: Mapping[str, str], known: Collection[str]) -> tuple[dict[
     """
     found, unknown = {}, []
     names = [name.removeprefix(ENVIRONMENT_PREFIX) for name in known]
-    for name, value in environ.items():
-        is_ours = name.upper().startswith(ENVIRONMENT_PREFIX) and name != CONFIG_VARIABLE
-        if not value or not is_ours or _describes_a_service(name, value):
-            continue
+    for name, value in _with_prefix(environ).items():
         if name in known:
             found[name] = value
         else:
             hint = did_you_mean(name[len(ENVIRONMENT_PREFIX) :], names, ENVIRONMENT_PREFIX)
             unknown.append(f"{name} ({hint[2:]})" if hint else name)
     return found, unknown
+
+
+def has_unknown_password(environ: Mapping[str, str], known: Collection[str]) -> bool:
+    """Whether a `RESPKV_` variable that is not in `known` was probably meant to make clients log in."""
+    unknown = (name[len(ENVIRONMENT_PREFIX) :] for name in _with_prefix(environ) if name not in known)
+    return any(password_option(name) or _USERS.fullmatch(name) for name in unknown)
+
+
+def foreign_password_variables(environ: Mapping[str, str]) -> list[str]:
+    """Returns the variables that would set a password for another server, such as `REDIS_PASSWORD`."""
+    return [
+        name
+        for name, value in environ.items()
+        if (value and _FOREIGN_PASSWORD.fullmatch(name)) or ("requirepass" in value and _FOREIGN_FLAGS.fullmatch(name))
+    ]
+
+
+def _with_prefix(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that are meant as options."""
+    ours = (name for name in environ if name.upper().startswith(ENVIRONMENT_PREFIX) and name != CONFIG_VARIABLE)
+    return {name: environ[name] for name in ours if environ[name] and not _describes_a_service(name, environ[name])}
 
 
 def _describes_a_service(name: str, value: str) -> bool:

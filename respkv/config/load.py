@@ -18,7 +18,7 @@ from typing import Any, Final
 from respkv.address import IPV6_LOOPBACK, connect_host, is_loopback
 from respkv.config import redis_directives, secret_file
 from respkv.config.cumulative import CUMULATIVE, combine
-from respkv.config.environment import variables
+from respkv.config.environment import foreign_password_variables, has_unknown_password, variables
 from respkv.config.errors import ConfigError, parsing
 from respkv.config.redis_conf import Directive, Reader, is_redis_conf
 from respkv.config.toml import parse_toml
@@ -64,9 +64,14 @@ def load(
     warnings: list[ConfigWarning] = []
     flags = dict(flags or {})
     includes = flags.pop("include").split("\n") if "include" in flags else []
-    values = _from_environment(os.environ if environ is None else environ, warnings)
+    environ = os.environ if environ is None else environ
+    values = _from_environment(environ, warnings)
     values = combine(values, _from_flags(flags, warnings))
     values = combine(_from_files(file, includes, values, warnings), values)
+    values |= _from_file_options(values, warnings)
+    misnamed = _has_misnamed_password(environ, values, warnings)
+    if misnamed:
+        values["protected-mode"] = True
     if values.get("port") == 0:
         values |= _tls_only_ports("port", values)
     host = values.get("host", "")
@@ -76,7 +81,36 @@ def load(
         and values.keys().isdisjoint(("bind", "join", NODES))
     ):
         warnings.append(ConfigWarning("host", "clients of 127.0.0.1 are not served; to keep them, add it to bind"))
-    return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings))
+    return dataclasses.replace(_resolve(values), file=file, warnings=tuple(warnings), has_misnamed_password=misnamed)
+
+
+def _from_file_options(values: Mapping[str, Any], warnings: list[ConfigWarning]) -> dict[str, Any]:
+    """Returns the values of the secret options whose file options are set."""
+    found: dict[str, Any] = {}
+    for name, file_option in secret_file.FILE_OPTIONS.items():
+        if (file := values.get(file_option)) is None:
+            continue
+        with parsing(file_option):
+            if name in CUMULATIVE:
+                found[name] = CUMULATIVE[name](lines(secret_file.read_entries(file)), values.get(name, ()))
+            elif values.get(name):
+                warnings.append(ConfigWarning(file_option, f"is ignored, because {name} is set too; remove one"))
+                found[file_option] = None
+            else:
+                found[name] = _value(file_option, options()[name], secret_file.read_password(file), warnings)
+    return found
+
+
+def _has_misnamed_password(
+    environ: Mapping[str, str], values: Mapping[str, Any], warnings: list[ConfigWarning]
+) -> bool:
+    """Returns `Config.has_misnamed_password`. The variables of other programs cause only a warning."""
+    if any(map(values.get, ("requirepass", "user", "aclfile"))):
+        return False
+    if not values.get("protected-mode", True):
+        reason = "is not read, and this node has no password: set RESPKV_REQUIREPASS or RESPKV_REQUIREPASS_FILE"
+        warnings += (ConfigWarning(name, reason) for name in foreign_password_variables(environ))
+    return has_unknown_password(environ, [option.variable for option in options().values()])
 
 
 def _from_files(

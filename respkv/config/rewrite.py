@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from respkv.config.errors import ConfigError
 from respkv.config.redis import as_text
 from respkv.config.redis_conf import is_redis_conf, quoted
 from respkv.config.redis_directives import LOG_LEVELS, MULTI_WORD, canonical
+from respkv.config.secret_file import read_password
 from respkv.config.textfile import to_utf8
 from respkv.config.toml import decoded
 from respkv.config.tree import Config, options
@@ -21,7 +23,7 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
     """Returns the path of the configuration file, and its content updated with the `changed` fields of `config`.
 
     The content is UTF-8 without a byte-order mark, whatever the original encoding. Raises OSError, and ConfigError if
-    there is no file, if it is generated or cannot be parsed, or if a value cannot be written as TOML.
+    there is no file, if it is generated or cannot be parsed, or if a value cannot be written to it.
     """
     if config.file is None:
         raise ConfigError("config", "The server is running without a config file")
@@ -34,6 +36,8 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
         for name, option in options().items()
         if option.field in changed and "." not in name
     }
+    if "requirepass" in values and config.requirepass_file is not None:
+        _check_password_file(config.requirepass_file, values.pop("requirepass"))
     if is_redis_conf(config.file, data):
         return config.file, _redis_conf(data, values)
     try:
@@ -43,6 +47,14 @@ def rewritten(config: Config, changed: set[str]) -> tuple[Path, bytes]:
     for name, value in values.items():
         document[name] = _toml(name, value)
     return config.file, tomlkit.dumps(document).encode()
+
+
+def _check_password_file(file: Path, password: str) -> None:
+    """Raises ConfigError unless `file` holds `password`, which must not be copied to the configuration file."""
+    with suppress(ValueError):
+        if file.is_file() and read_password(file) == password:
+            return
+    raise ConfigError("requirepass", f"requirepass is read from {file}; write the new password to that file first")
 
 
 def _redis_conf(data: bytes, values: dict[str, Any]) -> bytes:

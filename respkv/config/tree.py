@@ -173,6 +173,7 @@ class Config:
     requirepass: str = option(
         "", "requirepass", secret, "Password that clients must send; empty means none.", live=True, secret=True
     )
+    requirepass_file: Path | None = option(None, "requirepass-file", path, "File that holds requirepass.")
     protected_mode: bool = option(
         True, "protected-mode", yes_no, "Accept only local clients while no password is set.", live=True
     )
@@ -274,6 +275,7 @@ class Config:
     user: tuple[str, ...] = option(
         (), "user", lines, "ACL users, each as a line of an ACL file without the word `user`.", secret=True
     )
+    user_file: Path | None = option(None, "user-file", path, "File with further entries of user, one per line.")
     aclfile: Path | None = option(None, "aclfile", path, "ACL file, used by ACL LOAD and ACL SAVE.")
     acl_pubsub_default: str = option(
         "resetchannels",
@@ -287,6 +289,9 @@ class Config:
     )
     rename_command: tuple[str, ...] = option(
         (), "rename-command", lines, 'Renames commands; a new name of "" disables the command.', secret=True
+    )
+    rename_command_file: Path | None = option(
+        None, "rename-command-file", path, "File with further entries of rename-command, one per line."
     )
 
     tls_port: int = option(
@@ -305,6 +310,9 @@ class Config:
     tls_cert_file: Path | None = option(None, "tls-cert-file", path, "This node's certificate chain (PEM).", live=True)
     tls_key_file: Path | None = option(None, "tls-key-file", path, "This node's private key (PEM).", live=True)
     tls_key_file_pass: str = option("", "tls-key-file-pass", secret, "Passphrase of the private key.", secret=True)
+    tls_key_file_pass_file: Path | None = option(
+        None, "tls-key-file-pass-file", path, "File that holds tls-key-file-pass."
+    )
     tls_ca_cert_file: Path | None = option(
         None, "tls-ca-cert-file", path, "CA certificates that verify clients and other nodes (PEM).", live=True
     )
@@ -473,10 +481,15 @@ class Config:
     sentinel_password: str = option(
         "", "sentinel-password", secret, "Password for sentinel-port; empty means none.", secret=True
     )
+    sentinel_password_file: Path | None = option(
+        None, "sentinel-password-file", path, "File that holds sentinel-password."
+    )
 
     cluster: Cluster = Cluster()
     file: Path | None = dataclasses.field(default=None, compare=False)  # the file that was loaded
     warnings: tuple[ConfigWarning, ...] = dataclasses.field(default=(), compare=False)  # logged once logging is set up
+    # No option sets a password, but an unknown variable was probably meant to. That turns protected mode on.
+    has_misnamed_password: bool = False
 
     @property
     def bind_addresses(self) -> tuple[str, ...]:

@@ -18,6 +18,8 @@ _AROUND: Final = re.compile(rf"^{_INVISIBLE}|{_INVISIBLE}$")
 _QUOTES: Final = frozenset({'""', "''", "\u201c\u201d", "\u2018\u2019"})
 _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\})")
 _FOREIGN_SIZE: Final = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?) *([kmgt])(i?b?)")
+_PASSWORD: Final = re.compile(r"((?<!by)pass(word|wd|phrase)?s?|pas+wo?r?d|pwd|\b(pw|auth|credentials?))(file)?\b")
+_OTHER_PASSWORD: Final = re.compile(r"sentinel|tls|ssl|key-|master|primary|clients|empty|\bno-")
 
 
 def unquote(text: str) -> str:
@@ -77,9 +79,23 @@ def did_you_mean(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Returns a suffix such as `, did you mean port?` if a known name is similar, otherwise ""."""
     names = {_normalized(each): each for each in known}
     normalized = _normalized(name)
+    if normalized not in names and (option := password_option(name)) and option in names:
+        normalized = option
     exact = [each for each in names if each == normalized or each.endswith(f"-{normalized}")]
     close = min(exact, key=len, default=None) or next(iter(difflib.get_close_matches(normalized, names, n=1)), None)
     return f", did you mean {prefix}{names[close]}?" if close else ""
+
+
+def password_option(name: str) -> str | None:
+    """Returns the option for the clients' password if an unknown `name` seems to mean that, otherwise None.
+
+    The most similar name is often that of another password, with which the data would stay unprotected.
+    """
+    normalized = _normalized(name).strip("-")
+    is_misspelled = difflib.get_close_matches(normalized.removesuffix("-file"), ["requirepass"], cutoff=0.8)
+    if not (is_misspelled or _PASSWORD.search(normalized)) or _OTHER_PASSWORD.search(normalized):
+        return None
+    return "requirepass-file" if normalized.endswith(("file", "path")) else "requirepass"
 
 
 def _normalized(name: str) -> str:

@@ -41,5 +41,5 @@ class SecretReloader:
         if cluster != config.cluster:
             self._live.adapt(dataclasses.replace(config, cluster=cluster))
             log.info("cluster_secret_reloaded", has_alternate=bool(alternate))
-            for option, reason in secret_warnings(cluster).items():
+            for option, reason in secret_warnings(self._live.config).items():
                 log.warning("unsafe_configuration", option=option, reason=reason)

@@ -43,7 +43,7 @@ def warnings(config: Config) -> dict[str, str]:
         topology = stored.map.topology
         nodes, replicas = len(topology.nodes), min(len(shard.replicas) for shard in topology.owning_shards)
     about_cluster = cluster_warnings(nodes, replicas, has_example_secret=is_example_secret(cluster.secret))
-    return secret_warnings(cluster) | about_cluster | _owner_warnings(config)
+    return secret_warnings(config) | about_cluster | _owner_warnings(config)
 
 
 def _owner_warnings(config: Config) -> dict[str, str]:

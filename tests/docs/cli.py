@@ -43,7 +43,10 @@ def variables() -> dict[str, str]:
         else:
             found[name] = f"The default of `--{field.name}`."
         source[f"{VARIABLE_PREFIX}SOURCE_{field.name.upper()}"] = f"Replaces `{name}` for `SOURCE`."
-    return found | source | {CONFIG_VARIABLE: "The node's configuration file, as with `respkv server --config`."}
+    found |= source
+    for name in [name for name in found if name.endswith(("_AUTH", "_PASS"))]:
+        found[f"{name}_FILE"] = f"A file that holds the value of `{name}`, if that is not set."
+    return found | {CONFIG_VARIABLE: "The node's configuration file, as with `respkv server --config`."}
 
 
 def _inline(text: str) -> str:

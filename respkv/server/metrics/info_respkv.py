@@ -30,6 +30,7 @@ from __future__ import annotations
 from typing import Any
 
 from respkv.cluster.comparison import ComparisonReport
+from respkv.config.advice import secret_mistakes
 from respkv.config.example import is_example_secret
 from respkv.control.status_info import to_info
 from respkv.server.metrics.cold_reads import cold_read_fields
@@ -118,6 +119,7 @@ def respkv(sources: MetricSources) -> Fields:
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "members_refounded": "+".join(sources.peers.vetter.refounders if sources.peers.vetter else ()),
         "example_secret": int(is_example_secret(config.cluster.secret)),
+        "secret_mistakes": "+".join(f"{option}/{kind}" for option, kind in secret_mistakes(config).items()),
         "overridden_credentials": "+".join(sources.access.overridden()),
         "ready": int(problem is None),
         "not_ready_reason": problem or "",
