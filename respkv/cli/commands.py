@@ -23,6 +23,7 @@ from respkv.cli.output import print_error, refuse, resolve_path_argument
 from respkv.config import Option, options
 from respkv.config.redis import as_text
 from respkv.config.tree import ENGINES
+from respkv.config.typed import password_option, shown_name
 from respkv.config.values import Choice
 from respkv.version import __version__
 
@@ -301,7 +302,7 @@ def run(words: Sequence[str]) -> int:
         reason = f"unexpected argument {error.unused_tokens[0]!r}" if error.unused_tokens else str(error)
         return refuse(redacted(reason, words))
     except UnknownOptionError as error:
-        return refuse(redacted(_url_advice(error, words) or str(error), words))
+        return refuse(redacted(_url_advice(error, words) or _password_advice(error, words) or str(error), words))
     except CycloptsError as error:
         return refuse(redacted(str(error), words))
     except ClientError as error:
@@ -321,6 +322,22 @@ def _url_advice(error: UnknownOptionError, words: Sequence[str]) -> str | None:
     address = HostPort(host, int(port)) if port.isdecimal() and re.fullmatch(r"[\w.:-]+", host) else "HOST:PORT"
     url = f"{'rediss://' if '--tls' in given else ''}{'HOST:PORT' if flag in ('-u', '--uri') else address}"
     return f"{flag}: unknown option; this command takes the server's address as --url {shlex.quote(url)}"
+
+
+def _password_advice(error: UnknownOptionError, words: Sequence[str]) -> str | None:
+    """Returns where the password goes if the unknown flag looks like one. `-a` is that of redis-cli."""
+    flag = shown_name(error.token.keyword or error.token.value).removesuffix("...")
+    if not (option := "requirepass" if flag == "-a" else password_option(flag)):
+        return None
+    if words[0] == "server":
+        return f"{flag}: unknown option, did you mean --{option}?"
+    if words[0] == "cluster":
+        return f"{flag}: unknown option; set {option} in the nodes' files, or {options()[option].variable}"
+    if not any("--url" in argument.names for argument in error.argument_collection):
+        return None
+    return (
+        f"{flag}: unknown option; put the password in {AUTH_VARIABLE}, or the name of its file in {AUTH_VARIABLE}_FILE"
+    )
 
 
 def _server(**flags: str | None) -> int:

@@ -10,6 +10,7 @@ import pytest
 
 from respkv.admin.overview import find_warnings
 from respkv.admin.tls import TlsOptions
+from respkv.cli import commands
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, with_password
 from respkv.config import ConfigError, Live, load, options
 from respkv.config.advice import secret_mistakes
@@ -134,6 +135,25 @@ def test_an_unknown_password_option_points_to_the_right_one(tmp_path: Path, name
     for path, content in (("respkv.toml", f'{name} = "hush"'), ("redis.conf", f"port 6379\n{name} hush")):
         with pytest.raises(ConfigError, match=rf"did you mean {meant}\?"):
             load(Path(written(tmp_path / path, content)), {})
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("server --password hush", "did you mean --requirepass?"),
+        ("server --password-file=hush", "did you mean --requirepass-file?"),
+        ("server -a hush", "did you mean --requirepass?"),
+        ("cluster unused --requirepass hush", "RESPKV_REQUIREPASS"),
+        ("status --pass=hush", "RESPKVCLI_AUTH_FILE"),
+    ],
+)
+def test_an_unknown_password_flag_says_where_the_password_goes(
+    capsys: pytest.CaptureFixture[str], line: str, advice: str
+) -> None:
+    assert commands.run(line.split()) == 2
+    message = capsys.readouterr().err
+    assert advice in message
+    assert "hush" not in message
 
 
 @pytest.mark.parametrize("name", ["RESPKV_PASSWORD", "RESPKV_PASSWORD_FILE", "respkv_requirepass", "RESPKV_ACL_FILE"])
