@@ -6,7 +6,9 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 from functools import partial
+from pathlib import Path
 
 import pexpect
 import pytest
@@ -73,6 +75,18 @@ def test_redis_cli_follows_redirections_through_the_cluster_view(cluster: TestCl
             assert cli(node.cluster_port, "-c", "set", f"key:{key}", str(number)) == "OK\n"
             assert cli(node.cluster_port, "-c", "get", f"key:{key}") == f"{number}\n"
     assert "redis_mode:cluster" in cli(cluster.nodes[0].cluster_port, "info", "server")
+
+
+@pytest.mark.parametrize("flag", ["--ldb", "--ldb-sync-mode"])
+def test_the_debugger_of_redis_cli_runs_no_script(cluster: TestCluster, tmp_path: Path, flag: str) -> None:
+    (script := tmp_path / "script.lua").write_text("return redis.call('SET', KEYS[1], 'written')")
+    port = cluster.nodes[0].port
+    command = ["redis-cli", "-p", str(port), flag, "--eval", str(script), "debugged"]
+    shown = subprocess.run(
+        command, input="continue\nrestart\ncontinue\n", capture_output=True, text=True, timeout=START_S
+    )
+    assert "the script was not run" in shown.stdout
+    assert cli(port, "exists", "debugged") == "0\n"
 
 
 def prompt(port: int, *options: str) -> pexpect.spawn[str]:

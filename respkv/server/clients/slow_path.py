@@ -19,7 +19,8 @@ UNAUTHENTICATED: Final = 1 << 8
 SUBSCRIBED: Final = 1 << 9  # a RESP2 subscriber, which may run only a few commands
 MUTED: Final = 1 << 10  # CLIENT REPLY OFF or SKIP
 IN_TRANSACTION: Final = 1 << 11
-SESSION_REASONS: Final = UNAUTHENTICATED | SUBSCRIBED | MUTED | IN_TRANSACTION
+EXPECTS_DEBUGGER: Final = 1 << 12  # its scripts are refused
+SESSION_REASONS: Final = UNAUTHENTICATED | SUBSCRIBED | MUTED | IN_TRANSACTION | EXPECTS_DEBUGGER
 
 
 def session_reasons(session: Session) -> int:
@@ -31,4 +32,6 @@ def session_reasons(session: Session) -> int:
         reasons |= SUBSCRIBED
     if session.reply_mode != REPLY_ON:
         reasons |= MUTED
+    if session.expects_debugger:
+        reasons |= EXPECTS_DEBUGGER
     return reasons

@@ -13,6 +13,7 @@ from respkv import errors
 from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, RespError, Verbatim
 from respkv.server.dispatch.call import Call
+from respkv.server.dispatch.debugger import no_debugger
 from respkv.server.routing import SlotRouter
 from respkv.version import REDIS_VERSION
 
@@ -133,9 +134,11 @@ def migrate(call: Call) -> Reply:
 def script_debug(call: Call) -> Reply:
     mode = call.args[2].lower()
     if mode == b"no":
+        call.session.expects_debugger = False
+        call.connection.update_slow_path()
         return OK
     if mode in (b"yes", b"sync"):
-        raise errors.generic("there is no debugger for scripts")
+        raise no_debugger()
     raise errors.generic("Use SCRIPT DEBUG YES/SYNC/NO")
 
 

@@ -44,6 +44,7 @@ from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.cross_shard.waiting import CrossShardWait
 from respkv.server.dispatch.cursor_query import run_index_read
+from respkv.server.dispatch.debugger import check_debugger, note_refusal
 from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
@@ -204,6 +205,7 @@ class GeneralRoute:
                 batch.replies[token] = response
                 connection.close_after_replies()
                 return
+            note_refusal(connection, call.args if isinstance(call, Call) else args)
             reply = error.with_traceback(None)
         except Exception as fault:  # noqa: BLE001 - logged by `internal_error`
             reply = internal_error(connection, args, fault)
@@ -233,6 +235,7 @@ class GeneralRoute:
             if not session.user.everything:
                 self._access.check(connection, spec, call.args, TOPLEVEL if transaction is None else MULTI)
             check_subscriber(session, spec)
+            check_debugger(session, spec, call.args)
             if transaction is not None and not spec.routing.is_never_queued:
                 self._queue(transaction, connection, spec, call.args)
                 return QUEUED

@@ -72,6 +72,7 @@ class Session:
         self.name = b""
         self.no_evict = self.no_touch = False
         self.readonly = False
+        self.expects_debugger = False  # its SCRIPT DEBUG YES or SYNC was refused
         self.replconf: frozenset[tuple[bytes, bytes]] = frozenset()  # the accepted options, with their values
         self.reply_mode = REPLY_ON
         self.end_transaction()
