@@ -1,6 +1,6 @@
 # Runs and tests respkv. Requires Python 3.11 or newer; dependencies are installed into .venv.
 #
-#   make run        start a three-node cluster in ./data; connect with: redis-cli -p 7001
+#   make run        start a three-node cluster in ./data, for redis-cli -p 7001, with a dashboard on port 9121
 #   make lint       run ruff, the format check, mypy and the import contracts
 #   make test       lint, and the quick unit, contract, scenario and integration tests; installs only into .venv
 #   make test-ci    `make test`, then the slow tests, released versions, comparisons with Redis, the seeded simulation,
@@ -60,6 +60,9 @@ ROCKSDB := $(addprefix tests/compat/test_, \
 	tests/property/test_migration.py tests/property/test_search.py \
 	tests/scenarios/cluster/test_changes_under_load.py::test_a_cluster_grows_and_shrinks_under_load
 
+# The flags of `respkv cluster` for `make run`.
+CLUSTER_FLAGS ?= --metrics-port 9121
+
 # For `make sim` and `make fuzz`, 0 takes new seeds from the clock.
 SEED ?= 0
 SECONDS ?= 60
@@ -70,7 +73,7 @@ ENGINE ?= seeds
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
-	$(BIN)/respkv cluster ./data
+	$(BIN)/respkv cluster ./data $(CLUSTER_FLAGS)
 
 test: .venv/.stamp-dev
 	@$(MAKE) --no-print-directory -j2 -k lint test-quick

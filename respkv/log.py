@@ -17,6 +17,7 @@ from typing import Any, Final, cast
 import structlog
 
 from respkv.printable import printable
+from respkv.suggestions import complete
 
 FILE_MODE: Final = 0o664  # before the umask; never world-writable
 
@@ -54,6 +55,7 @@ def setup(level: str = "info", format: str = "console", file: Path | None = None
         structlog.contextvars.merge_contextvars,
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
+        _complete_suggestions,
     ]
     colours = file is None and sys.stderr.isatty()
     handler.setFormatter(
@@ -86,6 +88,12 @@ def _renderers(format: str, colours: bool) -> list[structlog.typing.Processor]:
         return [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     console = structlog.dev.ConsoleRenderer(colors=colours, exception_formatter=structlog.dev.plain_traceback)
     return [structlog.processors.format_exc_info, _escape_controls, console]
+
+
+def _complete_suggestions(
+    _logger: object, _level: str, event: structlog.typing.EventDict
+) -> structlog.typing.EventDict:
+    return {name: complete(value) if isinstance(value, str) else value for name, value in event.items()}
 
 
 def _escape_controls(_logger: object, _level: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError, ignoring_refusal, parse_info, parse_shards
+from respkv.admin.client_name import CLIENT_NAME
 from respkv.admin.concurrency import QUERIES_IN_FLIGHT
 from respkv.admin.probe import readiness_problem
 from respkv.cluster.topology import redis_id
@@ -20,6 +21,7 @@ from respkv.control.status_info import from_info
 from respkv.printable import counted, printable
 
 _PROBE_TIMEOUT_S: Final = 2.0
+_SLOWLOG_SEARCHED: Final = 128  # the default slowlog-max-len
 
 
 @dataclass
@@ -36,7 +38,6 @@ class NodeStatus:
     slow: list[Any] = field(default_factory=list)  # SLOWLOG GET entries
     cluster_nodes: list[str] = field(default_factory=list)  # the lines of CLUSTER NODES, if requested
     lost_keys: dict[int, list[str]] = field(default_factory=dict)  # the names of some, if INFO counts any
-    commands_sent: list[str] = field(default_factory=list)  # the commands of this query
     endpoint: Address | None = None  # where it was queried
 
     @cached_property
@@ -222,27 +223,34 @@ def query_node(address: Address, slow: int = 0, *, lists_nodes: bool = False) ->
             info = parse_info(client.text("INFO", "everything"))
             name, shards = info.get("node", str(address)), parse_shards(info)
             status = NodeStatus(str(address), name, info=info, shards=shards, endpoint=address)
-            status.commands_sent = [*(["auth"] if address.password else []), "hello", "info"]
             if lists_nodes:
-                status.commands_sent.append("cluster nodes")
                 with ignoring_refusal():
                     status.cluster_nodes = client.text("CLUSTER", "NODES").splitlines()
             if any(values.get("lost_keys", "0") != "0" for values in shards.values()):
-                status.commands_sent.append("cluster verify")
                 with ignoring_refusal():
                     verified = json.loads(client.text("CLUSTER", "VERIFY", "STATUS"))
                     status.lost_keys = {each["shard"]: each["lost_keys"] for each in verified}
             if slow:
-                status.commands_sent.append("slowlog get")
                 with ignoring_refusal():
-                    entries = client.call("SLOWLOG", "GET", str(slow))
-                    status.slow = entries if isinstance(entries, list) else []
+                    status.slow = _slow_entries(client, slow)
     except ClientError as error:
         if error.code == "LOADING" and (problem := readiness_problem(address, _PROBE_TIMEOUT_S)):
             text = f"{str(error).partition(';')[0]}, and is {problem}" if problem.has_answered else str(error)
             return NodeStatus(str(address), str(address), text, refuses=True, is_loading=True, endpoint=address)
         return NodeStatus(str(address), str(address), str(error), bool(error.code), endpoint=address)
     return status
+
+
+def _slow_entries(client: Client, count: int) -> list[Any]:
+    """Returns the newest `count` slow log entries that the tools did not cause themselves."""
+    found: list[Any] = []
+    for limit in (count, _SLOWLOG_SEARCHED):
+        reply = client.call("SLOWLOG", "GET", str(limit))
+        entries = reply if isinstance(reply, list) else []
+        found = [entry for entry in entries if entry[5] != CLIENT_NAME.encode()]
+        if len(found) >= count or len(entries) < limit:
+            break
+    return found[:count]
 
 
 def own_address(node: NodeStatus, first: Address) -> Address:

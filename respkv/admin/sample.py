@@ -7,13 +7,15 @@ from typing import Any, Final
 
 import msgspec
 
-from respkv.admin.client_name import CLIENT_NAME
 from respkv.admin.overview import NodeStatus, Watcher
 from respkv.admin.summary import NodeSummary, summarize
 from respkv.printable import printable
 
 SLOWLOG_ENTRIES: Final = 10
 CROSS_SHARD_COUNTERS: Final = ("commands", "rounds", "aborts", "lock_waits")
+# What a sample and `respkv cluster` send. A node cannot tell their calls from those of other clients, and with several
+# viewers, subtracting one's own is not enough.
+MONITORING_COMMANDS: Final = frozenset(("auth", "hello", "info", "cluster nodes", "cluster verify", "slowlog get"))
 _SEARCH_FIELDS: Final = {
     "indexes": "number_of_indexes", "documents": "documents", "memory": "used_memory_indexes",
     "pending_keys": "pending_keys", "failures": "indexing_failures", "building": "indexing", "upkeep": "upkeep_pending",
@@ -29,12 +31,12 @@ def sample_cluster(watcher: Watcher) -> dict[str, Any]:
 
     The result is JSON-compatible, and extends the summary that `respkv status --json` prints.
 
-    Counters are cumulative; callers compute rates from the difference between two samples. Each node's `polling` list
-    names the commands that were sent to take the sample; callers subtract one call of each from that difference.
+    Counters are cumulative; callers compute rates from the difference between two samples. A node's `commands` and
+    `by_command` leave out `MONITORING_COMMANDS`, whose calls are in `monitoring`.
     """
     nodes = watcher.gather(SLOWLOG_ENTRIES)
     summary = summarize(nodes)
-    slow = [_slow(node, entry) for node in nodes for entry in node.slow if entry[5] != CLIENT_NAME.encode()]
+    slow = [_slow(node, entry) for node in nodes for entry in node.slow]
     data: dict[str, Any] = msgspec.to_builtins(summary)
     return data | {
         "time": time.time(),
@@ -49,20 +51,25 @@ def _node(node: NodeStatus, summary: NodeSummary) -> dict[str, Any]:
         return described
     info = node.info
     counts = {
-        "commands": "total_commands_processed", "blocked": "blocked_clients", "memory": "used_memory_rss",
+        "blocked": "blocked_clients", "memory": "used_memory_rss",
         "uptime": "uptime_in_seconds", "metrics_port": "metrics_port",
     }  # fmt: skip
+    by_command = _by_command(info)
+    monitoring = sum(
+        each["calls"] + each["rejected"] for name, each in by_command.items() if name in MONITORING_COMMANDS
+    )
     return (
         described
         | {name: int(info.get(field_name, 0)) for name, field_name in counts.items()}
         | {
             "clients": max(0, int(info.get("connected_clients", 0)) - 1),  # without this query's connection
             "cpu": float(info.get("used_cpu_user", 0)) + float(info.get("used_cpu_sys", 0)),
-            "by_command": _by_command(info),
+            "commands": int(info.get("total_commands_processed", 0)) - monitoring,
+            "monitoring": monitoring,
+            "by_command": {name: each for name, each in by_command.items() if name not in MONITORING_COMMANDS},
             "cold_reads": _cold_reads(info),
             "cross_shard": {name: int(info.get(f"cross_shard_{name}", 0)) for name in CROSS_SHARD_COUNTERS},
             "search": {name: int(info.get(f"search_{field}", 0)) for name, field in _SEARCH_FIELDS.items()},
-            "polling": node.commands_sent,
         }
     )
 
@@ -82,7 +89,8 @@ def _by_command(info: dict[str, str]) -> dict[str, dict[str, float]]:
             percentiles = info.get(f"latency_percentiles_usec_{name}", "")
             p99 = dict(part.split("=") for part in percentiles.split(",") if part).get("p99", 0)
             found[name.replace("|", " ")] = {
-                "calls": int(values["calls"]), "us": int(values["usec"]), "p99_us": float(p99)
+                "calls": int(values["calls"]), "rejected": int(values.get("rejected_calls", 0)),
+                "us": int(values["usec"]), "p99_us": float(p99),
             }  # fmt: skip
     return found
 

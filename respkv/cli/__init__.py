@@ -11,6 +11,7 @@ import os
 import sys
 from collections.abc import Sequence
 
+from respkv import suggestions
 from respkv.admin.tls import move_to_environment
 from respkv.cli import credentials, server
 from respkv.cli.output import print_error, refuse
@@ -19,6 +20,7 @@ from respkv.config.redis_flags import redis_flags
 from respkv.system import stdio
 
 
+@suggestions.command_line()
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs the command line (without the program's name) and returns the exit status."""
     stdio.open_missing()

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+from pathlib import Path
 from threading import Event, Thread
 from typing import Final
 
-from respkv import log
+from respkv import log, suggestions
 from respkv.admin.backup.archiver import Archiver
 from respkv.admin.backup.destination import Destination, DestinationError
 from respkv.admin.backup.objects import ArchiveError
@@ -27,6 +28,7 @@ _FORGET_TIMEOUT_S: Final = 30.0
 
 def destination_of(text: str, *, creates: bool = False) -> Destination:
     """Opens DEST. Raises ConfigError and `DestinationError`."""
+    suggestions.use_argument("DEST", text if "://" in text else Path(text))
     with parsing("DEST"):
         return open_destination(text, creates=creates)
 

@@ -14,7 +14,7 @@ from rich.table import Table
 from respkv.admin.changes import ChangeClient, describe_progress, describe_step
 from respkv.admin.client import ClientError, is_transient
 from respkv.cli.credentials import with_login_hint
-from respkv.cli.output import ask, cell, console, print_error, say
+from respkv.cli.output import ask, cell, console, message, print_error, say
 from respkv.cli.status import describe_downtime
 from respkv.config import ConfigError
 from respkv.config.load import CLUSTER_PORT_OFFSET, PEER_PORT_OFFSET
@@ -217,7 +217,7 @@ class _ProgressLines:
         elif line == self._line or now - self._printed_at < LINE_INTERVAL_S:
             return
         self._line, self._printed_at = line, now
-        print(printable(line), file=sys.stderr, flush=True)
+        print(message(line), file=sys.stderr, flush=True)
 
 
 # -- `respkv change status`
@@ -233,7 +233,7 @@ def run_status(client: ChangeClient, *, as_json: bool) -> int:
     out.print(_nodes_table(status))
     out.print(_shards_table(status))
     for line in _summary(status):
-        print(printable(line))
+        say(line)
     return 0
 
 

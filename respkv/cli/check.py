@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from respkv.cli.output import progress
+from respkv.cli.output import progress, say
 from respkv.cli.process import require_stopped_node
 from respkv.config import ConfigError
 from respkv.fileio.finding import Finding
@@ -39,9 +39,9 @@ def run(directory: Path) -> int:
     findings += small_files.check(directory)
     for finding in findings:
         kind = "corruption" if finding.is_damage else finding.kind
-        print(printable(f"{finding.file} at {finding.offset}: {kind}: {finding.detail}"))
+        say(f"{finding.file} at {finding.offset}: {kind}: {finding.detail}")
     if refusal := describe_mixed_engines(directory, shards) or _refusal(directory):
-        print(printable(f"{directory}: {refusal}"))
+        say(f"{directory}: {refusal}")
     scope = f"{counted(len(shards), 'shard')}{' and the journal' if journal.is_dir() else ''}"
     files = [path for part in (*shards, journal) for path in part.rglob("*") if path.is_file()]
     size_mb = sum(path.stat().st_size for path in files) / (1 << 20)

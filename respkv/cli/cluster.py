@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import secrets
-import sys
 from collections.abc import Container, Mapping
 from pathlib import Path
 from typing import Final
@@ -28,6 +27,7 @@ from respkv.cli.cluster_files import (
     within,
     write,
 )
+from respkv.cli.output import print_error, suggest_node
 from respkv.cli.supervisor import (
     Supervisor,
     describe_cluster,
@@ -67,25 +67,30 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables = DEFAULT_TUNAB
         founding, sentinel_port, engine = first.cluster, _first_sentinel_port(first), first.engine
     else:
         founding, engine = _new_cluster(flags), flags.engine or Config.engine
-        sentinel_port = _checked_sentinel_port(flags.sentinel_port, founding)
+        sentinel_port = _checked_first_port("--sentinel-port", flags.sentinel_port, founding)
     cluster = founding if changed is None else _as_changed(founding, changed)
+    metrics_port = _first_metrics_port(flags.metrics_port, existing, cluster, sentinel_port)
     for line in _ignored_flags(flags, dataclasses.replace(cluster, shards=founding.shards), sentinel_port):
-        print(f"respkv: {line}", file=sys.stderr)
+        print_error(line)
     report_ignored_engine(flags, existing.values())
     for name, config in founders.items():
         if changed is None and config.cluster != founding:
             raise ConfigError(str(directory / name / "respkv.toml"), "its [cluster] table differs from node-1's")
     removed = () if changed is None else changed.removed
     if founders or not existing:
-        _write_missing(directory, founding, sentinel_port, engine, existing, removed)
-    configs = _load(directory, environ)
+        ports = {
+            "sentinel-port": sentinel_port,
+            "metrics-port": _stored_metrics_port(existing) if existing else metrics_port,
+        }
+        _write_missing(directory, founding, ports, engine, existing, removed)
+    configs = _with_metrics_ports(_load(directory, environ), metrics_port)
+    suggest_node(next(iter(configs.values())))
     for warning in dict.fromkeys(warning for config in configs.values() for warning in config.warnings):
-        print(f"respkv: {warning}", file=sys.stderr)
+        print_error(warning)
     if any(rejects_remote_clients(config) for config in configs.values()):
-        print(
-            "respkv: without a password only loopback clients are accepted: set requirepass or users, or "
-            'protected-mode = "no", in each respkv.toml',
-            file=sys.stderr,
+        print_error(
+            "without a password only loopback clients are accepted: set requirepass or users, or "
+            'protected-mode = "no", in each respkv.toml'
         )
     if init_only:
         print(f"{directory}: {describe_cluster(cluster)}")
@@ -118,16 +123,20 @@ def _as_changed(founding: Cluster, cluster_map: ClusterMap) -> Cluster:
 def _write_missing(
     directory: Path,
     founding: Cluster,
-    sentinel_port: int,
+    first_ports: Mapping[str, int],
     engine: str,
     existing: Mapping[str, Config],
     removed: Container[str],
 ) -> None:
-    """Writes the respkv.toml of each initial member of the cluster that has none and has not been removed."""
+    """Writes the respkv.toml of each initial member of the cluster that has none and has not been removed.
+
+    `first_ports` has node 1's optional ports by option, or 0 for none. Those of the other nodes follow them.
+    """
     for index, node in enumerate(founding.nodes):
         path = directory / f"node-{index + 1}" / "respkv.toml"
         if path.parent.name not in existing and node.id not in removed:
-            write(path, _render(node, founding, sentinel_port + index if sentinel_port else 0, engine))
+            ports = {option: first + index for option, first in first_ports.items() if first}
+            write(path, _render(node, founding, ports, engine))
             if existing:
                 print(f"{path} was missing: recreated from the other nodes' files")
 
@@ -137,14 +146,45 @@ def _first_sentinel_port(config: Config) -> int:
     return config.sentinel_port and config.sentinel_port - config.cluster.nodes.index(config.self_node)
 
 
-def _checked_sentinel_port(wanted: int | None, cluster: Cluster) -> int:
-    """Returns the Sentinel port of node 1 of a new cluster, or 0 for none. Raises ConfigError."""
+def _index_of(name: str) -> int:
+    """Returns i - 1 for the directory `node-i`."""
+    return int(name.removeprefix("node-")) - 1
+
+
+def _stored_metrics_port(existing: Mapping[str, Config]) -> int:
+    """Returns node 1's metrics port if the files of all nodes have consecutive ones, otherwise 0."""
+    firsts = {config.metrics_port and config.metrics_port - _index_of(name) for name, config in existing.items()}
+    return firsts.pop() if len(firsts) == 1 else 0
+
+
+def _first_metrics_port(
+    wanted: int | None, existing: Mapping[str, Config], cluster: Cluster, sentinel_port: int
+) -> int:
+    """Returns node 1's port from `--metrics-port`, or 0 if there is none or a file disagrees. Raises ConfigError."""
+    first = _checked_first_port("--metrics-port", wanted, cluster, sentinel_port)
+    for name, config in existing.items():
+        if wanted is not None and config.metrics_port not in (0, first and first + _index_of(name)):
+            print_error(f"--metrics-port is ignored: {name}/respkv.toml sets metrics-port to {config.metrics_port}")
+            return 0
+    return first
+
+
+def _with_metrics_ports(configs: Mapping[str, Config], first: int) -> dict[str, Config]:
+    """Gives each node without a metrics port the one that follows from node 1's, `first`, unless that is 0."""
+    return {
+        name: dataclasses.replace(config, metrics_port=config.metrics_port or (first and first + _index_of(name)))
+        for name, config in configs.items()
+    }
+
+
+def _checked_first_port(flag: str, wanted: int | None, cluster: Cluster, sentinel_port: int = 0) -> int:
+    """Returns the first of the nodes' consecutive ports that `flag` asks for, or 0 for none. Raises ConfigError."""
     count = len(cluster.nodes)
-    first = within("--sentinel-port", wanted, 0, 0, 65535 - count + 1)
-    for node in cluster.nodes:
-        for port in (node.port, node.cluster_port, node.peer_port):
+    first = within(flag, wanted, 0, 0, 65535 - count + 1)
+    for index, node in enumerate(cluster.nodes):
+        for port in (node.port, node.cluster_port, node.peer_port, sentinel_port and sentinel_port + index):
             if first and first <= port < first + count:
-                raise ConfigError("--sentinel-port", f"node {node.id} already uses port {port}; choose another range")
+                raise ConfigError(flag, f"node {node.id} already uses port {port}; choose another range")
     return first
 
 
@@ -195,12 +235,13 @@ def _hosts(hosts: str, count: int) -> list[str]:
     return [checked_host("--hosts", host) for host in found]
 
 
-def _render(node: ClusterNode, cluster: Cluster, sentinel_port: int, engine: str) -> str:
+def _render(node: ClusterNode, cluster: Cluster, ports: Mapping[str, int], engine: str) -> str:
     lines = [
         f"# Node {node.id}, written by `respkv cluster`. `respkv example config` explains every key.",
+        "# Add options above [cluster].",
         f'node = "{node.id}"',
         'dir = "."  # the directory of this file',
-        *([f"sentinel-port = {sentinel_port}"] if sentinel_port else []),
+        *(f"{option} = {port}" for option, port in ports.items()),
         *([f'engine = "{engine}"'] if engine != Config.engine else []),
         "",
         "[cluster]  # the same on every node",

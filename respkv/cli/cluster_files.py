@@ -14,6 +14,7 @@ from respkv.config import Config, ConfigError, parsing
 from respkv.config.values import HOST
 from respkv.fileio.disk import make_directory, replace_file
 from respkv.node import layout
+from respkv.suggestions import suggest
 
 REPLICAS_DEFAULT: Final = 3
 PORT_DEFAULT: Final = 7001
@@ -35,6 +36,7 @@ class ClusterFlags:
     host: str | None = None
     join: str | None = None
     engine: str | None = None
+    metrics_port: int | None = None
 
 
 def within(flag: str, value: int | None, default: int, low: int, high: int) -> int:
@@ -67,11 +69,12 @@ def check_directory(directory: Path) -> None:
     if layout.nodes_in(directory):
         print_error(f"{directory} also holds the data of a single node, which this cluster does not serve")
     elif directory.resolve() in layout.nodes_in(parent := directory.resolve().parent):
-        raise ConfigError(str(directory), f"is one node's directory: run `respkv cluster {parent}`")
+        raise ConfigError(str(directory), f"is one node's directory: run {suggest('cluster', parent)}")
     else:
         raise ConfigError(
             str(directory),
-            f"holds the data of one node, which a cluster here would not serve. Run `respkv server --dir {directory}`."
+            "holds the data of one node, which a cluster here would not serve."
+            f" Run {suggest('server', '--dir', directory)}."
             " To use more cores, move it to NEW/node-1 and run `respkv cluster NEW --processes auto`. Its"
             " options, such as requirepass, must then be in NEW/machine.toml, which --init-only writes",
         )

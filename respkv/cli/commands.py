@@ -74,7 +74,9 @@ files unchanged. Node i listens on three ports:
     10000 higher    peer traffic
 
 With --sentinel-port 26379, node i also serves Redis Sentinel clients on port
-26379 + i - 1.
+26379 + i - 1. With --metrics-port 9121, it serves the web dashboard and
+Prometheus metrics on port 9121 + i - 1. That flag also applies, for one run, to
+existing files that set no metrics-port.
 
 Several shards spread the load over several leaders. Commands and transactions
 that span shards are atomic, but slower; keys with the same hash tag, such as
@@ -402,6 +404,7 @@ def _cluster(
     port: Annotated[int | None, Parameter(help="Port of node 1. [default: 7001]")] = None,
     hosts: Annotated[str | None, Parameter(help=_HOSTS)] = None,
     sentinel_port: Annotated[int | None, Parameter(help="Sentinel port of node 1. [default: none]")] = None,
+    metrics_port: Annotated[int | None, Parameter(help="Dashboard and metrics port of node 1. [default: none]")] = None,
     processes: Annotated[str | None, Parameter(help="Nodes behind the shared port: a number, or auto.")] = None,
     shared_port: Annotated[int | None, Parameter(help="With --processes: the client port. [default: 6379]")] = None,
     host: Annotated[str | None, Parameter(help="With --processes: this machine's address.")] = None,
@@ -416,7 +419,7 @@ def _cluster(
 
     tls.export()
     wanted = ClusterFlags(
-        nodes, shards, replicas, port, hosts, sentinel_port, processes, shared_port, host, join, engine
+        nodes, shards, replicas, port, hosts, sentinel_port, processes, shared_port, host, join, engine, metrics_port
     )
     return cluster.run(
         resolve_path_argument("DIR", directory), wanted, Tunables.from_environment(), init_only=init_only

@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 from cyclopts import Group, Parameter
 
+from respkv import suggestions
 from respkv.admin.client import uses_tls
 from respkv.admin.tls import FLAGS, VARIABLE_PREFIX, TlsOptionError, TlsOptions, move_to_environment
 from respkv.cli.credentials import AUTH_VARIABLE, SOURCE_AUTH_VARIABLE, with_password
@@ -47,6 +48,7 @@ class TlsFlags:
     def url(self, url: str) -> str:
         """Returns `url` with the password from the environment and the TLS options. Raises ConfigError."""
         _require_tls(asdict(self), [url], "--url")
+        suggestions.use_server(url, asdict(self))
         return _with_tls(with_password(url), self.options(), "--", VARIABLE_PREFIX)
 
     def export(self) -> None:
@@ -72,6 +74,10 @@ class SourceTlsFlags:
         """
         _require_tls(asdict(self), [source], "SOURCE")
         _require_tls(asdict(common), [source, url], "--url or SOURCE")
+        suggestions.use_server(url, asdict(common))
+        if source:
+            flags = {name.replace("_", "-"): value for name, value in asdict(self).items()}
+            suggestions.use_argument("SOURCE", source, flags)
         shared = common.options()
         target = _with_tls(with_password(url), shared, "--", VARIABLE_PREFIX)
         own = _options(asdict(self), "--source-", _SOURCE_PREFIX)

@@ -25,6 +25,7 @@ from respkv.raft.journal_files import JournalInUse
 from respkv.shard.replica.quarantine import index_files_in
 from respkv.storage import conversion, opening
 from respkv.storage.errors import Damaged, StorageError
+from respkv.suggestions import suggest
 
 RESERVE_BYTES: Final = 64 << 20
 """The disk space that stays free during a conversion, because other nodes may be running on the same disk."""
@@ -42,7 +43,7 @@ def run(directory: Path, engine: str) -> int:
     except JournalInUse as error:
         raise ConfigError(str(directory), f"{error}; stop the node first") from None
     except Damaged as error:
-        print_error(f"{error}. That shard is unchanged. Run `respkv check {directory}`, and repair the node first")
+        print_error(f"{error}. That shard is unchanged. Run {suggest('check', directory)}, and repair the node first")
         return 1
     except StorageError as error:
         raise ConfigError(str(directory), f"cannot be converted: {error}") from None

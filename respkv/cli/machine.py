@@ -25,7 +25,7 @@ from respkv.admin.client import Address
 from respkv.cli import cluster_files
 from respkv.cli.cluster_files import HOST_DEFAULT, PORT_DEFAULT, REPLICAS_DEFAULT, ClusterFlags, within
 from respkv.cli.machine_supervisor import MachineSupervisor
-from respkv.cli.output import print_error
+from respkv.cli.output import print_error, suggest_node
 from respkv.cli.process import running_pid
 from respkv.cli.supervisor import is_port_in_use
 from respkv.config import Config, ConfigError, load, options
@@ -70,6 +70,10 @@ def run(directory: Path, flags: ClusterFlags, tunables: Tunables, *, init_only: 
         if is_new:
             _create(file, flags, requested, check_port=not init_only)
         machine = Machine(file, os.environ)
+        if flags.metrics_port and not machine.config.metrics_port:
+            port = within("--metrics-port", flags.metrics_port, 0, 0, 65535)
+            machine = Machine(file, {**os.environ, options()["metrics-port"].variable: str(port)})
+        suggest_node(machine.config)
         if not is_new:
             _report_ignored_flags(flags, machine.config)
         numbers, removed = _processes(directory, machine, requested)
@@ -164,6 +168,7 @@ def _report_ignored_flags(flags: ClusterFlags, config: Config) -> None:
         "--port": (flags.port, config.port),
         "--shared-port": (flags.shared_port, config.shared_port),
         "--sentinel-port": (flags.sentinel_port, config.sentinel_port),
+        "--metrics-port": (flags.metrics_port, config.metrics_port),
         "--host": (flags.host, config.self_node.host),
         "--hosts": (None if flags.hosts is None else ",".join(_founding_hosts(flags.hosts)), founding_hosts),
         "--join": (flags.join, config.join),
@@ -196,6 +201,8 @@ def _create(file: Path, flags: ClusterFlags, count: int, *, check_port: bool) ->
     }
     if sentinel_port := within("--sentinel-port", flags.sentinel_port, 0, 0, 65535):
         settings["sentinel-port"] = sentinel_port
+    if metrics_port := within("--metrics-port", flags.metrics_port, 0, 0, 65535):
+        settings["metrics-port"] = metrics_port
     if flags.engine is not None:
         settings["engine"] = flags.engine
     if flags.join is not None:

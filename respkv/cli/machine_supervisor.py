@@ -15,7 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from respkv.address import HostPort
 from respkv.admin.client import Address
+from respkv.cli import banner
 from respkv.cli.process import running_pid
 from respkv.cli.supervisor import Process, Supervisor, is_port_in_use, last_line, print_block, say
 from respkv.config import Config
@@ -83,7 +85,6 @@ class MachineSupervisor(Supervisor):
     ) -> None:
         super().__init__(configs, machine.cluster, removed, environ, tunables, clock)
         self._shared = Address.local(machine.bind_addresses[0], machine.shared_port)
-        self._uses_tls = bool(machine.tls_port)
         self._backoffs = {process.name: Backoff() for process in self._processes}
 
     def _start(self, process: Process) -> None:
@@ -135,11 +136,8 @@ class MachineSupervisor(Supervisor):
         return bool(self._processes) and not self._waiting_for()
 
     def _report_ready(self) -> None:
-        host = "" if self._shared.host in ("127.0.0.1", "localhost") else f" -h {self._shared.host}"
         say(f"ready: {self._describe_cluster()}" if self._membership() else "ready")
-        print_block(
-            self._processes,
-            f"  redis-cli{host} -p {self._shared.port}{' --tls' if self._uses_tls else ''}"
-            "          acts as one Redis server; all processes share this port\n\n"
-            "CONFIG SET and SHUTDOWN need a process's own port. Ctrl-C stops the processes.",
-        )
+        configs = [process.running_config for process in self._processes]
+        text = banner.for_machine(configs, HostPort(self._shared.host, self._shared.port))
+        note = "CONFIG SET and SHUTDOWN need a process's own port. Ctrl-C stops the processes."
+        print_block(self._processes, f"{text}\n\n{note}")

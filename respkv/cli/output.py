@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -10,8 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from respkv import suggestions
+from respkv.address import HostPort
 from respkv.cli.credentials import with_login_hint
-from respkv.config import ConfigError, parsing
+from respkv.config import Config, ConfigError, parsing
 from respkv.config.typed import resolve_path
 from respkv.config.values import directory
 from respkv.errors import KnownError
@@ -27,10 +30,32 @@ _NAME_CONFLICTS: Final = (
 )  # fmt: skip
 
 
+def message(text: object) -> str:
+    """Returns a message as it is shown: with its suggestions completed, and control characters escaped."""
+    return suggestions.complete(printable(text))
+
+
 def say(*lines: str) -> None:
-    """Prints lines on standard output, with control characters escaped."""
+    """Prints messages on standard output."""
     for line in lines:
-        print(printable(line), flush=True)
+        print(message(line), flush=True)
+
+
+def suggest_node(config: Config) -> None:
+    """Directs suggestions at the local node that has this configuration."""
+    address = HostPort(config.self_node.host, config.self_node.port)
+    if config.tls_port == config.port:
+        suggestions.use_server(f"rediss://{address}", tls_files(config))
+    else:
+        suggestions.use_server(str(address), {})
+
+
+def tls_files(config: Config) -> dict[str, Path]:
+    """Returns the files with which a local client can connect to a node's TLS port, by the name of their flag."""
+    files = {"cacert": config.tls_ca_cert_file}
+    if config.tls_auth_clients == "yes":
+        files |= {"cert": config.tls_cert_file, "key": config.tls_key_file}
+    return {flag: file.absolute() for flag, file in files.items() if file is not None}
 
 
 def ask() -> bool:
@@ -45,8 +70,8 @@ def ask() -> bool:
 
 
 def print_error(problem: object) -> None:
-    """Prints an error on standard error, with control characters escaped."""
-    print(f"respkv: {printable(problem)}", file=sys.stderr)
+    """Prints an error on standard error."""
+    print(f"respkv: {message(problem)}", file=sys.stderr)
 
 
 def warn(text: str) -> None:
@@ -75,7 +100,7 @@ def exit_on_signals() -> None:
 
 def refuse(reason: object) -> int:
     """Prints a usage error on one line and returns its exit status, 2."""
-    print_error(" ".join(str(reason).split()).rstrip("."))
+    print_error(re.sub(r"\s*[\n\r\t]\s*", " ", str(reason)).strip().rstrip("."))  # a path keeps its spaces
     return 2
 
 

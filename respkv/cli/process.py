@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from respkv.config import ConfigError
+from respkv.suggestions import suggest
 from respkv.system import platform
 
 PID_FILE: Final = "respkv.pid"
@@ -38,9 +39,9 @@ def require_data_directory(directory: Path, command: str) -> None:
     if layout.is_data_directory(directory):
         return
     nodes = sorted(path.name for path in directory.glob("node-*/"))
-    hint = f", but it contains nodes: {command} {directory / nodes[0]}" if nodes else ""
+    hint = f", but it contains nodes: run {suggest(command, directory / nodes[0])}" if nodes else ""
     if layout.is_data_directory(parent := directory.resolve().parent):
-        hint = f", but its parent is: {command} {parent}"
+        hint = f", but its parent is: run {suggest(command, parent)}"
     raise ConfigError(str(directory), f"not a node's directory (no journal, no shard-*){hint}")
 
 

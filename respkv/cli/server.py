@@ -7,8 +7,9 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from respkv import suggestions
 from respkv.cli.credentials import hide_from_process_list
-from respkv.cli.output import resolve_path_argument
+from respkv.cli.output import resolve_path_argument, suggest_node
 from respkv.config import ConfigError, load, options
 from respkv.config.environment import CONFIG_VARIABLE
 
@@ -49,6 +50,8 @@ def run(
     if file is None and os.environ.get(CONFIG_VARIABLE):
         file = resolve_path_argument(CONFIG_VARIABLE, os.environ[CONFIG_VARIABLE])
     loaded = load(file, flags=given)
+    suggest_node(loaded)
+    suggestions.use_argument("DIR", loaded.dir)
     # `respkv.health` reads the node's flags, and needs the key to connect to a port that speaks only TLS.
     hide_from_process_list(keep=["--tls-key-file-pass"] if loaded.tls_port == loaded.port else [])
 

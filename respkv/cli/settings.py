@@ -10,6 +10,7 @@ from respkv.cli.credentials import with_login_hint
 from respkv.cli.output import print_error, say
 from respkv.cli.status import address_of
 from respkv.config import ConfigError
+from respkv.printable import printable
 
 TIMEOUT_S: Final = 30.0
 
@@ -20,7 +21,8 @@ def run_get(url: str, pattern: str) -> int:
     if not reply:
         print_error(f"no option matches {pattern}")
         return 1
-    say(*(f"{name} {value}" for name, value in sorted(zip(reply[::2], reply[1::2], strict=True))))
+    for name, value in sorted(zip(reply[::2], reply[1::2], strict=True)):
+        print(printable(f"{name} {value}"))
     return 0
 
 

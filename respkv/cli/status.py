@@ -14,9 +14,8 @@ from respkv.admin.client import Address
 from respkv.admin.overview import NodeStatus, gather
 from respkv.admin.summary import NodeSummary, ReplicaSummary, Summary, check
 from respkv.cli.credentials import with_login_hint
-from respkv.cli.output import cell, console, print_error
+from respkv.cli.output import cell, console, print_error, say
 from respkv.config import Config, parsing
-from respkv.printable import printable
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -66,19 +65,19 @@ def _show(nodes: list[NodeStatus], summary: Summary) -> None:
     out.print(_nodes_table(nodes, summary.nodes))
     for node in nodes:
         if problem := node.reason or node.not_ready:
-            print(printable(f"{node.node}: {problem}"))
+            say(f"{node.node}: {problem}")
     for name, since in summary.down_since.items():
-        print(printable(f"{name}: {describe_downtime(since)}"))
+        say(f"{name}: {describe_downtime(since)}")
     if summary.shards:
         out.print(_shards_table(summary))
     if cluster is not None:
-        print(describe_cluster(cluster.version, is_upgrade_due=cluster.upgrade_due))
+        say(describe_cluster(cluster.version, is_upgrade_due=cluster.upgrade_due))
     if summary.backup is not None:
-        print(f"backup: {summary.backup.description}")
+        say(f"backup: {summary.backup.description}")
     if change is not None:
-        print(printable(f"running `{change.title}`: {change.progress}"))
+        say(f"running `{change.title}`: {change.progress}")
     for warning in summary.warnings:
-        print(printable(f"warning: {warning}"))
+        say(f"warning: {warning}")
 
 
 def _nodes_table(nodes: list[NodeStatus], summaries: Sequence[NodeSummary]) -> Table:

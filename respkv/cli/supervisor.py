@@ -23,7 +23,7 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from pathlib import Path
 from types import FrameType
@@ -32,7 +32,8 @@ from typing import Final, Protocol
 from respkv import health
 from respkv.admin.client import Address, Client, ClientError, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus, find_leaders
-from respkv.cli.output import console
+from respkv.cli import banner
+from respkv.cli.output import console, message
 from respkv.cli.process import running_pid
 from respkv.cluster.map import ClusterMap
 from respkv.config import Cluster, Config, ConfigError, options
@@ -97,6 +98,11 @@ class Process:
     def log(self) -> Path:
         return self.directory / LOG_FILE
 
+    @property
+    def running_config(self) -> Config:
+        """`config` with the metrics port that the node reports, which differs if it was not started here."""
+        return replace(self.config, metrics_port=int(self.status.info.get("metrics_port", self.config.metrics_port)))
+
     def poll(self) -> bool:
         """Requests the node's state and returns whether it responded. Sets `other_server` if a different server did."""
         self.status = NodeStatus(str(self.address), self.name)
@@ -104,6 +110,7 @@ class Process:
         try:
             if self.client is None:
                 self.client = Client(self.address, timeout_s=1.0)
+                self.client.identify()
             info = parse_info(self.client.text("INFO", "raft", "respkv", "membership"))
         except ClientError as error:
             self._disconnect()
@@ -259,11 +266,19 @@ class Supervisor:
         if is_port_in_use(process.address):
             say(f"{process.name}: port {process.address} is already in use: not started")
             return
+        if process.config.metrics_port and is_port_in_use(
+            dashboard := Address(*banner.dashboard_address(process.config))
+        ):
+            say(f"{process.name}: metrics port {dashboard} is already in use: started without its dashboard")
+            process.config = replace(process.config, metrics_port=0)
         if error := self._spawn(process):
             raise error
 
     def _spawn(self, process: Process) -> ConfigError | None:
         """Starts the node's process. Returns the error if that fails."""
+        metrics_port = {
+            options()["metrics-port"].variable: str(process.config.metrics_port)
+        }  # may differ from its file
         try:
             process.log.touch(FILE_MODE)
             with process.log.open("ab") as log:
@@ -273,7 +288,7 @@ class Supervisor:
                     stdout=log,
                     stderr=subprocess.STDOUT,
                     start_new_session=True,
-                    env=self._environ,
+                    env={**self._environ, **metrics_port},
                 )
         except OSError as error:
             if error.errno == errno.EAGAIN:
@@ -363,7 +378,8 @@ class Supervisor:
 
     def _report_ready(self) -> None:
         say(f"ready: {self._describe_cluster()}")
-        print_block(self._processes, _connection_hints(self._processes, len(self._shard_ids())))
+        text = banner.for_cluster([each.running_config for each in self._processes if each.up], len(self._shard_ids()))
+        print_block(self._processes, f"{text}\n\n{_stop_hint(self._processes)}")
 
     def _report_up(self, process: Process) -> None:
         if process.child is not None:
@@ -432,7 +448,7 @@ class Supervisor:
 
 
 def print_block(processes: list[Process], text: str) -> None:
-    """Prints a table of the nodes' addresses and process ids, followed by `text`."""
+    """Prints a table of the nodes' addresses and process ids, their directory, and `text`."""
     from rich.table import Table
 
     table = Table("node", "standalone view", "cluster view", "process", box=None, pad_edge=False)
@@ -444,32 +460,7 @@ def print_block(processes: list[Process], text: str) -> None:
     with _output():
         print()
         console().print(table)
-        print(f"\n{text}\n")
-
-
-def _connection_hints(processes: list[Process], shards: int) -> str:
-    config = next(process for process in processes if process.up).config
-    first = config.self_node
-    host = "" if first.host in ("127.0.0.1", "localhost") else f" -h {first.host}"
-    tls, ssl = (" --tls", ", ssl=True") if config.tls_port == first.port else ("", "")
-    cluster_tls, cluster_ssl = (" --tls", ", ssl=True") if config.tls_cluster_port == first.cluster_port else ("", "")
-    return f"""\
-  redis-cli{host} -p {first.port}{tls}          acts as one Redis server; use any node
-  redis-cli{host} -c -p {first.cluster_port}{cluster_tls}       acts as a Redis Cluster
-  redis.Redis(host="{first.host}", port={first.port}{ssl}, decode_responses=True)
-  redis.RedisCluster(host="{first.host}", port={first.cluster_port}{cluster_ssl}, decode_responses=True)
-{_sentinel_hint(processes)}
-{_shard_hint(shards)}
-{_stop_hint(processes)}"""
-
-
-def _sentinel_hint(processes: list[Process]) -> str:
-    """Returns a line with a connection example for the nodes' Sentinel ports, or an empty string if they have none."""
-    configs = [process.config for process in processes if process.config.sentinel_port]
-    if not configs:
-        return ""
-    sentinels = ", ".join(f'("{config.self_node.host}", {config.sentinel_port})' for config in configs)
-    return f'  redis.Sentinel([{sentinels}]).master_for("{configs[0].sentinel_master_name}")\n'
+        print(f"\nData, configuration and logs are in {printable(processes[0].directory.parent)}.\n\n{text}\n")
 
 
 def _stop_hint(processes: list[Process]) -> str:
@@ -477,12 +468,6 @@ def _stop_hint(processes: list[Process]) -> str:
     if not any(started):
         return "None of the nodes was started here: Ctrl-C leaves them running."
     return "Ctrl-C stops the nodes." if all(started) else "Ctrl-C stops the nodes that were started here."
-
-
-def _shard_hint(shards: int) -> str:
-    if shards > 1:
-        return "Commands are fastest within one shard. A hash tag keeps keys together: {user1}:name, {user1}:age."
-    return "One leader executes all writes. To spread them over the nodes, add shards with `respkv shard add`."
 
 
 def describe_cluster(cluster: Cluster) -> str:
@@ -496,7 +481,7 @@ def _describe_counts(nodes: int, shards: int, replicas: int) -> str:
 
 def say(text: str) -> None:
     with _output():
-        print(f"{time.strftime('%H:%M:%S')} {printable(text)}")
+        print(f"{time.strftime('%H:%M:%S')} {message(text)}")
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from rich.text import Text
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import CROSS_SHARD_COUNTERS, sample_cluster
 from respkv.cli import output
-from respkv.cli.output import cell
+from respkv.cli.output import cell, message
 from respkv.cli.status import (
     address_of,
     describe_cluster,
@@ -106,10 +106,7 @@ def _previous_sample(node: dict[str, Any], before: dict[str, Any]) -> dict[str, 
 
 
 def _command_deltas(now: dict[str, Any], before: dict[str, Any]) -> dict[str, dict[str, float]]:
-    """Returns, per command, the cluster's calls and microseconds since `before`, and the highest p99 of any node.
-
-    The monitoring commands that took the sample are subtracted, with a proportional share of the command's time.
-    """
+    """Returns, per command, the cluster's calls and microseconds since `before`, and the highest p99 of any node."""
     found: dict[str, dict[str, float]] = {}
     for node in now["nodes"]:
         if node["error"]:
@@ -117,10 +114,9 @@ def _command_deltas(now: dict[str, Any], before: dict[str, Any]) -> dict[str, di
         earlier = _previous_sample(node, before)["by_command"]
         for name, each in node["by_command"].items():
             last, total = earlier.get(name, _NO_CALLS), found.setdefault(name, dict(_NO_CALLS))
-            calls = each["calls"] - last["calls"]
-            if (by_clients := calls - node["polling"].count(name)) > 0:
-                total["calls"] += by_clients
-                total["us"] += max(0, each["us"] - last["us"]) * by_clients / calls
+            if (calls := each["calls"] - last["calls"]) > 0:
+                total["calls"] += calls
+                total["us"] += max(0, each["us"] - last["us"])
             total["p99_us"] = max(total["p99_us"], each["p99_us"])
     return found
 
@@ -132,7 +128,10 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     del history[:-_HISTORY]
     highest = max(*history, 1)
     bars = "".join(_BARS[round(value / highest * (len(_BARS) - 1))] for value in history)
-    head = Text.assemble((f"{history[-1]:,.0f} commands/s  ", "bold"), (bars, "cyan"))
+    up = [node for node in now["nodes"] if not node["error"]]
+    monitoring = sum(max(0, node["monitoring"] - _previous_sample(node, before)["monitoring"]) for node in up) / seconds
+    rate = (f"{history[-1]:,.0f} commands/s", "bold"), (f" and {monitoring:,.0f}/s for monitoring  ", "dim")
+    head = Text.assemble(*rate, (bars, "cyan"))
     cross_shard = [_cross_shard(now, before, seconds, history[-1])] if len(now["shards"]) > 1 else []
     cold_reads = _cold_reads(now, before, seconds)
     tables = [_nodes(now, before), *([cold_reads] if cold_reads.rows else [])]
@@ -167,16 +166,16 @@ def _notices(now: dict[str, Any]) -> list[Text]:
     lines = []
     if cluster := now["cluster"]:
         version = describe_cluster(cluster["version"], is_upgrade_due=cluster["upgrade_due"])
-        lines.append(cell(version, "yellow" if cluster["upgrade_due"] else "dim"))
+        lines.append(cell(message(version), "yellow" if cluster["upgrade_due"] else "dim"))
     if backup := now["backup"]:
         lines.append(cell(f"backup: {backup['description']}", "dim"))
     if change := now["change"]:
         lines.append(cell(f"running `{change['title']}`: {change['progress']}", "cyan"))
     for node in now["nodes"]:
         if problem := node["error"] or node["not_ready"]:
-            lines.append(cell(f"{node['node']}: {problem}", "red"))
+            lines.append(cell(message(f"{node['node']}: {problem}"), "red"))
     lines += [cell(f"{name}: {describe_downtime(since)}", "red") for name, since in now["down_since"].items()]
-    return lines + [cell(f"warning: {warning}", "yellow") for warning in now["warnings"]]
+    return lines + [cell(message(f"warning: {warning}"), "yellow") for warning in now["warnings"]]
 
 
 def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
@@ -191,7 +190,7 @@ def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
             table.add_row(*names, cell(node["state"], "red"))
             continue
         since = _previous_sample(node, before)
-        rate = max(0, node["commands"] - since["commands"] - len(node["polling"])) / seconds
+        rate = max(0, node["commands"] - since["commands"]) / seconds
         cpu = (node["cpu"] - since["cpu"]) / seconds
         free = cell(describe_free_space(node["disk_free_bytes"]), "red" if node["degraded"] else "")
         counts = human_bytes(node["memory"]), free, str(node["clients"]), str(node["blocked"])

@@ -11,11 +11,10 @@ import msgspec
 
 from respkv.admin.client import Address, Client, ClientError
 from respkv.cli.credentials import with_login_hint
-from respkv.cli.output import print_error, progress
+from respkv.cli.output import print_error, progress, say
 from respkv.cli.status import address_of
 from respkv.cluster.comparison import ComparisonStatus
 from respkv.errors import KnownError
-from respkv.printable import printable
 
 MISMATCH: Final = 1
 INCOMPLETE: Final = 3
@@ -41,7 +40,7 @@ def run(url: str, *, as_json: bool) -> int:
     else:
         for shard in shards:
             for line in _describe(shard):
-                print(printable(f"shard {shard.shard}: {line}"))
+                say(f"shard {shard.shard}: {line}")
     if any(shard.report.mismatch for shard in shards):
         print(REMEDY, file=sys.stderr)
         return MISMATCH

@@ -69,7 +69,7 @@ def cluster_warnings(nodes: int, replicas: int, *, has_example_secret: bool) -> 
     if nodes > 1 and replicas == 1:
         found["cluster.replicas"] = (
             f"the cluster has {nodes} nodes but keeps one replica of each shard, so losing a node loses its keys: "
-            "once it has nodes on three machines, run respkv shard replicas 3"
+            "once it has nodes on three machines, run `respkv shard replicas 3`"
         )
     if nodes > 1 and has_example_secret:
         found["cluster.secret"] = (

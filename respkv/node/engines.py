@@ -10,6 +10,7 @@ from respkv.raft import journal_reader
 from respkv.raft.segment import JournalCorrupt
 from respkv.storage import opening
 from respkv.storage.errors import EngineUnavailable
+from respkv.suggestions import suggest
 
 
 def check_startup(config: Config) -> None:
@@ -21,7 +22,7 @@ def check_startup(config: Config) -> None:
     shards = replica_directories(config.dir)  # reads the journal
     if mixture := describe_mixed_engines(config.dir, shards):
         raise ConfigError("engine", mixture)
-    convert = f"`respkv convert {config.dir} --to {config.engine}`"
+    convert = suggest("convert", config.dir, "--to", config.engine)
     for other in _engines_in(shards) - {config.engine}:
         raise ConfigError(
             "engine",
@@ -42,7 +43,7 @@ def describe_mixed_engines(directory: Path, shards: list[Path]) -> str | None:
         f"{engine}: {', '.join(shard.name for shard in shards if opening.engine_of(shard) == engine)}"
         for engine in engines
     )
-    commands = " or ".join(f"`respkv convert {directory} --to {engine}`" for engine in engines)
+    commands = " or ".join(suggest("convert", directory, "--to", engine) for engine in engines)
     return (
         f"a conversion was interrupted, and the shards use different engines ({usage}). The node cannot start until"
         f" you choose one: run {commands}"
@@ -75,8 +76,8 @@ def check_peer(config: Config, peer: str, version: int) -> None:
         raise ConfigError(
             "engine",
             f"{config.engine} needs cluster version 2, but node {peer} runs an older release of respkv. Run"
-            f" `respkv convert {config.dir} --to {other}` and set the engine to {other}. You can switch engines after"
-            " upgrading all nodes and running `respkv change upgrade`",
+            f" {suggest('convert', config.dir, '--to', other)} and set the engine to {other}. You can switch engines"
+            " after upgrading all nodes and running `respkv change upgrade`",
         )
 
 

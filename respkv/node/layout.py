@@ -18,6 +18,7 @@ from respkv.config import Config, machine
 from respkv.node.identity import stamps
 from respkv.node.identity.manifest import WrongDirectory
 from respkv.storage import opening
+from respkv.suggestions import suggest
 
 log = structlog.get_logger()
 
@@ -52,12 +53,14 @@ def check_for_node(config: Config) -> None:
     directory = config.dir
     if config.file is not None and config.file.name == machine.FILE and nodes_in(config.file.parent):
         raise WrongDirectory(
-            f"{config.file} configures all processes of a machine. Run `respkv cluster {config.file.parent}` instead."
+            f"{config.file} configures all processes of a machine."
+            f" Run {suggest('cluster', config.file.parent)} instead."
         )
     if problem := describe_part(directory):
         raise WrongDirectory(f"{directory} {problem}. Its data is unchanged.")
     if nodes := nodes_in(directory):
-        remedy = f"Run `respkv cluster {directory}`, or one node with --config {nodes[0] / 'respkv.toml'}."
+        one_node = suggest("server", "--config", nodes[0] / "respkv.toml")
+        remedy = f"Run {suggest('cluster', directory)}, or for one node {one_node}."
         if not is_data_directory(directory):
             raise WrongDirectory(f"{directory} holds the nodes of a cluster. Their data is unchanged. {remedy}")
         reason = f"{directory} also holds the nodes of a cluster, whose data this node does not serve. {remedy}"

@@ -168,7 +168,7 @@ def _import_here(group: _Group) -> str:
     """Returns the cause and the remedy if an import raises an exception."""
     try:
         if group is _VECTORS and not has_usearch():
-            return "usearch is not installed: run pip install 'respkv[search]'"
+            return "usearch is not installed: run `pip install 'respkv[search]'`"
         for name in group.modules:
             import_module(name)
     except KeyboardInterrupt:

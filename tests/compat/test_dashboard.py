@@ -177,7 +177,7 @@ def test_a_browser_shows_the_search_indexes(tmp_path: Path) -> None:
 def test_a_returning_node_causes_no_spike_in_command_rates() -> None:
     def seen(at: float, **changes: object) -> dict[str, Any]:
         calls = {"get": {"calls": 1_000_000 + at, "us": 0, "p99_us": 0}}
-        node = {"node": "n1", "error": "", "uptime": at, "by_command": calls, "polling": ["info"]} | changes
+        node = {"node": "n1", "error": "", "uptime": at, "by_command": calls} | changes
         return {"time": at, "nodes": [node]}
 
     assert _command_deltas(seen(2), seen(1))["get"]["calls"] == 1

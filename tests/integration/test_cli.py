@@ -309,8 +309,8 @@ def test_the_supervisor_starts_nodes_reports_changes_and_stops_them(
     process = start("cluster", str(data), "--port", str(port), "--shards", "3")
     wait_for_output("Ctrl-C stops the nodes")
     for text in (
-        f"redis-cli -p {port} ",
-        f"redis-cli -c -p {port + 1000} ",
+        f"redis-cli -p {port}\n",
+        f"redis-cli -c -p {port + 1000}\n",
         f"port={port}, decode",
         "3 nodes, 3 shards",
         "A hash tag keeps keys together",

@@ -32,6 +32,20 @@ def modules(pattern: str = "") -> Iterator[tuple[Path, ast.Module]]:
             yield file, ast.parse(text)
 
 
+def literals(node: ast.AST) -> Iterator[str]:
+    """Yields the string literals in `node`, except docstrings. Each field of an f-string becomes `<>`."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            pass
+        case ast.Constant(value=str(text)):
+            yield text
+        case ast.JoinedStr(values=parts):
+            yield "".join(part.value if isinstance(part, ast.Constant) else "<>" for part in parts)
+        case _:
+            for child in ast.iter_child_nodes(node):
+                yield from literals(child)
+
+
 def log_events() -> Iterator[LogEvent]:
     """Yields every log call in respkv; a conditional name yields both of its values."""
     for file, module in modules(rf"\.({'|'.join(LEVELS)})\("):

@@ -355,15 +355,6 @@ def test_a_lost_node_is_down_although_its_replacement_responds_at_its_address(mo
     assert [(node.node, bool(node.error)) for node in nodes] == [("n1", False), ("n2", True), ("n3", False)]
 
 
-def test_rates_leave_out_the_polling_but_not_other_calls_of_the_same_commands() -> None:
-    def sample(calls: int) -> dict[str, Any]:
-        counts = {"info": {"calls": calls, "us": 10 * calls, "p99_us": 0}}
-        return {"nodes": [{"node": "n1", "error": "", "uptime": 1, "by_command": counts, "polling": ["info"]}]}
-
-    assert top._command_deltas(sample(2), sample(1))["info"]["calls"] == 0
-    assert top._command_deltas(sample(5), sample(1))["info"] == {"calls": 3, "us": 30, "p99_us": 0}
-
-
 def test_a_single_replica_after_a_join_gives_one_warning() -> None:
     node = responding("n1", status(THREE, [shard(0, "n1")]), "leader")
     node.info |= {"nodes": "3", "replication_factor": "1"}

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from tests.docs.text import DOCS
 from tests.support.markdown import section
-from tests.support.source import log_events, modules
+from tests.support.source import literals, log_events, modules
 
 PAGE = DOCS / "troubleshooting.md"
 # These mean what they mean in Redis, and need nothing from an operator.
@@ -34,20 +34,6 @@ def first_cells(text: str) -> list[str]:
 
 def listed_events() -> set[str]:
     return {event for cell in first_cells(section(PAGE, "Log events")) for event in re.findall("`([^`]+)`", cell)}
-
-
-def literals(node: ast.AST) -> Iterator[str]:
-    """Yields the string literals in `node`, except docstrings. Each field of an f-string becomes `<>`."""
-    match node:
-        case ast.Expr(value=ast.Constant()):
-            pass
-        case ast.Constant(value=str(text)):
-            yield text
-        case ast.JoinedStr(values=parts):
-            yield "".join(part.value if isinstance(part, ast.Constant) else "<>" for part in parts)
-        case _:
-            for child in ast.iter_child_nodes(node):
-                yield from literals(child)
 
 
 def error_prefixes() -> Iterator[str]:

@@ -25,6 +25,7 @@ from respkv.admin.client import Address
 from respkv.admin.concurrency import SAMPLES_MAX
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
+from respkv.suggestions import complete
 
 _App = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
 _AUTH_ERRORS: Final = ("NOAUTH", "WRONGPASS", "NOPERM")
@@ -90,6 +91,8 @@ def with_dashboard(
         if error.startswith(_AUTH_ERRORS):
             login = "WWW-Authenticate", 'Basic realm="respkv"'
             return respond(start, "401 Unauthorized", "text/plain", error, login)
+        sample["warnings"] = [complete(warning) for warning in sample["warnings"]]
+        sample["upgrade_advice"] = complete("every node supports a later cluster version: run `respkv change upgrade`")
         return respond(start, "200 OK", "application/json", json.dumps(sample))
 
     return app

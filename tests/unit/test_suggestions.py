@@ -1,0 +1,125 @@
+"""Every command that a message suggests can be pasted: it has the program's path, the server and quoted arguments."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import structlog
+
+from respkv import log, suggestions
+from respkv.cli import banner, main
+from respkv.cli.backup import destination_of
+from respkv.cli.commands import app
+from respkv.cli.connection import NO_TLS, SourceTlsFlags
+from respkv.config import load
+from respkv.suggestions import complete
+from tests.support.source import literals, modules
+
+
+@pytest.fixture
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Runs the test as the script `respkv`, whose directory is on the path."""
+    (file := tmp_path / "my env" / "respkv").parent.mkdir()
+    file.touch(0o755)
+    monkeypatch.setattr(sys, "argv", [str(file)])
+    monkeypatch.setenv("PATH", str(file.parent))
+    monkeypatch.delenv("VIRTUAL_ENV", raising=False)
+    with suggestions.command_line():
+        yield file
+
+
+def pasted(text: str) -> list[str]:
+    return shlex.split(text[text.index("`") + 1 : text.rindex("`")])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("script")
+def test_every_suggestion_in_the_source_is_a_whole_command_for_the_right_server() -> None:
+    suggestions.use_server("db1:7001", {})
+    texts = (text for file, module in modules("`respkv ") if file.stem != "suggestions" for text in literals(module))
+    # Texts of several lines are help and generated files.
+    found = {each for text in texts if "\n" not in text for each in re.findall("`respkv ([^`]+)`", text)}
+    assert len(found) > 30
+    for suggestion in found - suggestions.NAMES - {"example config"}:
+        assert not re.match("(check|cluster|convert|recover|server).*<>", suggestion), "a path needs `suggest`"
+        words = pasted(complete(f"`respkv {re.sub(r'<>|(?<= )N$', '1', suggestion)}`"))[1:]
+        if "--help" not in words:
+            function, arguments, _ = app.parse_args([re.sub("^(SHARD|N)$", "1", w) for w in words], exit_on_error=False)
+            connects = {"url", "flags"} & set(function.__annotations__) and words[0] != "server"
+            assert ("db1:7001" in repr(arguments)) == bool(connects), suggestion
+
+
+def test_the_program_has_its_path_unless_every_terminal_finds_it(script: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert pasted(complete("`respkv convert --help`"))[0] == "respkv"
+    for variable, value in (("VIRTUAL_ENV", script.parent.parent), ("PATH", "/nowhere")):
+        with monkeypatch.context() as patch:
+            patch.setenv(variable, str(value))
+            assert pasted(complete("`respkv convert --help`"))[0] == str(script)
+    script.unlink()
+    monkeypatch.setattr(sys, "executable", "/nowhere/python")
+    assert complete("`respkv convert --help`") == "`/nowhere/python -m respkv convert --help`"
+
+
+@pytest.mark.usefixtures("script")
+@pytest.mark.parametrize(
+    ("url", "flags"),
+    [
+        ("redis://127.0.0.1:6379", ""),
+        ("localhost:7001", " --url localhost:7001"),
+        (":hunter2@[::1]:7001", " --url '[::1]:7001'"),
+        ("rediss://admin:hunter@2@db1:7001", " --url rediss://admin@db1:7001"),
+        ("rediss://db1?ssl_password=hunter2&sni=db", " --url 'rediss://db1?sni=db'"),
+    ],
+)
+def test_a_tool_suggests_its_own_server_without_the_password(url: str, flags: str) -> None:
+    NO_TLS.url(url)
+    assert complete("run `respkv change cancel`") == f"run `respkv change cancel{flags}`"
+
+
+@pytest.mark.usefixtures("script")
+def test_missing_arguments_are_filled_in_or_named(tmp_path: Path) -> None:
+    assert complete("`respkv node remove`") == "`respkv node remove NODE --url HOST:PORT`"
+    assert complete("`respkv recover` was interrupted") == "`respkv recover` was interrupted"
+    SourceTlsFlags().urls("redis://:hunter2@old:6379/3", "new:7001", NO_TLS)
+    assert complete("`respkv compare`") == "`respkv compare redis://old:6379/3 --url new:7001`"
+    destination_of(str(tmp_path))
+    assert complete("`respkv backup list`") == f"`respkv backup list {tmp_path}`"
+
+
+@pytest.mark.usefixtures("script")
+@pytest.mark.parametrize("command", ["check", "cluster"])
+def test_a_suggested_path_survives_the_shell(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    directory = tmp_path / "Bob's  `data` (1)"
+    (directory / "node-1" / "journal").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    wrong, right = (directory, directory / "node-1") if command == "check" else (directory / "node-1", directory)
+    assert main([command, str(wrong.relative_to(tmp_path))]) == 2
+    assert pasted(capsys.readouterr().err.partition("run ")[2]) == ["respkv", command, str(right)]
+
+
+@pytest.mark.usefixtures("script")
+def test_the_log_completes_suggestions() -> None:
+    suggestions.use_server("db1:7001", {})
+    event = log._complete_suggestions(structlog.get_logger(), "warning", {"reason": "see `respkv status`", "shard": 1})
+    assert event == {"reason": "see `respkv status --url db1:7001`", "shard": 1}
+
+
+@pytest.mark.usefixtures("script")
+def test_the_banner_has_what_a_port_with_tls_and_a_password_needs() -> None:
+    config = replace(
+        load(environ={}, flags={"port": "7001", "requirepass": "hunter2"}),
+        tls_port=7001, tls_ca_cert_file=Path("/my ca"), tls_cert_file=Path("/crt"), tls_key_file=Path("/key"),
+    )  # fmt: skip
+    text = banner.for_cluster([config], shards=1)
+    files = "--cacert '/my ca' --cert /crt --key /key"
+    assert f"\n  redis-cli -p 7001 --tls {files} --askpass\n" in text
+    assert f"\n  respkv status --url rediss://127.0.0.1:7001 {files}\n" in text
+    assert "hunter2" not in text
