@@ -361,6 +361,7 @@ def test_runbooks(scenario: Callable[[Path], None], tmp_path: Path) -> None:
     run_isolated(scenario, tmp_path)
 
 
+@pytest.mark.campaign  # in CI, the quickstart undoes one
 def test_undo_a_flushall(tmp_path: Path) -> None:
     require("bash")
     run_isolated(undo_a_flushall, tmp_path)
