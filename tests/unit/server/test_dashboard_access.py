@@ -25,7 +25,9 @@ from tests.support.clock import stopped_clock
     ],
 )
 def test_a_remote_visitor_needs_whatever_would_authenticate_a_client(options, status, monkeypatch) -> None:
-    monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", lambda _watcher: {"nodes": [{"error": ""}]})
+    monkeypatch.setattr(
+        "respkv.admin.dashboard.sample_cluster", lambda _watcher: {"nodes": [{"error": ""}], "warnings": []}
+    )
     config = Config(**{"bind": "0.0.0.0", "protected_mode": False} | options)
     access, node, statuses = Access.without_clients(config, stopped_clock()), Address("127.0.0.1", config.port), []
     app = with_dashboard(None, node, lambda: remote_refusal(access, config), lambda: False, lambda: [node])
@@ -39,7 +41,7 @@ def test_only_a_few_samples_are_taken_at_a_time(monkeypatch) -> None:
 
     def visit(_watcher: object = None) -> dict[str, object]:
         app({"PATH_INFO": "/overview", "REMOTE_ADDR": "127.0.0.1"}, lambda line, _headers: statuses.append(line[:3]))
-        return {"nodes": [{"error": ""}]}
+        return {"nodes": [{"error": ""}], "warnings": []}
 
     monkeypatch.setattr("respkv.admin.dashboard.sample_cluster", visit)  # another visitor arrives during each sample
     visit()
