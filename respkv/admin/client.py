@@ -34,6 +34,10 @@ _PLAIN_SCHEMES: Final = ("redis", "valkey")
 _TLS_SCHEMES: Final = ("rediss", "valkeys")
 _URL_FORM: Final = "must look like redis://[[user]:password@]host:port (or rediss://)"
 _ENCODE: Final = "percent-encode characters such as / ? # [ ] in a password"
+_ANNOUNCED: Final = (
+    "; {} announces this address, and a Redis Cluster is read from each of its masters: run the command where they are"
+    " reachable, or set cluster-announce-ip and cluster-announce-port on them"
+)
 
 
 class ClientError(Exception):
@@ -101,7 +105,12 @@ def uses_tls(url: str) -> bool:
 
 @dataclass(frozen=True)
 class Address:
-    """A server to connect to, with the credentials to use, and the TLS context with the options that it was made of."""
+    """A server to connect to, with the credentials to use, and the TLS context with the options that it was made of.
+
+    Attributes:
+        relay_to: the node that runs the commands, if the server only relays them (CLUSTER RELAY).
+        announced_by: the server that has named this address, for error messages; empty if the user has.
+    """
 
     host: str
     port: int
@@ -109,6 +118,8 @@ class Address:
     user: str = ""
     tls: ssl.SSLContext | None = field(default=None, compare=False, repr=False)
     tls_options: TlsOptions = field(default=TlsOptions(), compare=False, repr=False)
+    relay_to: str = ""
+    announced_by: str = field(default="", compare=False, repr=False)
 
     @classmethod
     def parse(cls, url: str) -> Address:
@@ -186,6 +197,7 @@ class Client:
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
         self._reader = hiredis.Reader()
         self._failure = ""
+        self._prefix = ("CLUSTER", "RELAY", address.relay_to) if address.relay_to else ()
         # Appended to connection errors until the first reply. Peer and TLS ports close on a plain command.
         self._hint = f"; check that {address} is a client port, not a peer port, and use rediss:// if it needs TLS"
         if address.tls is not None:
@@ -193,10 +205,11 @@ class Client:
         try:
             self._socket = connect(address, timeout_s)
         except OSError as error:
-            raise ClientError(f"cannot connect to {address}: {describe_error(error)}") from None
+            hint = _ANNOUNCED.format(address.announced_by) if address.announced_by else ""
+            raise ClientError(f"cannot connect to {address}: {describe_error(error)}{hint}") from None
         try:
             if address.password:
-                self.call("AUTH", *filter(None, (address.user, address.password)))
+                self._call_server("AUTH", *filter(None, (address.user, address.password)))
         except ClientError:
             self.close()
             raise
@@ -208,6 +221,10 @@ class Client:
 
     def call(self, *args: str | bytes) -> Any:
         """Sends one command and returns its reply: bytes, int, None or a list of these."""
+        return self._call_server(*self._prefix, *args)
+
+    def _call_server(self, *args: str | bytes) -> Any:
+        """Works like `call`, but the command is never relayed."""
         self.send(hiredis.pack_command(encoded(args)))  # type: ignore[arg-type]  # it takes any length
         reply = self._read_replies(1)[0]
         if isinstance(reply, hiredis.ReplyError):
@@ -217,7 +234,7 @@ class Client:
     def identify(self) -> None:
         """Names the connection `CLIENT_NAME` if the server allows it. No ACL rule can deny HELLO, unlike CLIENT."""
         with ignoring_refusal():
-            self.call("HELLO", "2", "SETNAME", CLIENT_NAME)
+            self._call_server("HELLO", "2", "SETNAME", CLIENT_NAME)
 
     def send(self, data: bytes) -> None:
         """Sends commands that are already encoded, without waiting."""

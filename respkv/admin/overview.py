@@ -1,14 +1,20 @@
-"""Collects the state of every reachable node, for `respkv status`, `respkv top` and the dashboard."""
+"""Collects the state of every reachable node, for `respkv status`, `respkv top` and the dashboard.
+
+Behind NAT, a node's announced address may be useless where the tool runs. A node is therefore tried at that address,
+then at the one in the cluster map, and then through the node that has listed it (CLUSTER RELAY).
+"""
 
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import Any, Final
 
+from respkv.address import is_loopback
 from respkv.admin.addresses import standalone_addresses
 from respkv.admin.client import Address, Client, ClientError, ignoring_refusal, parse_info, parse_shards
 from respkv.admin.client_name import CLIENT_NAME
@@ -22,6 +28,12 @@ from respkv.printable import counted, printable
 
 _PROBE_TIMEOUT_S: Final = 2.0
 _SLOWLOG_SEARCHED: Final = 128  # the default slowlog-max-len
+_SLOW_FAILURE_S: Final = 1.0
+_BYPASS_S: Final = 60.0
+
+_bypassed: dict[Address, tuple[float, str]] = {}
+"""The addresses that were slow to fail although their nodes responded elsewhere, each with the time until which it is
+not tried again, and its error. Otherwise a firewall that drops packets would delay every query."""
 
 
 @dataclass
@@ -39,6 +51,9 @@ class NodeStatus:
     cluster_nodes: list[str] = field(default_factory=list)  # the lines of CLUSTER NODES, if requested
     lost_keys: dict[int, list[str]] = field(default_factory=dict)  # the names of some, if INFO counts any
     endpoint: Address | None = None  # where it was queried
+    direct_error: str = ""  # why its report had to be relayed
+    slow_failures: dict[Address, str] = field(default_factory=dict)  # the errors at addresses that were tried before
+    own_addresses: list[Address] = field(default_factory=list)  # if `endpoint` may lead to any node, those that do not
 
     @cached_property
     def membership(self) -> ClusterStatus | None:
@@ -47,6 +62,20 @@ class NodeStatus:
         None if the node did not respond or its release does not report membership.
         """
         return from_info(self.info)
+
+    @cached_property
+    def own_endpoint(self) -> Address | None:
+        """The first of `own_addresses` at which this node responds, or else `endpoint`."""
+        failures: dict[Address, str] = {}
+        for address in self.own_addresses:
+            found = self if address == self.endpoint else _query_any([address], 0)
+            if found.info.get("run_id") == self.info.get("run_id"):
+                break
+            failures |= found.slow_failures
+        else:
+            found = self
+        _bypass(failures)
+        return found.endpoint
 
     @property
     def epoch(self) -> int:
@@ -119,7 +148,7 @@ def gather(first: Address, slow: int = 0) -> list[NodeStatus]:
 
 def _query_members(first: Address, slow: int) -> list[NodeStatus]:
     """Queries the node at `first`, and then concurrently the nodes in its CLUSTER NODES."""
-    seed = query_node(first, slow, lists_nodes=True)
+    seed, first = query_node(first, slow, lists_nodes=True), replace(first, relay_to="")
     own: list[Address] = []
     others: dict[str, list[Address]] = {}
     for line in seed.cluster_nodes:
@@ -132,13 +161,15 @@ def _query_members(first: Address, slow: int) -> list[NodeStatus]:
         found = dict(zip(others, pool.map(partial(_query_any, slow=slow), others.values()), strict=True))
     if own and others:  # `first` may be a load balancer, so take the kind of port at which the others respond
         choices = [others[id_].index(each.endpoint) for id_, each in found.items() if each.endpoint and not each.error]
-        seed.address = str(own[-1] if choices and all(choices) and own[0] != first else own[0])
+        preferred = own[min(*choices, len(own) - 1)] if choices and own[0] != first else own[0]
+        seed.address = str(preferred)
+        seed.own_addresses = list(dict.fromkeys([preferred, *own, replace(first, relay_to=seed.node)]))
     names = _names([seed, *found.values()])
     for id_, status in found.items():
         name = names.get(id_, status.node)
         if not status.error and name != status.node:  # such as the replacement of a lost node
             error = f"node {status.node} responds at {status.address} instead"
-            found[id_] = NodeStatus(status.address, name, error)
+            found[id_] = NodeStatus(status.address, name, error, slow_failures=status.slow_failures)
         elif field_name := _differing_id(seed, status):
             error = (
                 f"the node at {status.address} belongs to another cluster than {seed.node} (its {field_name} differs):"
@@ -146,7 +177,33 @@ def _query_members(first: Address, slow: int) -> list[NodeStatus]:
             )
             found[id_] = NodeStatus(status.address, name, error)
         status.node = name
-    return [seed, *found.values()]
+    nodes = list(found.values())
+    if any(node.error for node in nodes):
+        with ThreadPoolExecutor(QUERIES_IN_FLIGHT) as pool:
+            nodes = list(pool.map(partial(_relayed_if_unreachable, seed=seed, first=first, slow=slow), nodes))
+    for node in nodes:
+        _bypass({} if node.error else node.slow_failures)
+    return [seed, *nodes]
+
+
+def _relayed_if_unreachable(node: NodeStatus, seed: NodeStatus, first: Address, slow: int) -> NodeStatus:
+    """Queries `node` through the server at `first` if it has not responded, although `seed` is connected to it."""
+    members = () if seed.membership is None else seed.membership.nodes
+    if not node.error or node.refuses or not any(each.id == node.node and each.is_alive for each in members):
+        return node
+    relayed = query_node(replace(first, relay_to=node.node), slow)
+    if relayed.error or relayed.node != node.node or _differing_id(seed, relayed):
+        cause = relayed.reason or "another node responds"
+        return replace(node, error=f"{node.error}, and {first} cannot relay the query ({cause})")
+    return replace(relayed, address=node.address, direct_error=node.reason, slow_failures=node.slow_failures)
+
+
+def _bypass(failures: dict[Address, str]) -> None:
+    now = time.monotonic()
+    for address, (until, _) in list(_bypassed.items()):
+        if until < now:
+            _bypassed.pop(address, None)
+    _bypassed.update({address: (now + _BYPASS_S, error) for address, error in failures.items()})
 
 
 def _differing_id(one: NodeStatus, other: NodeStatus) -> str:
@@ -174,6 +231,8 @@ def _names(nodes: Iterable[NodeStatus]) -> dict[str, str]:
 def _addresses_of(line: str, seed: NodeStatus, first: Address) -> list[Address]:
     """Returns the addresses to try for the node in a line of CLUSTER NODES: the listed one and its standalone view.
 
+    If the node announces another address than the one in the cluster map, the latter comes last.
+
     Without TLS, the standalone view comes first with `strict-standalone`, whose users may have opened no other port.
     With TLS, it does unless the line has a separate TLS port or an announced address, because without
     `tls-cluster-port` the line has a plain port.
@@ -184,26 +243,38 @@ def _addresses_of(line: str, seed: NodeStatus, first: Address) -> list[Address]:
     node = next((each for each in view.nodes if line.startswith(redis_id(cluster_id, each.id))), None)
     if node is None:
         return [listed]
+    own_host = next((each.host for each in view.nodes if each.id == view.node), "")
     if first.tls is None:  # an announced port implies a mapping of ports, in which the standalone one is unknown
         standalone = replace(listed, port=node.port) if listed.port == node.cluster_port else None
         prefers_standalone = seed.is_strict
     else:
-        own_host = next((each.host for each in view.nodes if each.id == view.node), "")
         standalone = standalone_addresses(view, first, own_host).get(node.id)
         prefers_standalone = (listed.host, listed.port) == (node.host, node.cluster_port)
-    if standalone is None:
-        return [listed]
     found = [standalone, listed] if prefers_standalone else [listed, standalone]
-    return found if node.is_alive else found[:1]
+    if (listed.host, listed.port) != (node.host, node.cluster_port):
+        found.append(standalone_addresses(view, first, own_host).get(node.id))
+        if node.host == own_host and not is_loopback(node.host) and found[-1] is not None:  # `first` may be outside
+            found.append(replace(found[-1], host=node.host))
+    return list(dict.fromkeys(filter(None, found)))[: None if node.is_alive else 1]
 
 
 def _query_any(addresses: list[Address], slow: int) -> NodeStatus:
     """Queries one node at the first of its addresses that responds."""
-    status = query_node(addresses[0], slow)
-    if not status.error or status.refuses or not addresses[1:]:
-        return status
-    other = _query_any(addresses[1:], slow)
-    return status if other.error and not other.refuses else other
+    failed: list[NodeStatus] = []
+    slow_failures: dict[Address, str] = {}
+    for address in addresses:
+        began_at = time.monotonic()
+        until, error = _bypassed.get(address, (began_at, ""))
+        if began_at < until:
+            failed.append(NodeStatus(str(address), str(address), error, endpoint=address))
+            continue
+        status = query_node(address, slow)
+        if not status.error or status.refuses:
+            return replace(status, slow_failures=slow_failures)
+        if time.monotonic() - began_at >= _SLOW_FAILURE_S:
+            slow_failures[address] = status.error
+        failed.append(status)
+    return replace(failed[0], slow_failures=slow_failures)
 
 
 def _address_in(line: str, first: Address) -> Address:
@@ -254,9 +325,12 @@ def _slow_entries(client: Client, count: int) -> list[Any]:
 
 
 def own_address(node: NodeStatus, first: Address) -> Address:
-    """Returns the address that reaches only `node`, with the credentials of `first`, which may lead to any node."""
-    listed = Address.parse(node.address)
-    return replace(first, host=listed.host, port=listed.port)
+    """Returns the address that reaches only `node`, with the credentials of `first`, which may lead to any node.
+
+    It is a relayed one if no other works.
+    """
+    own = node.own_endpoint or Address.parse(node.address)
+    return replace(first, host=own.host, port=own.port, relay_to=own.relay_to)
 
 
 def find_leaders(nodes: Iterable[NodeStatus]) -> dict[int, str | None]:

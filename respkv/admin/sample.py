@@ -15,7 +15,9 @@ SLOWLOG_ENTRIES: Final = 10
 CROSS_SHARD_COUNTERS: Final = ("commands", "rounds", "aborts", "lock_waits")
 # What a sample and `respkv cluster` send. A node cannot tell their calls from those of other clients, and with several
 # viewers, subtracting one's own is not enough.
-MONITORING_COMMANDS: Final = frozenset(("auth", "hello", "info", "cluster nodes", "cluster verify", "slowlog get"))
+MONITORING_COMMANDS: Final = frozenset(
+    ("auth", "hello", "info", "cluster nodes", "cluster relay", "cluster verify", "slowlog get")
+)
 _SEARCH_FIELDS: Final = {
     "indexes": "number_of_indexes", "documents": "documents", "memory": "used_memory_indexes",
     "pending_keys": "pending_keys", "failures": "indexing_failures", "building": "indexing", "upkeep": "upkeep_pending",

@@ -36,7 +36,7 @@ _REMEDIES: Final = {
     "reads": "check the kernel log and the volume's I/O limits, and replace the node if its disk has failed",
 }
 
-NodeState = Literal["up", "degraded", "not ready", "refuses", "down"]
+NodeState = Literal["up", "degraded", "not ready", "refuses", "unreachable", "down"]
 
 
 class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,7 +44,8 @@ class NodeSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     `client_address` is the `host:port` at which it acts as a standalone Redis server. If there are several nodes,
     `address` is the one for Redis Cluster clients. The state `refuses` means that it replied with an error, such as
-    NOAUTH. `degraded` says which resources it is short of.
+    NOAUTH, and `unreachable` that it is connected to its peers but could not be queried.
+    `degraded` says which resources it is short of.
     """
 
     node: str
@@ -213,7 +214,7 @@ def summarize(nodes: Sequence[NodeStatus], committed: Mapping[int, int] | None =
         _shard(nodes, number, leaders.get(number), newest, down_since, (committed or {}).get(number, 0))
         for number in numbers
     )
-    described = tuple(_node(node, newest) for node in nodes)
+    described = tuple(_node(node, newest, views) for node in nodes)
     change = None if newest is None else newest.change
     wrong_data = find_mismatches(nodes) + find_lost_keys(nodes) + find_corrupt_replicas(nodes)
     idle, zones = [], []
@@ -294,7 +295,7 @@ def _down_since(nodes: Sequence[NodeStatus], views: Sequence[ClusterStatus], new
     return {name: min(member.since_ms for member in reports if member.id == name) // 1000 for name in down}
 
 
-def _node(node: NodeStatus, newest: ClusterStatus | None) -> NodeSummary:
+def _node(node: NodeStatus, newest: ClusterStatus | None, views: Sequence[ClusterStatus]) -> NodeSummary:
     members = () if newest is None else newest.nodes
     member = next((member for member in members if member.id == node.node), None)
     # The map of a single node holds its bind address, which may be a wildcard.
@@ -304,7 +305,7 @@ def _node(node: NodeStatus, newest: ClusterStatus | None) -> NodeSummary:
         address=node.address,
         client_address=client_address,
         zone=None if member is None else member.zone,
-        state=_state(node),
+        state=_state(node, views),
         error=node.error or None,
         not_ready=node.not_ready or None,
         degraded=node.degraded or None,
@@ -312,9 +313,9 @@ def _node(node: NodeStatus, newest: ClusterStatus | None) -> NodeSummary:
     )
 
 
-def _state(node: NodeStatus) -> NodeState:
+def _state(node: NodeStatus, views: Sequence[ClusterStatus]) -> NodeState:
     if node.error:
-        return "refuses" if node.refuses else "down"
+        return "refuses" if node.refuses else "unreachable" if any(_links_to(node.node, views).values()) else "down"
     return "not ready" if node.not_ready else "degraded" if node.degraded else "up"
 
 
@@ -511,11 +512,17 @@ def _isolation_warnings(nodes: Sequence[NodeStatus], views: Sequence[ClusterStat
 
 def _address_warnings(nodes: Sequence[NodeStatus], views: Sequence[ClusterStatus]) -> list[str]:
     """Warns about each member that is connected to the cluster, but does not respond at its address in the map."""
-    return [
+    unreachable = [
         f"{node.node} is connected to its peers, but unreachable from here at {node.address}: if it has moved, run"
         " `respkv node address`"
         for node in nodes
-        if node.error and not node.refuses and any(_links_to(node.node, views).values())
+        if _state(node, views) == "unreachable"
+    ]
+    return unreachable + [
+        f"the report of {node.node} was relayed ({node.direct_error}): that is normal behind NAT; otherwise check its"
+        " client ports, and if it has moved, run `respkv node address`"
+        for node in nodes
+        if node.direct_error
     ]
 
 

@@ -91,7 +91,7 @@ _NUMBERS: Final = {  # default, minimum, maximum
     "maxmemory-eviction-tenacity": (10, 0, 100), "repl-backlog-ttl": (3600, 0, LONG_MAX),
     "repl-diskless-sync-delay": (5, 0, INT_MAX), "repl-diskless-sync-max-replicas": (0, 0, INT_MAX),
     "repl-ping-replica-period": (10, 1, INT_MAX), "repl-timeout": (60, 1, INT_MAX),
-    "replica-announce-port": (0, 0, 65535), "replica-priority": (100, 0, INT_MAX),
+    "replica-priority": (100, 0, INT_MAX),
     "set-max-intset-entries": (512, 0, LONG_MAX), "shutdown-timeout": (10, 0, INT_MAX),
     "stream-node-max-entries": (100, 0, LONG_MAX), "tls-session-cache-size": (20_480, 0, INT_MAX),
     "tls-session-cache-timeout": (300, 0, INT_MAX), "zset-max-listpack-entries": (128, 0, LONG_MAX),
@@ -106,7 +106,7 @@ _CHOICES: Final = {  # the first is the default
     "propagation-error-behavior": ("ignore", "panic", "panic-on-replicas"),
     "repl-diskless-load": ("disabled", "on-empty-db", "swapdb"),
 }
-_TEXTS: Final = ("ignore-warnings", "masterauth", "masteruser", "replica-announce-ip")
+_TEXTS: Final = ("ignore-warnings", "masterauth", "masteruser")
 
 
 def _save_points(value: str) -> str:

@@ -474,6 +474,20 @@ class Config:
     sentinel_port: int = option(
         0, "sentinel-port", PORT_OR_ZERO, "Port for Redis Sentinel clients; 0 disables it.", own=True
     )
+    replica_announce_ip: str = option(
+        "", "replica-announce-ip", announced_address, "Address announced to Sentinel clients.", live=True
+    )
+    replica_announce_port: int = option(
+        0,
+        "replica-announce-port",
+        PORT_OR_ZERO,
+        "Port of the standalone view announced to Sentinel clients.",
+        live=True,
+        own=True,
+    )
+    sentinel_announce_port: int = option(
+        0, "sentinel-announce-port", PORT_OR_ZERO, "Sentinel port announced to Sentinel clients.", live=True, own=True
+    )
     sentinel_master_name: str = option(
         "mymaster", "sentinel-master-name", NODE_ID, "Master name that Sentinel clients ask for."
     )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from respkv.acl.user import User
 from respkv.address import HostPort
 from respkv.cluster.map_store import MapStore
 from respkv.cluster.reports import Report
@@ -64,6 +65,7 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.endpoints import Endpoints
 from respkv.server.host.process import NodeControl, ProcessInfo
+from respkv.server.host.relay import Relay
 from respkv.server.host.replicas import LocalReplicas
 from respkv.server.host.syncs import Syncs
 from respkv.server.host.waiter_nodes import WaiterNodes
@@ -131,13 +133,13 @@ class NodeParts:
 class ServerComponents:
     """Owns the components that all connections of a node share. No component imports this class.
 
-    Raises UsersError if the ACL users are invalid.
+    `connect` returns a new connection to the standalone view. Raises UsersError if the ACL users are invalid.
 
     Attributes:
         services: the node's peer services, in the order in which they receive each event.
     """
 
-    def __init__(self, config: Live, node: NodeParts) -> None:
+    def __init__(self, config: Live, node: NodeParts, connect: Callable[[], Connection]) -> None:
         self.config = config
         self.node = config.config.node
         self.maps, self.handles, self.journal, self.peers = node.maps, node.handles, node.journal, node.peers
@@ -161,6 +163,7 @@ class ServerComponents:
         self._build_dispatch(node.wake)
         self._build_control(node)
         self._build_backup(node)
+        self.relay = Relay(config, self.messenger, clients=self.clients, connect=connect, user_named=self._user_named)
         self.services = self._list_services()
         self.metric_sources = self._metric_sources(node)
         self.handlers = Handlers(self.timekeeper, self._handler_components())
@@ -184,6 +187,7 @@ class ServerComponents:
             self.held_replies,
             self.pause,
             self.sentinel,
+            self.relay,
             self.evictor,
             self.shared_users,
             self.changes,
@@ -454,6 +458,9 @@ class ServerComponents:
         self.log_pages = LogPages(node.replicas, node.maps, self.archivers, node.cluster_id, self.clock, node.unix_ms)
 
     # -- calls from a component to one that is built after it
+
+    def _user_named(self, name: bytes) -> User | None:
+        return self.access.users.get(name)
 
     def _sentinel_master(self, client: Session) -> HostPort | None:
         return self.sentinel.replica_of(client)

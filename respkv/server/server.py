@@ -32,7 +32,7 @@ class Server(ServerComponents):
     """The client-facing half of a node. Raises UsersError or ConfigError if the users or the options are invalid."""
 
     def __init__(self, config: Live, node: NodeParts) -> None:
-        super().__init__(config, node)
+        super().__init__(config, node, partial(self.connect, False))
         self._opened_replicas = node.replicas
         self._known_shards = len(self.handles)
         self._client_ids = ClientIds(self.node, (node.incarnation, self.process.started_at))

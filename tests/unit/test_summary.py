@@ -345,7 +345,7 @@ def test_the_node_with_the_newest_map_names_the_members(monkeypatch: pytest.Monk
     fresh = status([member(2), member(3), member(4)], [shard(0, "n2")], epoch=9, removed=("n1",))
     serve(monkeypatch, {7001: ("n1", stale), 7002: ("n2", fresh), 7004: ("n4", fresh)})
     nodes = overview.gather(Address("127.0.0.1", 7001))
-    assert [(node.node, node.error) for node in nodes] == [("n2", ""), ("n3", "cannot connect"), ("n4", "")]
+    assert [(node.node, node.error[:14]) for node in nodes] == [("n2", ""), ("n3", "cannot connect"), ("n4", "")]
 
 
 def test_a_lost_node_is_down_although_its_replacement_responds_at_its_address(monkeypatch: pytest.MonkeyPatch) -> None:

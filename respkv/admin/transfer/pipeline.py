@@ -52,7 +52,7 @@ class Pipeline(Client):
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
         """Sends the commands without waiting; read their results with `replies`."""
-        self.send(b"".join([hiredis.pack_command(tuple(command)) for command in commands]))
+        self.send(b"".join([hiredis.pack_command((*self._prefix, *command)) for command in commands]))
 
     def replies(self, count: int) -> list[Any]:
         """Reads the next `count` replies."""

@@ -64,7 +64,12 @@ def slot_owners(address: Address) -> list[Address]:
     with Pipeline(address) as server:
         slots = server.call("CLUSTER", "SLOTS")
     found = {((host or b"").decode() or address.host, port) for _, _, (host, port, *_), *_ in slots}
-    return [replace(address, host=host, port=port) for host, port in sorted(found)]
+    return [_announced(address, host, port) for host, port in sorted(found)]
+
+
+def _announced(server: Address, host: str, port: int) -> Address:
+    """Returns an address that `server` has named. An empty `host` means that of `server`."""
+    return replace(server, host=host or server.host, port=port, announced_by=server.announced_by or str(server))
 
 
 class _Node(NamedTuple):
@@ -80,7 +85,7 @@ def _nodes(address: Address) -> list[_Node]:
     found = []
     for node_id, endpoint, flags, *rest in lines:
         host, _, port = endpoint.partition("@")[0].rpartition(":")
-        node = replace(address, host=host or address.host, port=int(port))
+        node = _announced(address, host, int(port))
         found.append(_Node(node_id, node, frozenset(flags.split(",")), rest[5:]))
     return found
 
@@ -90,7 +95,7 @@ def cluster_masters(address: Address) -> dict[str, Address]:
     found = {node.id: node.address for node in _nodes(address) if "master" in node.flags and not node.flags & _UNUSABLE}
     with Pipeline(address) as server:
         for _, _, (host, port, node_id, *_), *_ in server.call("CLUSTER", "SLOTS"):  # the endpoints meant for clients
-            found[node_id.decode()] = replace(address, host=(host or b"").decode() or address.host, port=port)
+            found[node_id.decode()] = _announced(address, (host or b"").decode(), port)
     return dict(sorted(found.items(), key=lambda item: (item[1].host, item[1].port)))
 
 

@@ -16,6 +16,7 @@ from respkv.server.commands import (  # noqa: F401 - importing them registers th
     cluster,
     cluster_change,
     cluster_join,
+    cluster_relay,
     cluster_slots,
     cluster_verify,
     config,

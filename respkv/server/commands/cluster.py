@@ -384,6 +384,7 @@ declare_help(
     ("MYID", "Return the ID of this node."),
     ("MYSHARDID", "Return the ID of this node's master, or of this node if it is one."),
     ("NODES", _HELP_OF_NODES),
+    ("RELAY <node> <command> [<arg> ...]", "Run a command of respkv's tools, such as INFO, on another node."),
     ("REPLICAS <node-id>", "List the replicas of a master, as NODES does."),
     ("SLOTS", "List ranges of slots: first, last, then the master and its replicas."),
     ("SLOT-STATS SLOTSRANGE <first> <last>", "Count the keys of these slots, if this node is their master."),

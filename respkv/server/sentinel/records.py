@@ -23,6 +23,7 @@ class SentinelRecords:
     Attributes:
         name: the master name that clients ask for.
         master: None while this node cannot name one. The caller sets it.
+        hosts: the `replica-announce-ip` of each node that has reported one. The caller sets them.
         down_since_ms: when each instance that is down, by role and node, was first seen so, in Unix milliseconds.
     """
 
@@ -31,6 +32,7 @@ class SentinelRecords:
     ) -> None:
         self.name = name.encode()
         self.master: Candidate | None = None
+        self.hosts: dict[str, str] = {}
         self.down_since_ms: dict[tuple[str, str], int] = {}
         self._router = router
         self._endpoints = endpoints
@@ -74,7 +76,7 @@ class SentinelRecords:
     def master_address(self, client: Session) -> HostPort | None:
         """Returns the address of the master's standalone view, or None if there is no master."""
         master = self.master
-        return None if master is None else self._data_address(master.node, master.tls_port, client)
+        return None if master is None else self._data_address(master.node, master.data_port, client)
 
     def master_record(self, client: Session) -> Record:
         """Returns the master's record. Without a master it describes this node, marked as down."""
@@ -93,7 +95,7 @@ class SentinelRecords:
         statuses = {own: selection.status} | {peer: selection.peers[peer] for peer in self._peers()}
         records = []
         for node, status in statuses.items():
-            address = self._data_address(node, status.tls_port, client)
+            address = self._data_address(node, status.data_port, client)
             if node == master or address is None:
                 continue
             replication = {
@@ -117,25 +119,27 @@ class SentinelRecords:
 
     def _described_master(self, client: Session) -> tuple[str, HostPort]:
         """Returns the node that the master's record describes, and its address."""
-        node, tls_port = self._router.node, self._selection.status.tls_port
+        node, data_port = self._router.node, self._selection.status.data_port
         if self.master is not None:
-            node, tls_port = self.master.node, self.master.tls_port
-        return node, self._data_address(node, tls_port, client) or HostPort("?", 0)
+            node, data_port = self.master.node, self.master.data_port
+        return node, self._data_address(node, data_port, client) or HostPort("?", 0)
 
     def _peers(self) -> list[str]:
         return [node.id for node in self._router.topology.nodes if node.id in self._selection.peers]
 
     def _host(self, node: str, client: Session) -> str:
+        if announced := self.hosts.get(node):
+            return announced
         endpoint = self._endpoints.of(node, client)
         return endpoint.hostname if endpoint.hostname and endpoint.hostname == endpoint.preferred else endpoint.ip
 
-    def _data_address(self, node: str, tls_port: int, client: Session) -> HostPort | None:
+    def _data_address(self, node: str, data_port: int, client: Session) -> HostPort | None:
         """Returns the address of a node's standalone view, or None if the node has left the cluster."""
         try:
             port = self._router.topology.node(node).port
         except KeyError:
             return None
-        return HostPort(self._host(node, client), tls_port or port)
+        return HostPort(self._host(node, client), data_port or port)
 
     def _record(self, name: str, node: str, address: HostPort, role: str) -> Record:
         record = {

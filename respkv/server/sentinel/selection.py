@@ -20,7 +20,8 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from respkv.net.schema import Count, MessageV2
+from respkv.config.values import ANNOUNCED_LENGTH_MAX, ANNOUNCED_PATTERN
+from respkv.net.schema import Count, Message, MessageV2
 
 STATUS: Final = 70
 
@@ -34,28 +35,37 @@ class Candidate(NamedTuple):
     Attributes:
         is_leaving: the node is being removed from the cluster, or is degraded while another is healthy.
         since_ms: when the node became available, in Unix milliseconds.
-        tls_port: its `tls-port`; 0 if clients use its ordinary `port`.
+        data_port: the port that it announces for the standalone view; 0 if that is its `port` in the cluster map.
     """
 
     is_leaving: bool
     since_ms: Count
     node: Annotated[str, msgspec.Meta(max_length=64)]
-    tls_port: _Port
+    data_port: _Port
 
 
 class Status(MessageV2, tag=STATUS):
     """The state of a node that has a Sentinel port. It is sent to a peer on a new link and on every change.
 
     Attributes:
-        tls_port, is_leaving, since_ms: as in `Candidate`. `since_ms` is 0 while the sender is unavailable.
+        sentinel_port: the Sentinel port that it announces.
+        data_port, is_leaving, since_ms: as in `Candidate`. `since_ms` is 0 while the sender is unavailable.
         best: the best candidate among the sender and the peers that it is connected to.
     """
 
     sentinel_port: _Port
-    tls_port: _Port
+    data_port: _Port
     is_leaving: bool
     since_ms: Count
     best: Candidate | None
+
+
+class AnnouncedHost(Message, tag=78):
+    """The sender's `replica-announce-ip`, which may be empty."""
+
+    since_protocol = 1
+
+    host: Annotated[str, msgspec.Meta(max_length=ANNOUNCED_LENGTH_MAX, pattern=ANNOUNCED_PATTERN)]
 
 
 class MasterSelection:
@@ -67,12 +77,16 @@ class MasterSelection:
         master: the best candidate as of the last `update`, or None if there is none.
     """
 
-    def __init__(self, node: str, sentinel_port: int, tls_port: int) -> None:
-        self.status = Status(0, sentinel_port, tls_port, False, 0, None)
+    def __init__(self, node: str, sentinel_port: int, data_port: int) -> None:
+        self.status = Status(0, sentinel_port, data_port, False, 0, None)
         self.peers: dict[str, Status] = {}
         self.master: Candidate | None = None
         self._node = node
         self._connected: set[str] = set()
+
+    def set_ports(self, sentinel_port: int, data_port: int) -> None:
+        """Changes the ports that this node announces. They reach `master` at the next `update`."""
+        self.status = msgspec.structs.replace(self.status, sentinel_port=sentinel_port, data_port=data_port)
 
     def receive(self, peer: str, status: Status) -> None:
         """Records a peer's status. It takes effect at the next `update`."""
@@ -97,14 +111,14 @@ class MasterSelection:
             since_ms = own.since_ms
             if not since_ms or is_leaving != own.is_leaving:  # a cancelled removal must not cause a second switch
                 since_ms = min(max(now_ms, latest_ms + 1), _SINCE_MAX)
-            direct.append(Candidate(is_leaving, since_ms, self._node, own.tls_port))
-        self.status = Status(0, own.sentinel_port, own.tls_port, is_leaving, since_ms, min(direct, default=None))
+            direct.append(Candidate(is_leaving, since_ms, self._node, own.data_port))
+        self.status = Status(0, own.sentinel_port, own.data_port, is_leaving, since_ms, min(direct, default=None))
         self.master = min(direct + relayed, default=None)
 
     def _direct_candidates(self) -> Iterator[Candidate]:
         for peer in filter(self.is_available, self._connected):
             status = self.peers[peer]
-            yield Candidate(status.is_leaving, status.since_ms, peer, status.tls_port)
+            yield Candidate(status.is_leaving, status.since_ms, peer, status.data_port)
 
     def _relayed_candidates(self) -> Iterator[Candidate]:
         """Yields the `best` candidate of each connected peer, unless it is this node or another connected peer."""

@@ -9,6 +9,7 @@ import structlog
 
 from respkv.acl.user import User
 from respkv.cluster.map_store import MapStore
+from respkv.config import Config
 from respkv.config.live import Live
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
@@ -22,17 +23,23 @@ from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.commands import SentinelClient
 from respkv.server.sentinel.connection import SentinelConnection
 from respkv.server.sentinel.records import SentinelRecords
-from respkv.server.sentinel.selection import Candidate, MasterSelection, Status
+from respkv.server.sentinel.selection import AnnouncedHost, Candidate, MasterSelection, Status
 from respkv.server.session.session import Session
 from respkv.system.clock import Clock
 
 log = structlog.get_logger()
 
 
+def _announced_ports(config: Config) -> tuple[int, int]:
+    """Returns the `sentinel_port` and `data_port` of this node's `Status`."""
+    tls_port = 0 if config.tls_port == config.port else config.tls_port
+    return config.sentinel_announce_port or config.sentinel_port, config.replica_announce_port or tls_port
+
+
 class Sentinel(Service):
     """The Sentinel service of one node. `data_clients` are the connections of its ordinary client ports."""
 
-    messages = (Status,)
+    messages = (Status, AnnouncedHost)
 
     def __init__(
         self,
@@ -52,14 +59,14 @@ class Sentinel(Service):
         self._maps = maps
         self._router = router
         self._status: Announced[Status] = Announced(messenger)
+        self._host: Announced[AnnouncedHost] = Announced(messenger)
         self._readiness = readiness
         self._access = access
         self._clock = clock
         self._data_clients = data_clients
         user = User(settings.sentinel_username.encode()).changed([b"on"])
         self._user = user.with_password(settings.sentinel_password)
-        tls_port = 0 if settings.tls_port == settings.port else settings.tls_port
-        self._selection = MasterSelection(router.node, settings.sentinel_port, tls_port)
+        self._selection = MasterSelection(router.node, *_announced_ports(settings))
         self._records = SentinelRecords(settings.sentinel_master_name, router, endpoints, self._selection, clock)
         self.replica_of = self._records.replica_of
         self._connections: dict[SentinelConnection, None] = {}  # oldest first
@@ -101,9 +108,12 @@ class Sentinel(Service):
 
     # -- peers
 
-    def receive(self, peer: str, status: Status) -> None:
-        self._selection.receive(peer, status)
-        self.refresh()
+    def receive(self, peer: str, message: Status | AnnouncedHost) -> None:
+        if isinstance(message, Status):
+            self._selection.receive(peer, message)
+            self.refresh()
+        else:  # subscribers are told at the next refresh, because a status with new ports may follow
+            self._records.hosts[peer] = message.host
 
     def link_up(self, _peer: str) -> None:
         self.refresh()
@@ -117,9 +127,16 @@ class Sentinel(Service):
     def refresh(self) -> None:
         """Selects the master again, and tells peers and subscribers what has changed."""
         if self._is_running:
+            self._follow_options()
             is_ready = self._readiness.problem() is None
             self._update_status(is_ready=is_ready)
             self._set_master(self._selection.master if is_ready else None)
+
+    def _follow_options(self) -> None:
+        settings = self._config.config
+        self._records.hosts[self._router.node] = settings.replica_announce_ip
+        self._host.set(AnnouncedHost(0, settings.replica_announce_ip))
+        self._selection.set_ports(*_announced_ports(settings))
 
     def _update_status(self, *, is_ready: bool) -> None:
         members, change = {node.id for node in self._router.topology.nodes}, self._maps.current.change
@@ -134,7 +151,11 @@ class Sentinel(Service):
             self._records.master = master
         self._records.update_down_times()
         # A new topology may give the nodes other addresses.
-        state = (master, self._router.topology.epoch, len(self._selection.peers), set(self._records.down_since_ms))
+        ports = [
+            (each.sentinel_port, each.data_port) for each in (self._selection.status, *self._selection.peers.values())
+        ]
+        addresses = (self._router.topology.epoch, dict(self._records.hosts), ports)
+        state = (master, addresses, set(self._records.down_since_ms))
         if state != self._published:
             self._published = state
             for connection in list(self._connections):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from respkv.admin.client import parse_shards
+from respkv.admin import overview
+from respkv.admin.client import Address, parse_info, parse_shards
 from respkv.admin.overview import NodeStatus
 from respkv.admin.summary import Summary, check
 from respkv.raft.messages import APPEND
@@ -77,3 +78,31 @@ def test_status_passes_under_writes_although_the_nodes_are_queried_at_different_
         summaries = [status(sim, order, skew_s=0.02) for order in ("abc", "cba")]
         assert [summary.healthy for summary in summaries] == [True, True]
         assert all(summary.shards[0].max_lag for summary in summaries)
+
+
+def test_status_sees_a_node_catch_up_through_a_relay(monkeypatch: pytest.MonkeyPatch) -> None:
+    with Sim(shards=2) as sim:
+        wire = sim.connect("a")
+
+        def query(address: Address, _slow: int = 0, *, lists_nodes: bool = False) -> NodeStatus:
+            if address.host != "outside":
+                return NodeStatus(str(address), str(address), "cannot connect", endpoint=address)
+            prefix = f"CLUSTER RELAY {address.relay_to} " if address.relay_to else ""
+            info = parse_info(wire(f"{prefix}INFO raft respkv membership").decode())
+            lines = wire("CLUSTER NODES").decode().splitlines() if lists_nodes else []
+            return NodeStatus(str(address), info["node"], info=info, shards=parse_shards(info), cluster_nodes=lines)
+
+        def catching_up() -> list[tuple[str, ...]]:
+            summary = check(lambda: overview.gather(Address("outside", 1)), sim.run)[1]
+            found = [shard.catching_up for shard in summary.shards]
+            assert summary.healthy != any(found)
+            return found
+
+        monkeypatch.setattr(overview, "query_node", query)
+        monkeypatch.setattr(overview, "QUERIES_IN_FLIGHT", 1)
+        entries = withhold_entries(sim, 1)
+        write(sim, 1)
+        assert catching_up() == [(), ("c",)]
+        entries.release()
+        sim.run(1)
+        assert catching_up() == [(), ()]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from respkv.admin.client import as_dict
 from respkv.server.sentinel.commands import SUBSCRIPTIONS_MAX
 from tests.sim.cluster import Sim
 from tests.sim.node import address_of
@@ -95,3 +96,24 @@ def test_the_settings_can_be_read_but_not_changed(wire: Wire) -> None:
     assert wire("SENTINEL config get *") == [b"announce-ip", b"host-a", b"announce-port", b"26379"]
     assert wire("SENTINEL CONFIG GET other *-PORT") == [b"announce-port", b"26379"]
     assert "only SENTINEL CONFIG GET" in str(wire("SENTINEL CONFIG SET announce-port 1"))
+
+
+def test_every_node_names_the_addresses_that_the_nodes_announce_behind_a_port_mapping() -> None:
+    with Sim(nodes=2, replicas=2, sentinel_port=26379, sentinel_master_name="jobs") as sim:
+        subscriber = sim.connect("a", sentinel=True)
+        sim.run(1)
+        subscriber("SUBSCRIBE +switch-master")
+        for number, name in enumerate("ab", 1):
+            ports = f"replica-announce-port 700{number} sentinel-announce-port 900{number}"
+            assert sim.call(name, f"CONFIG SET slave-announce-ip outside-{name} {ports}") == b"OK"
+        sim.run(1)
+        for name, other in ("ab", "ba"):
+            wire = sim.connect(name, sentinel=True)
+            [replica], [sentinel] = (
+                [as_dict(each) for each in wire(f"SENTINEL {role} jobs")] for role in ("REPLICAS", "SENTINELS")
+            )
+            data = {tuple(wire(MASTER)), (replica[b"ip"], replica[b"port"])}
+            assert data == {(b"outside-a", b"7001"), (b"outside-b", b"7002")}
+            assert sentinel[b"ip"] == f"outside-{other}".encode()
+            assert sentinel[b"port"] == (b"9002" if other == "b" else b"9001")
+        assert subscriber.reply()[2].split()[-2:] == wire(MASTER)

@@ -199,6 +199,6 @@ def test_config_set_validates_like_startup() -> None:
     assert differ == []
 
 
-def test_equality_ignores_only_the_file_and_the_warnings() -> None:
+def test_equality_ignores_only_the_file_the_warnings_and_the_implied_addresses() -> None:
     ignored = {field.name for field in dataclasses.fields(Config) if not field.compare}
-    assert ignored == {"file", "warnings"}
+    assert ignored == {"file", "warnings", "has_bind", "loopback_addresses", "routed_addresses"}

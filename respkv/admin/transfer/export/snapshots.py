@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from respkv.admin.client import Address, ClientError
-from respkv.admin.overview import find_leaders, gather, own_address
+from respkv.admin.overview import NodeStatus, find_leaders, gather, own_address
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.shard.protocol.backup import SnapshotInfo
 from respkv.storage.engine import LogPosition
@@ -65,6 +65,7 @@ class Leaders:
         if (newest := max(views, key=lambda view: view.revision, default=None)) is not None:
             counts = {shard.id: shard.slots for shard in newest.shards if shard.slots}
             leaders = {shard: leaders.get(shard) for shard in counts}
+            _check_reachable(nodes, {shard.leader for shard in newest.shards if leaders.get(shard.id, "") is None})
             self.slot_counts = None if newest.change is not None and newest.change.slots else counts
         if None in leaders.values():
             raise ClientError("a shard has no leader; `respkv status` shows which nodes to start")
@@ -72,6 +73,14 @@ class Leaders:
         self._addresses = found
         self._nodes = list(dict.fromkeys((*self._nodes, *found.values())))
         return {shard: found[name] for shard, name in leaders.items() if name is not None}
+
+
+def _check_reachable(nodes: list[NodeStatus], leaders: set[str | None]) -> None:
+    """Raises ClientError if one of `leaders` is connected to the first of `nodes`, but could not be queried."""
+    members = nodes[0].membership.nodes if nodes[0].membership is not None else ()
+    connected = leaders & {member.id for member in members if member.is_alive}
+    if node := next((node for node in nodes if node.error and node.node in connected), None):
+        raise ClientError(f"a shard's data is read from its leader, and {node.node} cannot be queried: {node.reason}")
 
 
 class CutRefused(ClientError):

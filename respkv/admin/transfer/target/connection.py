@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 import hiredis
 
 from respkv.admin.client import Address, ClientError, Outcome, error_code, is_transient, outcome_of
-from respkv.admin.overview import gather, own_address
+from respkv.admin.overview import gather, own_address, query_node
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.errors import busy_key
 from respkv.tunables import Tunables
@@ -92,10 +92,15 @@ def nodes_of(address: Address) -> list[Address]:
         pass
     found = [address]
     for node in gather(address)[1:]:
+        if node.error or (reached := own_address(node, address)).relay_to:
+            continue
         with suppress(ClientError):
-            with Pipeline(reached := own_address(node, address)) as other:
+            with Pipeline(reached) as other:
                 _, port = other.call("CONFIG", "GET", "tls-port" if address.tls else "port")
-            found.append(replace(reached, port=int(port)))
+            standalone = replace(reached, port=int(port))
+            # Behind a port mapping, that port may be closed, or belong to another server.
+            if standalone == reached or query_node(standalone).info.get("run_id") == node.info.get("run_id"):
+                found.append(standalone)
     return found
 
 
