@@ -14,10 +14,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import DEFAULT_OPTIONS, REPLY_S, ROOT, START_S, STOP_S, environment, wait_until
+from tests.support.cluster import (
+    DEFAULT_OPTIONS,
+    REPLY_S,
+    ROOT,
+    STABLE_LEADERS,
+    START_S,
+    STOP_S,
+    environment,
+    wait_until,
+)
 from tests.support.machines import require, run_isolated, write_script
 from tests.support.runbooks import sections
 
+OPTIONS = DEFAULT_OPTIONS | STABLE_LEADERS
 # What the page says that each section prints.
 EXPECTED = {
     "Install and start": r"\A\Z",
@@ -36,7 +46,7 @@ def prepare_checkout(directory: Path) -> dict[str, str]:
     (directory / ".venv").symlink_to(sys.prefix)
     write_script(directory / "bin/make", f'exec {shutil.which("make")} -f {ROOT}/Makefile -o .venv/.stamp "$@"')
     path = [each for each in os.environ["PATH"].split(os.pathsep) if not Path(each, "respkv").exists()]
-    inherited = {name: value for name, value in environment(DEFAULT_OPTIONS).items() if "MAKE" not in name}
+    inherited = {name: value for name, value in environment(OPTIONS).items() if "MAKE" not in name}
     offline = {"PIP_NO_INDEX": "1", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
     return inherited | offline | {"PATH": os.pathsep.join([str(directory / "bin"), *path])}
 

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
+import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
-import structlog
 
-from respkv import log, suggestions
+from respkv import suggestions
 from respkv.cli import banner, main
 from respkv.cli.backup import destination_of
 from respkv.cli.commands import app
 from respkv.cli.connection import NO_TLS, SourceTlsFlags
 from respkv.config import load
 from respkv.suggestions import complete
+from tests.support.cluster import START_S, environment, free_ports
 from tests.support.source import literals, modules
 
 
@@ -105,11 +108,16 @@ def test_a_suggested_path_survives_the_shell(
     assert pasted(capsys.readouterr().err.partition("run ")[2]) == ["respkv", command, str(right)]
 
 
-@pytest.mark.usefixtures("script")
-def test_the_log_completes_suggestions() -> None:
-    suggestions.use_server("db1:7001", {})
-    event = log._complete_suggestions(structlog.get_logger(), "warning", {"reason": "see `respkv status`", "shard": 1})
-    assert event == {"reason": "see `respkv status --url db1:7001`", "shard": 1}
+@pytest.mark.slow
+def test_a_suggestion_in_the_log_of_a_start_runs_in_another_terminal(tmp_path: Path) -> None:
+    directory, port = tmp_path / "my data", str(free_ports(1))
+    assert main(["cluster", str(directory), "--nodes", "1", "--port", port, "--init-only"]) == 0
+    (directory / "node-1" / "journal").mkdir()
+    run = partial(subprocess.run, capture_output=True, text=True, timeout=START_S, env=environment({}))
+    flags = ["--dir", "my data", "--port", port, "--log-format", "json"]
+    error = json.loads(run([sys.executable, "-m", "respkv", "server", *flags], cwd=tmp_path).stderr)["error"]
+    done = run(["/bin/sh", "-c", f"PATH=/nowhere; {error.split('`')[1]} --init-only"], cwd="/")
+    assert done.stdout.startswith(f"{directory}: 1 node"), error
 
 
 @pytest.mark.usefixtures("script")

@@ -47,7 +47,7 @@ _SLOWER = (
 )
 _UNORDERED = (
     "a pipeline's commands on different shards may take effect in another order, unless you have run"
-    " `respkv config set ordered-pipelines yes --rewrite`"
+    " `respkv config set ordered-pipelines yes --rewrite` for each node"
 )
 
 
