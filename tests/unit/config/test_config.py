@@ -250,7 +250,8 @@ def test_config_set_changes_live_options_and_notifies_watchers() -> None:
 
 
 SETTABLE = {
-    "replica-announce-ip", "replica-announce-port", "sentinel-announce-port", "slave-announce-ip", "slave-announce-port",
+    "replica-announce-ip", "replica-announce-port", "sentinel-announce-port",
+    "slave-announce-ip", "slave-announce-port",
     "requirepass", "appendfsync", "maxclients", "timeout", "tcp-keepalive", "proto-max-bulk-len", "strict-standalone",
     "client-query-buffer-limit", "client-output-buffer-limit", "cluster-timeout-ms", "log-level", "loglevel",
     "maxmemory", "maxmemory-clients", "collection-memory", "maxmemory-policy", "maxmemory-samples",
