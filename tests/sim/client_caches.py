@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.client_tasks import SLOTS_USED, ClientTask, Command, Disconnected, Steps, key_in, outcome_of, words
 from tests.sim.invariants import Broken
 
@@ -96,9 +97,12 @@ class CachingWriter(_TrackingClient):
         """Broadcasts and full invalidations follow all replies in flight, so they may follow a pipelined command's."""
         yield from self.fill(keys)
         pipelined = self.rng.choice(([], [], [words("PING")], [words("INCR", key_in(self.world, 0, "writes"))]))
+        sent_at = self.world.now
         self.send(*commands, *pipelined)
         if outcome_of((yield from self.replies(len(commands) + len(pipelined)))[len(commands) - 1]) != "applied":
             raise Disconnected  # the write may still overwrite a later one, so its keys are not used again
+        if self.world.now - sent_at >= DEFAULT_TUNABLES.follow_up_timeout_s * 0.9:  # the node's clock may drift
+            raise Disconnected  # the reply has given up waiting for a participant
         late, full_invalidations = self._cache.keys() & keys, self._full_invalidations
         yield from self.call(words("PING"))
         if not pipelined or self._is_broadcast or self._full_invalidations > full_invalidations:

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
+from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import gather
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+
+_RETRY_S: Final = 0.05
 
 
 def when_settled(handles: Iterable[ShardHandle], done: Callable[[], None]) -> None:
@@ -27,14 +31,25 @@ def when_settled(handles: Iterable[ShardHandle], done: Callable[[], None]) -> No
 
 
 def _read_all(handles: Sequence[ShardHandle], done: Callable[[], None]) -> None:
-    is_done = False
+    loop, is_done = asyncio.get_running_loop(), False
 
-    def end(_replies: Any = None) -> None:
+    def end() -> None:
         nonlocal is_done
         if not is_done:
             is_done = True
             timer.cancel()
             done()
 
-    timer = asyncio.get_running_loop().call_later(handles[0].tunables.follow_up_timeout_s, end)
-    gather([(handle.read, [b"DBSIZE"]) for handle in handles], end)
+    def read(unsettled: Sequence[ShardHandle]) -> None:
+        if not is_done:
+            gather([(handle.read, [b"DBSIZE"]) for handle in unsettled], partial(on_replies, unsettled))
+
+    def on_replies(asked: Sequence[ShardHandle], replies: Any) -> None:
+        # A read fails after `cluster-timeout-ms`, which may be shorter than this wait.
+        if failed := [handle for handle, reply in zip(asked, replies, strict=True) if isinstance(reply, RespError)]:
+            loop.call_later(_RETRY_S, read, failed)
+        else:
+            end()
+
+    timer = loop.call_later(handles[0].tunables.follow_up_timeout_s, end)
+    read(handles)

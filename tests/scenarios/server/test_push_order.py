@@ -9,6 +9,7 @@ import pytest
 from respkv.raft.messages import ACK
 from respkv.server.events.peer_messages import CHANGED, EVENTS, PUBLISH
 from respkv.shard.cross_shard.messages import Outcome
+from respkv.shard.protocol.messages import FORWARD
 from respkv.shard.state import executor
 from tests.sim.cluster import Sim
 
@@ -85,6 +86,20 @@ def test_a_client_that_starts_tracking_after_a_flush_is_not_told_of_it(mode, is_
         release_later(sim, outcomes)
         assert client.replies(3)[1:] == [b"OK", b"OK"]
         assert not client.socket.wait(0.5)
+
+
+def test_a_reply_waits_for_a_participant_for_longer_than_the_cluster_timeout():
+    with Sim(shards=2, cluster_timeout_ms=300) as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        client = tracking(sim, "c", key)
+        outcomes = sim.hold(OUTCOME)
+        client.send(f"MSET {key} 1 {other} 1", "PING")
+        sim.run_until("decision_committed")
+        question = sim.hold(FORWARD, sources="b", targets="a")  # the participant asks for the outcome
+        assert not client.socket.wait(1.0)
+        outcomes.release()
+        question.release()
+        assert client.replies(3)[-2:] == [invalidation(key), b"PONG"]
 
 
 def test_a_participant_that_cannot_settle_only_delays_the_reply():
