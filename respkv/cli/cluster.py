@@ -184,7 +184,8 @@ def _checked_first_port(flag: str, wanted: int | None, cluster: Cluster, sentine
     for index, node in enumerate(cluster.nodes):
         for port in (node.port, node.cluster_port, node.peer_port, sentinel_port and sentinel_port + index):
             if first and first <= port < first + count:
-                raise ConfigError(flag, f"node {node.id} already uses port {port}; choose another range")
+                remedy = f"choose another range, or set {flag.removeprefix('--')} in each node's respkv.toml"
+                raise ConfigError(flag, f"node {node.id} already uses port {port}; {remedy}")
     return first
 
 
