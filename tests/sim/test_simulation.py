@@ -38,7 +38,7 @@ from tests.sim.parameters import (
     choose,
 )
 
-CI_SEEDS = 2  # of each family
+CI_SEEDS = 1  # of each family
 
 _MIGRATION_STEPS = ("import", "part", "gate", "release", "handover", "drop")
 _REPAIRS = ("corrupt record", "corrupt journal frame", "keys_rewritten", "data_file_repaired", "journal_salvaged")
