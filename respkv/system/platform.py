@@ -27,6 +27,8 @@ from pathlib import Path
 from typing import Any, Final
 
 PROC: Final = Path("/proc")
+CORRUPTION_ERRORS: Final = (errno.EUCLEAN,) if hasattr(errno, "EUCLEAN") else ()
+"""The error numbers, besides those of POSIX, with which a file system reports that its own structures are corrupt."""
 _PR_SET_THP_DISABLE: Final = 41
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _COPIED_BYTES_MAX: Final = 256 << 10

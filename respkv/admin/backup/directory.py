@@ -22,7 +22,7 @@ from respkv.system import platform
 _TEMPORARY_PREFIX: Final = ".respkv-tmp-"
 _ABANDONED_AFTER_S: Final = 3600
 _PUBLISH_ATTEMPTS: Final = 100
-_DAMAGE: Final = (errno.EIO, errno.EBADMSG, errno.EUCLEAN)
+_DAMAGE: Final = (errno.EIO, errno.EBADMSG, *platform.CORRUPTION_ERRORS)
 _REFUSALS: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
 _ARCHIVE_DIRECTORY: Final = re.compile(r"[0-9]{6}(?:/log|/base(?:/[0-9]{12})?)?")
 
