@@ -25,6 +25,7 @@ from respkv.config.advice import cluster_warnings, mistake_warning, overridden_w
 from respkv.control.status import ClusterStatus
 from respkv.control.status_info import from_info
 from respkv.printable import counted, printable
+from respkv.scripting import missing_lua_warning
 
 _PROBE_TIMEOUT_S: Final = 2.0
 _SLOWLOG_SEARCHED: Final = 128  # the default slowlog-max-len
@@ -409,6 +410,8 @@ def find_warnings(nodes: Collection[NodeStatus], omit: Collection[str] = ()) -> 
         option, _, kind = mistake.partition("/")
         found[mistake] = mistake_warning(option, kind, names)
     found |= {option: overridden_warning(option, names) for option, names in overridden.items()}
+    if without_lua := [node.node for node in nodes if node.info.get("lua_missing") == "1"]:
+        found["enable-scripts"] = missing_lua_warning(without_lua)
     lenient = [node.node for node in nodes if not node.error and not node.is_strict]
     if lenient and any(node.is_strict for node in nodes):
         found["strict-standalone"] = (

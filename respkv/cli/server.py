@@ -59,6 +59,7 @@ def run(
     from respkv import log
     from respkv.net import shared_port
     from respkv.node import engines, node
+    from respkv.scripting import has_lua, missing_lua_warning
     from respkv.server import preflight
 
     gc.freeze()
@@ -75,6 +76,8 @@ def run(
             "the default, always, syncs each write before it is acknowledged"
         )
         log.get_logger().warning("reduced_durability", option="appendfsync", reason=reason)
+    if loaded.enable_scripts and not has_lua():
+        log.get_logger().warning("config_remark", option="enable-scripts", reason=missing_lua_warning([loaded.node]))
     if loaded.shared_port:
         shared_port.check_supported(shared_port.OPTION)
     engines.check_startup(loaded)

@@ -3,11 +3,41 @@
 The package lupa binds Lua 5.1 to Python. The *prelude*, `prelude.lua`, is the Lua half of the engine: it sets up the
 scripts' sandbox and provides the entry points that `engine` calls. A *function library* is the code that FUNCTION LOAD
 receives.
+
+lupa is optional from Python 3.15 on. A node without it still replicates scripts, libraries and their writes, because
+only a shard's leader compiles and runs them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import cache
+from importlib.util import find_spec
+from typing import Final
+
+from respkv import errors
 from respkv.reply import RespError
+
+_REMEDY: Final = "run pip install 'respkv[lua]', which may need a C compiler, or use Python 3.11 to 3.14"
+
+
+@cache
+def has_lua() -> bool:
+    """Whether lupa is installed. This does not import it."""
+    return find_spec("lupa") is not None
+
+
+def require_lua() -> None:
+    """Raises RespError if lupa is missing. Call it before importing `engine`."""
+    if not has_lua():
+        raise errors.generic(f"Lua is not installed on a node (see `respkv status`): {_REMEDY}")
+
+
+def missing_lua_warning(nodes: Sequence[str]) -> str:
+    return (
+        f"Lua is not installed on {', '.join(nodes)}, so scripts and functions fail on the shards led there: {_REMEDY};"
+        " if you need no scripts, set enable-scripts to no"
+    )
 
 
 class Ended(Exception):

@@ -32,7 +32,7 @@ _INDEX: Final = b"i"  # the first byte of each part
 _HASHES: Final = b"h"
 _SEPARATOR: Final = b"-"
 _PART_HASHES: Final = 16_384
-_LIBRARIES: Final = ("msgspec", "numpy", "pyroaring", "PyStemmer", "regex", "usearch")
+_LIBRARIES: Final = ("msgspec", "numpy", "pyroaring", "PyStemmer", "regex", "snowballstemmer", "usearch")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 

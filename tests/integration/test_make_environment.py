@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -23,10 +24,22 @@ def test_make_prefers_the_system_python_if_it_is_suitable() -> None:
     python = output(".ci/python")
     assert output(python, "-c", "import sys; print(sys.version_info >= (3, 11))") == "True"
     own = Path("/usr/bin/python3")
-    will_do = [own, "-c", "import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))"]
+    will_do = [own, "-c", "import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info < (3, 15))"]
     if own.exists() and subprocess.run(will_do, check=False).returncode == 0:
         assert python == str(own)
     assert output("make", "-nB", ".venv/.stamp").startswith(f".ci/venv {python} .")
+
+
+def test_make_prefers_an_interpreter_that_has_wheels(tmp_path: Path) -> None:
+    def python(minor: int) -> str:
+        code = f"import sys; sys.version_info = (3, {minor}); exec(sys.argv[2].removesuffix(', ensurepip'))"
+        (path := tmp_path / f"python3.{minor}").write_text(f'#!/bin/sh\nexec {sys.executable} -S -c "{code}" "$@"\n')
+        path.chmod(0o755)
+        return str(path)
+
+    old, suitable, new = map(python, (10, 14, 15))
+    assert output(".ci/python", "absent", old, new, suitable) == suitable
+    assert output(".ci/python", old, new) == new
 
 
 def test_the_python_variable_overrides_the_interpreter() -> None:

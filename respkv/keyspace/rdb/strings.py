@@ -20,8 +20,7 @@ from itertools import chain
 from mmap import mmap
 from typing import Final
 
-import lzf
-
+from respkv.keyspace.rdb.compression import compress, decompress
 from respkv.keyspace.suspension import CHUNK_ITEMS, Check, in_chunks
 
 _INTEGERS: Final = {0xC0: struct.Struct("<b"), 0xC1: struct.Struct("<h"), 0xC2: struct.Struct("<i")}
@@ -63,7 +62,7 @@ def encode_string(value: bytes) -> bytes:
         if integer is not None:
             return integer
     elif _COMPRESS_BYTES_MIN <= length <= _COMPRESS_BYTES_MAX:
-        packed = lzf.compress(value, length - _GAIN_BYTES_MIN)
+        packed = compress(value, length - _GAIN_BYTES_MIN)
         if packed:
             return b"".join((bytes((_LZF,)), encode_length(len(packed)), encode_length(length), packed))
     return encode_length(length) + value
@@ -165,7 +164,9 @@ class Reader:
         if not 0 < value_bytes <= packed_bytes * _LZF_RATIO_MAX:
             raise BadFormat
         self.spend(value_bytes)
-        return _unpack(packed, value_bytes)
+        if (unpacked := decompress(packed, value_bytes, self.check)) is None:
+            raise BadFormat
+        return unpacked
 
     def skip(self, count: int) -> None:
         """Skips `count` bytes."""
@@ -191,13 +192,3 @@ class Reader:
         self.available_bytes -= count
         if self.available_bytes < 0:
             raise TooLarge
-
-
-def _unpack(packed: bytes, value_bytes: int) -> bytes:
-    try:
-        value: bytes | None = lzf.decompress(packed, value_bytes)  # None if the result would be longer
-    except (ValueError, OverflowError):
-        raise BadFormat from None
-    if value is None or len(value) != value_bytes:
-        raise BadFormat
-    return value

@@ -7,14 +7,21 @@ line breaks, always do. Stopwords are dropped and take no position.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
-from Stemmer import Stemmer
 
 from respkv.keyspace.suspension import Check, in_chunks
 from respkv.search.index.extraction import fold
 from respkv.search.schema import Definition
+
+try:
+    from Stemmer import Stemmer
+except ModuleNotFoundError:  # from Python 3.15 on
+    import snowballstemmer
+
+    Stemmer = None
 
 DEFAULT_STOPWORDS: Final = frozenset(
     b"a an and are as at be but by for if in into is it no not of on or such that the their then there these they this "
@@ -30,13 +37,21 @@ _CHUNK_BYTES: Final = 16 << 10
 _STEMMED_BYTES_MAX: Final = 128
 
 
+def _stem_function(language: str) -> Callable[[str], str]:
+    """PyStemmer and the slower snowballstemmer are generated from the same algorithms, and find the same stems."""
+    # PyStemmer needs no cache, as each term is stemmed once.
+    stemmer = snowballstemmer.stemmer(language) if Stemmer is None else Stemmer(language, 0)
+    stem: Callable[[str], str] = stemmer.stemWord
+    return stem
+
+
 class Language:
     """The stopwords and the stemmer of one definition."""
 
     def __init__(self, definition: Definition) -> None:
         given = definition.stopwords
         self.stopwords = DEFAULT_STOPWORDS if given is None else frozenset(map(fold, given))
-        self._stemmer = Stemmer(definition.language, 0)  # without a cache, as each term is stemmed once
+        self._stem = _stem_function(definition.language)
 
     @classmethod
     def of_query(cls, definition: Definition, language: str | None, keeps_stopwords: bool) -> Language:
@@ -73,7 +88,7 @@ class Language:
         if len(term) > _STEMMED_BYTES_MAX:
             return term
         try:
-            stem: str = self._stemmer.stemWord(term.decode())
+            stem = self._stem(term.decode())
         except UnicodeDecodeError:
             return term
         return stem.encode() or term

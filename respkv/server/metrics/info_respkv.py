@@ -33,6 +33,7 @@ from respkv.cluster.comparison import ComparisonReport
 from respkv.config.advice import secret_mistakes
 from respkv.config.example import is_example_secret
 from respkv.control.status_info import to_info
+from respkv.scripting import has_lua
 from respkv.server.metrics.cold_reads import cold_read_fields
 from respkv.server.metrics.counters import MIGRATION_COUNTERS, cross_shard_fields
 from respkv.server.metrics.shortages import rejecting_resources, shortage_fields
@@ -119,6 +120,7 @@ def respkv(sources: MetricSources) -> Fields:
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "members_refounded": "+".join(sources.peers.vetter.refounders if sources.peers.vetter else ()),
         "example_secret": int(is_example_secret(config.cluster.secret)),
+        "lua_missing": int(config.enable_scripts and not has_lua()),
         "secret_mistakes": "+".join(f"{option}/{kind}" for option, kind in secret_mistakes(config).items()),
         "overridden_credentials": "+".join(sources.access.overridden()),
         "ready": int(problem is None),

@@ -17,6 +17,7 @@ from respkv import errors
 from respkv.keyspace.rdb import BadChecksum, BadFormat, dump_libraries, load_libraries
 from respkv.keyspace.system import TYPE, library_key
 from respkv.reply import RespError
+from respkv.scripting import has_lua, require_lua
 from respkv.scripting.header import require_name, split_header
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
@@ -120,6 +121,7 @@ class Libraries:
     @property
     def engine(self) -> ScriptEngine:
         if self._engine is None:
+            require_lua()
             from respkv.scripting.engine import ScriptEngine
 
             self._engine = ScriptEngine(self._clock.now, tunables=self._db.tunables)
@@ -153,6 +155,9 @@ class Libraries:
         self._engine = None
 
     def dump(self) -> bytes:
+        if not has_lua():  # an export must not need it
+            db = self._db
+            return dump_libraries(db.system_value(key) or b"" for key in sorted(db.system_keys(library_key(b""))))
         return dump_libraries(library.code for library in self.by_name.values())
 
     def restore(self, payload: bytes, policy: bytes) -> None:

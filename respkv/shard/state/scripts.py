@@ -19,6 +19,7 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.prefetch import read_together
 from respkv.keyspace.system import TYPE, library_key, script_key
 from respkv.reply import Reply, RespError
+from respkv.scripting import require_lua
 from respkv.scripting.header import ALLOW_CROSS_SLOT, ALLOW_OOM, FLAGS, NO_CLUSTER, NO_WRITES, split_header
 from respkv.shard.protocol.operations import TRANSACTIONS
 from respkv.shard.protocol.runs import AS_OP, BY_OP
@@ -136,6 +137,7 @@ class Scripts:
     def engine(self) -> ScriptEngine:
         """The Lua engine. It is created on first use, because most shards run no scripts."""
         if self._engine is None:
+            require_lua()
             from respkv.scripting.engine import ScriptEngine
 
             self._engine = ScriptEngine(self._now, tunables=self._db.tunables)
@@ -223,7 +225,7 @@ class Scripts:
         name, flags = args[0].upper(), None
         if name == b"FCALL" and len(args) > 1:
             function = None
-            with suppress(Damaged):
+            with suppress(Damaged, RespError):  # the latter without Lua
                 function = self.libraries.find(args[1])
             if function is None:
                 return None
