@@ -49,6 +49,8 @@ platform.sys = types.SimpleNamespace(platform="darwin")
 portable = ("gmtime_r", "strftime", "strptime", "timegm")
 libc = types.SimpleNamespace(**{{name: getattr(ctypes.CDLL(None), name) for name in portable}})
 platform._libc = lambda: libc
+peak = platform.peak_resident_bytes
+platform.peak_resident_bytes = lambda: peak() * 1024  # this kernel still counts in KiB
 
 def hide_proc(event, args):
     if event in ("open", "os.scandir", "os.listdir") and str(args[0]).startswith("/proc"):
