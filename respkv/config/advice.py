@@ -30,8 +30,8 @@ _MISTAKES: Final = {
     " act as a node: {remedy}",
     "placeholder": "`{option}` on {nodes} looks like a variable that was not expanded, and that text itself is the"
     " secret: {remedy}",
-    "variable": "an unknown environment variable on {nodes} looks like a password, but none is set, so only local"
-    " clients are served: rename it to RESPKV_REQUIREPASS or RESPKV_REQUIREPASS_FILE, or unset it",
+    "variable": "an unknown environment variable on {nodes} looks like a password, but is not read, so clients"
+    " need none: rename it to RESPKV_REQUIREPASS or RESPKV_REQUIREPASS_FILE, or unset it",
 }
 
 
@@ -45,7 +45,7 @@ def secret_mistakes(config: Config) -> dict[str, str]:
                 found[name] = "comment"
             elif any(map(_PLACEHOLDER.search, (value,) if isinstance(value, str) else value)):
                 found[name] = "placeholder"
-    if config.has_misnamed_password and config.protected_mode and not config.requirepass:
+    if config.has_misnamed_password and not config.requirepass:
         found["requirepass"] = "variable"
     return found
 

@@ -70,8 +70,6 @@ def load(
     values = combine(_from_files(file, includes, values, warnings), values)
     values |= _from_file_options(values, warnings)
     misnamed = _has_misnamed_password(environ, values, warnings)
-    if misnamed:
-        values["protected-mode"] = True
     if values.get("port") == 0:
         values |= _tls_only_ports("port", values)
     host = values.get("host", "")

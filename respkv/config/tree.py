@@ -502,7 +502,7 @@ class Config:
     cluster: Cluster = Cluster()
     file: Path | None = dataclasses.field(default=None, compare=False)  # the file that was loaded
     warnings: tuple[ConfigWarning, ...] = dataclasses.field(default=(), compare=False)  # logged once logging is set up
-    # No option sets a password, but an unknown variable was probably meant to. That turns protected mode on.
+    # No option sets a password, but an unknown variable was probably meant to.
     has_misnamed_password: bool = False
 
     @property

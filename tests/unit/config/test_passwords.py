@@ -157,21 +157,20 @@ def test_an_unknown_password_flag_says_where_the_password_goes(
 
 
 @pytest.mark.parametrize("name", ["RESPKV_PASSWORD", "RESPKV_PASSWORD_FILE", "respkv_requirepass", "RESPKV_ACL_FILE"])
-def test_a_misnamed_password_variable_turns_protected_mode_on(tmp_path: Path, name: str) -> None:
+def test_a_misnamed_password_variable_is_reported_and_locks_no_client_out(tmp_path: Path, name: str) -> None:
     flags = {"protected-mode": "no", "dir": str(tmp_path)}
     config = load(environ={name: "hush"}, flags=flags)
-    assert config.protected_mode
+    assert not config.protected_mode
     assert name in str(config.warnings[0])
     assert "rename it to RESPKV_REQUIREPASS" in preflight.warnings(config)["requirepass"]
     with_a_password = load(environ={name: "hush", "RESPKV_REQUIREPASS": "hush"}, flags=flags)
-    assert not with_a_password.protected_mode
     assert not secret_mistakes(with_a_password)
 
 
-def test_other_unknown_variables_leave_protected_mode_off() -> None:
+def test_other_unknown_variables_are_not_taken_for_passwords() -> None:
     names = ("ENV_FILE", "SECRET", "SENTINEL_PASS", "MASTERAUTH", "ALLOW_EMPTY_PASSWORD", "AUTH_SERVICE_HOST", "BYPASS")
     environ = {f"RESPKV_{name}": "x" for name in names} | {"RESPKV_PASSWORD": ""}
-    assert not load(environ=environ, flags={"protected-mode": "no"}).protected_mode
+    assert not secret_mistakes(load(environ=environ, flags={"protected-mode": "no"}))
 
 
 @pytest.mark.parametrize("environ", [{"REDIS_PASSWORD": "hush"}, {"REDIS_ARGS": "--requirepass hush"}])
