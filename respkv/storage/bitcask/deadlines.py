@@ -40,6 +40,11 @@ def _before(leaf: _Leaf, end_ms: int) -> dict[bytes, int]:
     return leaf.before(end_ms)
 
 
+def _work_of(leaf: _Leaf) -> int:
+    """The work of one pass over `leaf`. In a packed leaf, it includes the keys without a deadline."""
+    return len(leaf) if isinstance(leaf, dict) else leaf.rows
+
+
 class _Front:
     """The keys of one leaf that expire first.
 
@@ -225,7 +230,8 @@ class Deadlines:
     def _extrapolate_due(self, buckets: range, now_ms: int) -> int:
         leaves = leaves_of(self.tables[buckets.start : buckets.stop])
         total = sum(map(len, leaves))
-        sampled = [at_ms for leaf in leaves[:: 1 + total // self._search_work] for at_ms in leaf.values()]
+        stride = 1 + sum(map(_work_of, leaves)) // self._search_work
+        sampled = [at_ms for leaf in leaves[::stride] for at_ms in leaf.values()]
         return total * sum(map(now_ms.__ge__, sampled)) // max(1, len(sampled))
 
     def _search(self, buckets: range, now_ms: int) -> Iterator[dict[bytes, int]]:
@@ -249,8 +255,8 @@ class Deadlines:
         leaves: dict[int, _Leaf] = (
             {0: table} if isinstance(table, dict) else dict(zip(table.table.starts, table.leaves, strict=True))
         )
-        if len(leaves) == 1 and len(table) <= self._small_leaf_keys:
-            self.work += _LEAF_WORK + len(table)
+        if len(leaves) == 1 and (work := _work_of(leaves[0])) <= self._small_leaf_keys:
+            self.work += _LEAF_WORK + work
             self._fronts.pop(bucket, None)
             self._earliest_ms[bucket] = self.horizons_ms[bucket] = min(leaves[0].values(), default=_NEVER)
             yield _before(leaves[0], now_ms + 1)
@@ -260,7 +266,7 @@ class Deadlines:
         for start, leaf in leaves.items():
             front = fronts.get(start) or fronts.setdefault(start, _Front(self._front_keys_max))
             if front.earliest_ms <= now_ms:
-                self.work += _LEAF_WORK + (len(front.keys) if now_ms < front.horizon_ms else 2 * len(leaf))
+                self.work += _LEAF_WORK + (len(front.keys) if now_ms < front.horizon_ms else 2 * _work_of(leaf))
                 yield front.due(leaf, now_ms)
         self._earliest_ms[bucket] = min(front.earliest_ms for front in fronts.values())
         self.horizons_ms[bucket] = max(front.horizon_ms for front in fronts.values())

@@ -180,6 +180,11 @@ class LeafExpiries:
     def __init__(self, leaf: PackedLeaf) -> None:
         self._leaf = leaf
 
+    @property
+    def rows(self) -> int:
+        """The number of rows that a pass over the expiries examines, which may be far more than have one."""
+        return len(self._leaf.expiries)
+
     def get(self, key: bytes, default: int) -> int:
         row = self._leaf.find(key) if self._leaf.expiring else -1
         return default if row < 0 else self._leaf.expiries[row] or default

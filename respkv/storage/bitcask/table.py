@@ -96,10 +96,8 @@ class Positions:
         found: list[bytes] = []
         for index, count in wanted.items():
             part = self._parts[index]
-            if count == len(part):
-                found += part
-            elif isinstance(part, dict):
-                found += rng.sample(list(part), count)  # a leaf is in insertion order
+            if isinstance(part, dict):  # it is in insertion order
+                found += part if count == len(part) else rng.sample(list(part), count)
             elif isinstance(part, PackedLeaf | LeafExpiries):
                 found += part.keys_at(rng.sample(range(len(part)), count))
             else:

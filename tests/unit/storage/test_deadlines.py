@@ -133,6 +133,19 @@ def test_one_call_does_bounded_work_when_all_bounds_pass_at_once(buckets: int) -
     assert deadlines.work - before < work_max
 
 
+def test_a_search_counts_the_packed_keys_without_a_deadline_as_work() -> None:
+    keydir, deadlines = new(20, keydir_dict_keys_max=8, deadline_search_work=1000)
+    for bucket in range(20):
+        for number in range(500):
+            keydir.put(bucket, b"%d:%d" % (bucket, number), 99, 0 if number else 5)
+    assert 0 < len(deadlines.due(5, 20)) < 5
+    assert deadlines.estimate_due(range(20), 5) == 20
+    assert len(all_due(deadlines, 5)) == 20
+    before = deadlines.work
+    assert len(deadlines.due(5, 20)) == 20
+    assert deadlines.work - before < 1000  # each leaf remembers its earliest keys
+
+
 def test_count_in_excludes_deadlines_of_later_buckets_however_they_were_set() -> None:
     deadlines = Deadlines(16)
     deadlines.set_all([0, 12], [b"a", b"b"], [5, 5])
