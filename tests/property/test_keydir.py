@@ -253,6 +253,17 @@ def test_only_a_keydir_with_many_keys_is_packed(tmp_path: Path, is_loaded: bool)
             assert cask.packed_count == packed_count
 
 
+def test_tables_that_are_cleared_during_the_packing_are_not_packed() -> None:
+    keydir = Keydir(4, None, tunables=Tunables(keydir_unpacked_keys_max=10))
+    for key in (b"%d" % number for number in range(4000)):
+        keydir.put(keydir.bucket_of(key), key, 99, 0)
+    packing = keydir.pack()
+    next(packing)
+    keydir.clear()
+    list(packing)
+    assert set(map(type, keydir.buckets)) == {dict}
+
+
 def test_a_leaf_of_long_keys_stays_small() -> None:
     written, loaded = (Keydir(1, None, tunables=Tunables(keydir_dict_keys_max=9, keydir_chunk_records=1)) for _ in "12")
     keys = [b"%065000d" % number for number in range(80)]

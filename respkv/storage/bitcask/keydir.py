@@ -155,8 +155,9 @@ class Keydir:
         if sum(sizes) <= self.tunables.keydir_unpacked_keys_max or sum(sizes) == self.packing.size:
             return
         for bucket in compress(count(), map(self.tunables.keydir_small_table_keys.__lt__, sizes)):
-            if isinstance(self.buckets[bucket], dict):
-                keys += sizes[bucket]
+            table = self.buckets[bucket]
+            if table and isinstance(table, dict):  # it may have been cleared since an earlier slice
+                keys += len(table)
                 self._pack(bucket)
             if keys >= _PACKED_SLICE_KEYS:
                 keys = 0
