@@ -141,8 +141,8 @@ class BitcaskMaintenance:
         if cask.repairs_files:
             for file in [file for file in cask.files if file.corrupt]:
                 yield from self._repair(file)
-        yield from self._pack_keydir()
         while True:
+            yield from self._pack_keydir()
             while cask.discard():
                 yield None
             if unsealed := [file for file in cask.files[:-1] if not file.sealed]:
