@@ -15,7 +15,7 @@ from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, locate
 from respkv.storage.bitcask.loading import KeydirLoader
 from respkv.storage.bitcask.packed import PackedTable
-from respkv.storage.bitcask.packed_leaf import TAG_MASK
+from respkv.storage.bitcask.packed_leaf import SIGNATURE_MASK
 from respkv.storage.bitcask.table import Positions, leaves_of
 from respkv.storage.delta import expiry_of, flagged
 from respkv.storage.engine import hash_of
@@ -46,9 +46,9 @@ def tiny_tunables(rng: random.Random) -> Tunables:
 
 
 def some_keys(rng: random.Random) -> list[bytes]:
-    """Returns keys of which some are prefixes of others, and some share a tag."""
-    tag = hash(b"0") & TAG_MASK
-    twins = (key for number in range(1 << 30) if hash(key := b"t%d" % number) & TAG_MASK == tag)
+    """Returns keys of which some are prefixes of others, and some share a signature."""
+    signature = hash(b"0") & SIGNATURE_MASK
+    twins = (key for number in range(1 << 30) if hash(key := b"t%d" % number) & SIGNATURE_MASK == signature)
     return [b"", next(twins), next(twins), *(b"%d" % number for number in range(rng.choice((5, 40, 150))))]
 
 

@@ -1,8 +1,8 @@
 """Fills a large keydir with numpy, which spares most of the Python objects that each record would need.
 
-The records are first *staged*: appended to two buffers of their bucket, one of keys and one of rows of numbers. At the
-end each table is built once, in its final form and size. Dead records can outnumber the live ones by far, so a bucket
-is checked for them whenever it has doubled.
+The records are first appended to two buffers of their bucket, one of keys and one of rows of numbers. At the end each
+table is built once, in its final form and size. Dead records can outnumber the live ones by far, so a bucket is checked
+for them whenever it has doubled.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from respkv.storage.bitcask.hint_rows import SLICE_ROWS, HintRows
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir
 from respkv.storage.bitcask.packed import LEAF_NAMES_BYTES_MAX, PackedTable
-from respkv.storage.bitcask.packed_leaf import TAG_MASK, PackedLeaf, split_keys
+from respkv.storage.bitcask.packed_leaf import SIGNATURE_MASK, PackedLeaf, split_keys
 from respkv.storage.delta import EMPTY, JOINED
 from respkv.storage.engine import hash_of
 from respkv.storage.record import CLEAR_FIELD, TOMBSTONE_FIELD
@@ -58,8 +58,8 @@ def _windows(data: bytes | bytearray, length: int) -> Array:
     return np.ndarray(len(data) - length + 1, f"V{length}", data, strides=1)
 
 
-class _Staged:
-    """The staged records of one bucket.
+class _Buffers:
+    """The buffered records of one bucket.
 
     Attributes:
         check_at_bytes: the size of `rows` at which to look for dead records.
@@ -77,15 +77,15 @@ class _Staged:
 
 
 class BulkLoader:
-    """Stages records, and then builds the tables of the empty `keydir`. It calls `pause` after each slice."""
+    """Buffers records, and then builds the tables of the empty `keydir`. It calls `pause` after each slice."""
 
     def __init__(self, keydir: Keydir, pause: Callable[[], None]) -> None:
         self._keydir = keydir
         self._pause = pause
-        self._staged = defaultdict[int, _Staged](_Staged)
+        self._buffers = defaultdict[int, _Buffers](_Buffers)
 
-    def stage(self, chunk: list[HintRows]) -> None:
-        """Stages the next records of the log."""
+    def add(self, chunk: list[HintRows]) -> None:
+        """Buffers the next records of the log."""
         keydir, size = self._keydir, sum(len(part.lengths) for part in chunk)
         records = _Records(b"".join([part.names for part in chunk]), np.empty(size, _ROW))
         buckets, start = np.empty(size, np.min_scalar_type(len(keydir.buckets))), 0
@@ -104,7 +104,7 @@ class BulkLoader:
             self._append(records.take(order), buckets[order])
 
     def _apply_clears(self, records: _Records, buckets: Array) -> Array:
-        """Drops the staged records that `records` clear. Returns a mask of those of `records` that remain."""
+        """Drops the buffered records that `records` clear. Returns a mask of those of `records` that remain."""
         name_starts = records.name_starts()
         remains: Array = records.rows["field"] != CLEAR_FIELD
         last_clears = {
@@ -113,60 +113,59 @@ class BulkLoader:
         }
         for group, end in last_clears.items():
             remains[:end] &= (buckets[:end] < group.start) | (buckets[:end] >= group.stop)
-            for bucket in list(filter(group.__contains__, self._staged)):
-                del self._staged[bucket]
+            for bucket in list(filter(group.__contains__, self._buffers)):
+                del self._buffers[bucket]
         return remains
 
     def _append(self, records: _Records, buckets: Array) -> None:
-        """Stages records that are sorted by bucket."""
+        """Buffers records that are sorted by bucket."""
         names, rows = records
         lasts = np.append(np.flatnonzero(buckets[1:] != buckets[:-1]), len(buckets) - 1)
         name_ends, row_ends = rows["length"].cumsum()[lasts].tolist(), ((lasts + 1) * _ROW.itemsize).tolist()
-        data, name_start, row_start = rows.tobytes(), 0, 0
+        data, name_start, row_start, steps = rows.tobytes(), 0, 0, count(1)
         for bucket, name_end, row_end in zip(buckets[lasts].tolist(), name_ends, row_ends, strict=True):
-            staged = self._staged[bucket]
-            staged.names += names[name_start:name_end]
-            staged.rows += data[row_start:row_end]
+            buffers = self._buffers[bucket]
+            buffers.names += names[name_start:name_end]
+            buffers.rows += data[row_start:row_end]
             name_start, row_start = name_end, row_end
-            if len(staged.rows) >= staged.check_at_bytes:
+            if len(buffers.rows) >= buffers.check_at_bytes:
                 self._check(bucket)
-            if not bucket % _SLICE_BUCKETS:
+            if not next(steps) % _SLICE_BUCKETS:
                 self._pause()
 
     def _check(self, bucket: int) -> None:
         """Drops the dead records of `bucket` if there may be many."""
-        staged = self._staged[bucket]
-        records = staged.records()
+        buffers = self._buffers[bucket]
+        records = buffers.records()
         if 3 * _count_keys(records) < 2 * len(records.rows):
-            staged = self._staged[bucket] = _Staged()
+            buffers = self._buffers[bucket] = _Buffers()
             for _, part in self._parts(records):
                 live = self._live(part)
-                staged.names += live.names
-                staged.rows += live.rows.tobytes()
+                buffers.names += live.names
+                buffers.rows += live.rows.tobytes()
                 self._pause()
-        staged.check_at_bytes = max(staged.check_at_bytes, 2 * len(staged.rows))
+        buffers.check_at_bytes = max(buffers.check_at_bytes, 2 * len(buffers.rows))
         self._pause()
 
     def finish(self) -> None:
-        """Builds the tables from all staged records."""
+        """Builds the tables from all buffered records."""
         tunables = self._keydir.tunables
         rows_max = tunables.keydir_small_table_keys if self._is_large() else tunables.keydir_dict_keys_max
-        while self._staged:
-            bucket, staged = self._staged.popitem()
-            records = staged.records()
+        while self._buffers:
+            bucket, buffers = self._buffers.popitem()
+            records = buffers.records()
             if len(records.rows) > rows_max and _count_keys(records) > rows_max:
                 self._load_packed(bucket, records)
             else:
                 self._load(bucket, records)
 
     def _is_large(self) -> bool:
-        """Whether the keydir will have so many keys that it is packed. Deleted keys count as long as they are
-        staged."""
+        """Whether the keydir will have so many keys that it is packed. Some deleted keys may count too."""
         size, size_max = 0, self._keydir.tunables.keydir_unpacked_keys_max
-        if sum(len(staged.rows) for staged in self._staged.values()) <= size_max * _ROW.itemsize:
+        if sum(len(buffers.rows) for buffers in self._buffers.values()) <= size_max * _ROW.itemsize:
             return False
-        for staged in self._staged.values():
-            size += _count_keys(staged.records())
+        for buffers in self._buffers.values():
+            size += _count_keys(buffers.records())
             if size > size_max:
                 return True
             self._pause()
@@ -252,7 +251,7 @@ def _leaf_of(bases: _Records) -> PackedLeaf:
     """Returns a leaf with the base records of distinct keys."""
     names, rows = bases
     return PackedLeaf(
-        (rows["hash"] & TAG_MASK).astype("<u4").tobytes().decode("utf-32-le", "surrogatepass"),
+        (rows["hash"] & SIGNATURE_MASK).astype("<u4").tobytes().decode("utf-32-le", "surrogatepass"),
         names,
         bytes(4) + rows["length"].cumsum(dtype="u4").tobytes(),
         rows["location"].tobytes(),

@@ -13,8 +13,6 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from xxhash import xxh3_64_intdigest as hash_of
-
 from respkv.storage import record
 from respkv.storage.bitcask.chain import links
 from respkv.storage.bitcask.datafile import DataFile
@@ -26,6 +24,7 @@ from respkv.storage.bitcask.sizes import RecordSizes
 from respkv.storage.bitcask.table import Table
 from respkv.storage.bulk_reads import BulkRead
 from respkv.storage.columns import SIZE_MASK
+from respkv.storage.engine import hash_of
 from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Pool
 

@@ -1,4 +1,4 @@
-"""Copy-on-write snapshots of the entries in leaves of the keydir."""
+"""Copy-on-write views of the entries in leaves of the keydir."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from respkv.storage.bitcask.packed_leaf import Leaf
 
 
 class FrozenValues:
-    """A copy-on-write snapshot of the values in some leaves. A leaf is copied only when it is read or about to
+    """A copy-on-write view of the values in some leaves. A leaf is copied only when it is read or about to
     change."""
 
     def __init__(self, leaves: Iterable[Leaf]) -> None:
@@ -39,7 +39,7 @@ def _copy_values(leaf: Leaf) -> Iterable[int]:
 
 
 def preserve(readers: list[FrozenValues], leaf: Leaf) -> None:
-    """Lets the snapshots in `readers` copy a leaf that is about to change, and removes from that list the snapshots
+    """Lets the views in `readers` copy a leaf that is about to change, and removes from that list the views
     that no longer share any leaf."""
     for reader in readers:
         reader.preserve(leaf)

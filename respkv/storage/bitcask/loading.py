@@ -50,15 +50,15 @@ class KeydirLoader:
         self._names_bytes += len(rows.names)
         self._pause()
         if self._rows >= self._keydir.tunables.keydir_chunk_records or self._names_bytes >= _CHUNK_NAMES_BYTES_MAX:
-            self._stage()
+            self._end_chunk()
 
-    def _stage(self) -> None:
+    def _end_chunk(self) -> None:
         if self._bulk is None:
             from respkv.storage.bitcask.bulk_loading import BulkLoader
 
             self._bulk = BulkLoader(self._keydir, self._pause)
         if self._chunk:
-            self._bulk.stage(self._chunk)
+            self._bulk.add(self._chunk)
         self._chunk, self._rows, self._names_bytes = [], 0, 0
 
     def finish(self) -> None:
@@ -66,7 +66,7 @@ class KeydirLoader:
         if self._bulk is None:
             self._apply_chunk()
         else:
-            self._stage()
+            self._end_chunk()
             self._bulk.finish()
         self.clear()
 

@@ -27,7 +27,7 @@ class Packing:
 
     Attributes:
         size: the number of their keys.
-        readers: the snapshots that may share their leaves, and must copy a leaf before it changes.
+        readers: the frozen views that may share their leaves, and must copy a leaf before it changes.
         key, leaf, row: the last lookup, which a command usually repeats.
     """
 

@@ -3,8 +3,8 @@
 A key takes a *row*: 14 bytes plus its length, and 8 more if any key of the leaf has an expiry. A chain takes another 2
 bytes, and 8 for each record.
 
-A key is found by its *tag*, which is 16 bits of its hash. The tags are the characters of a string, because `str.find`
-is Python's only fast search for an item of that size.
+A key is found by its *signature*, which is 16 bits of its hash. The signatures are the characters of a string, because
+`str.find` is Python's only fast search for an item of that size.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 from respkv.storage.bitcask.chain import CHAIN_MIN
 from respkv.storage.columns import SIZE_MASK
 
-TAG_MASK: Final = 0xFFFF
+SIGNATURE_MASK: Final = 0xFFFF
 # A row with a chain has `offset << 32 | length << 12` instead of a location. No location has the size 0.
 _OFFSET_SHIFT: Final = 32
 _LENGTH_SHIFT: Final = 12
@@ -51,42 +51,52 @@ class PackedLeaf:
         expiring: the number of keys that have an expiry.
     """
 
-    __slots__ = ("_chains", "_ends", "_garbage_bytes", "_tags", "expiries", "expiring", "locations", "names", "size")
+    __slots__ = (
+        "_chains",
+        "_ends",
+        "_garbage_bytes",
+        "_signatures",
+        "expiries",
+        "expiring",
+        "locations",
+        "names",
+        "size",
+    )
 
     def __init__(
         self,
-        tags: str = "",
+        signatures: str = "",
         names: bytes | bytearray = b"",
         ends: Iterable[int] = (0,),
         locations: Iterable[int] = (),
         expiries: Iterable[int] = (),
     ) -> None:
         """Takes the columns of distinct keys. Each column of numbers may be the bytes of an array."""
-        self._tags = tags
+        self._signatures = signatures
         self.names = bytearray(names)
         self._ends = array("I", ends)  # the key of row r is `names[ends[r] : ends[r + 1]]`
         self.locations = array("Q", locations)
         self.expiries = array("q", expiries)
         self._chains = bytearray()
         self._garbage_bytes = 0  # of chains that were replaced
-        self.size, self.expiring = len(tags), len(self.expiries) - self.expiries.count(0)
+        self.size, self.expiring = len(signatures), len(self.expiries) - self.expiries.count(0)
         if not self.expiring:
             del self.expiries[:]
 
     @classmethod
     def of(cls, keys: Sequence[bytes], locations: Iterable[int], expiries: Iterable[int]) -> PackedLeaf:
         """Returns a leaf of distinct `keys`."""
-        tags = "".join(map(chr, map(and_, map(hash, keys), repeat(TAG_MASK))))
-        return cls(tags, b"".join(keys), list(accumulate(map(len, keys), initial=0)), locations, expiries)
+        signatures = "".join(map(chr, map(and_, map(hash, keys), repeat(SIGNATURE_MASK))))
+        return cls(signatures, b"".join(keys), list(accumulate(map(len, keys), initial=0)), locations, expiries)
 
     # --- one row
 
     def find(self, key: bytes) -> int:
         """Returns the row of `key`, which may have been deleted, or -1."""
-        tag, ends = chr(hash(key) & TAG_MASK), self._ends
-        row = self._tags.find(tag)
+        signature, ends = chr(hash(key) & SIGNATURE_MASK), self._ends
+        row = self._signatures.find(signature)
         while row >= 0 and self.names[ends[row] : ends[row + 1]] != key:
-            row = self._tags.find(tag, row + 1)
+            row = self._signatures.find(signature, row + 1)
         return row
 
     def key(self, row: int) -> bytes:
@@ -101,8 +111,8 @@ class PackedLeaf:
         """Sets the entry and expiry of `key`, and returns by how much `expiring` has changed."""
         row = self.find(key)
         if row < 0:
-            row = len(self._tags)
-            self._tags += chr(hash(key) & TAG_MASK)
+            row = len(self._signatures)
+            self._signatures += chr(hash(key) & SIGNATURE_MASK)
             self.names += key
             self._ends.append(len(self.names))
             self.locations.append(0)
@@ -136,7 +146,7 @@ class PackedLeaf:
             self.locations[row] = len(chains) << _OFFSET_SHIFT | len(data) << _LENGTH_SHIFT
             chains += data
         self._garbage_bytes += before_bytes
-        if 3 * self._garbage_bytes > len(chains) + 3 * _GARBAGE_BYTES_PER_ROW * len(self._tags):
+        if 3 * self._garbage_bytes > len(chains) + 3 * _GARBAGE_BYTES_PER_ROW * len(self._signatures):
             self._copy_chains(chains)
 
     def _copy_chains(self, source: bytearray) -> None:
@@ -149,7 +159,7 @@ class PackedLeaf:
 
     def _set_expiry(self, row: int, expire_ms: int) -> int:
         if not self.expiries:
-            self.expiries = array("q", [0]) * len(self._tags)
+            self.expiries = array("q", [0]) * len(self._signatures)
         change = (expire_ms > 0) - (self.expiries[row] > 0)
         self.expiries[row] = expire_ms
         self.expiring += change
