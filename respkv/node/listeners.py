@@ -93,6 +93,7 @@ class ClientListeners:
             except ConfigError as error:
                 if error.option == option:  # another server has the port; any other error means a machine without IPv6
                     log.warning("loopback_listener_failed", option=option, reason=error.reason)
+                    return  # listening on `::1` alone would divert that server's clients of `localhost`
 
     def _serve_tls(self, sockets: Sequence[socket.socket], factory: _Factory, pending: PendingConnections) -> _Listener:
         self._context = self._context or tls.for_clients(self._live.config)

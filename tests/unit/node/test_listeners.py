@@ -145,6 +145,15 @@ def test_a_port_that_is_taken_on_ipv6_loopback_is_skipped_with_a_warning() -> No
     assert [(each["event"], each["option"]) for each in logs] == [("loopback_listener_failed", "port")]
 
 
+@pytest.mark.skipif(not has_ipv6(), reason="needs IPv6")
+def test_ipv6_loopback_is_left_alone_if_another_server_has_the_port_on_ipv4_loopback() -> None:
+    config = load(environ={}, flags={"host": "192.0.2.1", "port": str(free_ports(1))})
+    config = replace(config, bind="127.0.0.2")  # an address that this machine has
+    with socket.create_server(("127.0.0.1", config.port)):
+        found = uvloop.run(hosts_by_port(config))
+    assert found == {config.port: {"127.0.0.2"}, config.cluster_port: {"127.0.0.2", "127.0.0.1", "::1"}}
+
+
 @pytest.mark.parametrize("number", [errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.EPERM])
 def test_a_machine_without_ipv6_starts_silently(number: int, monkeypatch: pytest.MonkeyPatch) -> None:
     bind = listener._bind_with_retry
