@@ -80,7 +80,9 @@ def printed(text: bytes) -> bytes:
 
 # Also matches misspelled names, and those that CONFIG SET rejects.
 _SECRET_OPTION: Final = re.compile(rb"pass|secret|auth$|user$|rename-command", re.IGNORECASE)
-_COMMAND_AT: Final = {(b"acl", b"dryrun"): 3, (b"command", b"getkeys"): 2, (b"command", b"getkeysandflags"): 2}
+_COMMAND_AT: Final = {
+    (b"acl", b"dryrun"): 3, (b"cluster", b"relay"): 3, (b"command", b"getkeys"): 2, (b"command", b"getkeysandflags"): 2,
+}  # fmt: skip
 """The subcommands whose arguments end with another command, and the index at which it starts."""
 
 

@@ -65,6 +65,7 @@ def test_long_commands_are_trimmed_as_in_redis() -> None:
         ("HELLO AUTH me secret", "HELLO AUTH (redacted) (redacted)"),
         ("CONFIG SET sentinel-password secret", "CONFIG SET sentinel-password (redacted)"),
         ("ACL DRYRUN me AUTH secret", "ACL DRYRUN me AUTH (redacted)"),
+        ("CLUSTER RELAY n2 AUTH secret", "CLUSTER RELAY n2 AUTH (redacted)"),
         ("ACL DRYRUN me", "ACL DRYRUN me"),
         ("COMMAND GETKEYS MIGRATE h 1 k 0 9 AUTH secret", "COMMAND GETKEYS MIGRATE h 1 k 0 9 AUTH (redacted)"),
         ("SET auth secret", "SET auth secret"),
