@@ -26,7 +26,7 @@ GENERATED_HEADER: Final = f"# Generated from ../{FILE} at every start of `respkv
 _PORTS: Final = (
     "port", "cluster-port", "peer-port", "tls-port", "tls-cluster-port", "metrics-port", "sentinel-port",
 )  # fmt: skip
-_CONSECUTIVE: Final = (*_PORTS, "cluster-announce-port")
+_CONSECUTIVE: Final = (*_PORTS, "cluster-announce-port", "replica-announce-port", "sentinel-announce-port")
 _DIVIDED: Final = (
     "maxmemory", "max-data-bytes", "maxmemory-clients", "read-cache-bytes", "collection-memory",
     "tracking-table-max-keys",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tomllib
+from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -9,6 +11,7 @@ import pytest
 
 from respkv.cluster.topology import Topology
 from respkv.config import load
+from respkv.config.machine import Machine
 from respkv.server.clients.sockets import address_of
 from respkv.server.host.endpoints import Announce, Endpoints
 from respkv.server.session.session import Session
@@ -111,3 +114,11 @@ def test_a_tls_client_is_given_the_tls_port(
 @pytest.mark.parametrize("flags", [{}, TWO_LOCAL])
 def test_a_client_of_the_default_ipv6_listener_is_given_the_ipv4_addresses(flags: dict[str, str]) -> None:
     assert endpoints(**flags).of("n2" if flags else "n1", client("::1")).ip == "127.0.0.1"
+
+
+@pytest.mark.parametrize("option", ["cluster-announce-port", "replica-announce-port", "sentinel-announce-port"])
+def test_each_process_of_a_machine_announces_its_own_ports(option: str, tmp_path: Path) -> None:
+    file = tmp_path / "machine.toml"
+    file.write_text(f"shared-port = 6000\n{option} = 9000\n")
+    generated = Machine(file, {}).process_files([1, 2], 1 << 30)
+    assert [tomllib.loads(each)[option] for each in generated.values()] == [9000, 9001]
