@@ -5,7 +5,7 @@ scripts' sandbox and provides the entry points that `engine` calls. A *function 
 receives.
 
 lupa is optional from Python 3.15 on. A node without it still replicates scripts, libraries and their writes, because
-only a shard's leader compiles and runs them.
+only the node that executes a script compiles it.
 """
 
 from __future__ import annotations

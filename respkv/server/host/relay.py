@@ -33,7 +33,10 @@ _OUTPUT_BYTES_MAX: Final = 1 << 20  # decoding a larger message would stall the 
 
 
 class RelayRequest(Message, tag=71):
-    """One command of the origin's client `client`, which is connected from `host` and `port`."""
+    """One command of the origin's client `client`, which is connected from `host` and `port`.
+
+    `has_password` says whether the origin requires one of `user`. With `requirepass`, nodes can differ in that.
+    """
 
     since_protocol = 1
 
@@ -41,6 +44,7 @@ class RelayRequest(Message, tag=71):
     host: str
     port: Count
     user: bytes
+    has_password: bool
     protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
     args: Annotated[list[bytes], msgspec.Meta(min_length=1)]
 
@@ -191,7 +195,8 @@ class Relay(Service):
         session = connection.session
         host, _, port = (f"{_LOOPBACK}:0" if session.is_unix else session.address).rpartition(":")
         self._routes.setdefault((node, session.id), _Route(connection)).answer = answer
-        request = RelayRequest(0, session.id, host.strip("[]"), int(port), session.user.name, session.protocol, args)
+        login = session.user.name, not session.user.open
+        request = RelayRequest(0, session.id, host.strip("[]"), int(port), *login, session.protocol, args)
         if not self._messenger.send(node, request):  # it is shutting down
             asyncio.get_running_loop().call_soon(self._disconnect, (node, session.id))
 
@@ -247,6 +252,7 @@ class Relay(Service):
         transport = _Transport(connection, addresses, lambda data: send(origin, RelayOutput(0, client, data)), on_close)
         self._relayed[origin, client] = transport
         connection.connection_made(transport)
-        connection.authenticated(user)
+        if request.has_password or user.open:  # otherwise its commands get NOAUTH
+            connection.authenticated(user)
         connection.session.protocol, connection.session.name = request.protocol, CLIENT_NAME.encode()
         return transport

@@ -72,3 +72,11 @@ def test_a_command_in_flight_fails_when_the_destination_dies(sim: Sim) -> None:
     sim.run(0.1)
     sim.kill("b")
     assert str(wire.reply()) == "TIMEOUT the connection to b was closed"
+
+
+def test_a_node_without_a_password_gives_no_access_to_one_that_has_one(sim: Sim) -> None:
+    sim["b"].options = {"requirepass": "secret"}
+    sim.restart("b")
+    sim.run(2)
+    assert str(sim.connect("b")("INFO")).startswith("NOAUTH")
+    assert str(sim.connect("a")("CLUSTER RELAY b INFO")).startswith("NOAUTH")
