@@ -75,6 +75,7 @@ log = structlog.get_logger()
 ASK_EVERY_S = 0.1
 UNFIT_REPORT_EVERY_S = 1.0
 WARN_EVERY_S = 10.0
+_OVERTAKEN_REQUESTS_MAX = 1 << 16  # a request number that is further back is the random first one after a restart
 _STATUS_FIELD = "standing"  # the name of the voter status in log events
 _NO_LEADER = {
     "reason": "the shard has no leader to refill this replica; electing one takes a majority of replicas with data",
@@ -113,6 +114,7 @@ class VoterRecovery:
         repaired: Callable[[], None] = lambda: None,
     ) -> None:
         self.reports: dict[str, Introduction] = {}
+        self._requests: dict[str, int] = {}  # the number of each report
         self._group = group
         self._identity = identity
         self._send = send
@@ -159,6 +161,7 @@ class VoterRecovery:
 
     def link_down(self, peer: str) -> None:
         self.reports.pop(peer, None)
+        self._requests.pop(peer, None)
 
     def lost(self) -> None:
         """Restarts voter recovery after the replica has lost its data and its log was emptied."""
@@ -233,6 +236,9 @@ class VoterRecovery:
 
     def _on_introduce(self, peer: str, message: Introduce) -> None:
         group, incarnation, voter_status = self._group, message.incarnation, message.status
+        if 0 < self._requests.get(peer, 0) - message.request < _OVERTAKEN_REQUESTS_MAX:
+            return  # a voter does not repeat its status, so an outdated one would stay
+        self._requests[peer] = message.request
         knows_other = (
             self._identity.incarnation_of(group.shard, peer) not in {None, incarnation}
             and voter_status == VoterStatus.NEW

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from respkv.raft.log import VoterStatus
+from respkv.raft.messages import INTRODUCE, Introduce
 from respkv.tunables import Tunables
 from tests.sim.capacity import Capacity, refuse_opening, remove_limit
 from tests.sim.cluster import Sim
@@ -259,3 +261,11 @@ def test_a_leader_waits_for_a_replica_that_has_no_space_to_open_its_data(sim, mo
     sim.run_until("snapshot_installed", on="c")
     wait_intact(sim)
     assert sim.call("c", "GET key:2") == value_of("key:2")
+
+
+def test_an_outdated_introduction_does_not_keep_a_voter_from_taking_over():
+    with Sim() as sim:
+        leader, voter = sim.replica("a"), sim.replica("c").voter_recovery
+        outdated = Introduce(INTRODUCE, 0, voter._since, voter._identity.incarnation, int(VoterStatus.NEW))
+        leader.voter_recovery.receive("c", outdated)
+        assert leader.group.may_lead("c")
