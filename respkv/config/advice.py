@@ -25,6 +25,7 @@ _ROTATION: Final = (
     "on all nodes, one step at a time, make the output of openssl rand -hex 32 the alternate secret (the second line of"
     " cluster.secret-file), swap the two secrets, and remove the old one"
 )
+_REMOVAL: Final = "once no node has it as its first secret, remove it on all nodes"
 _MISTAKES: Final = {
     "comment": "`{option}` on {nodes} looks like a comment, but is used as a secret, so anyone who knows that text can"
     " act as a node: {remedy}",
@@ -53,6 +54,7 @@ def secret_mistakes(config: Config) -> dict[str, str]:
 def mistake_warning(option: str, kind: str, nodes: Sequence[str]) -> str:
     """Returns the warning for an entry of `secret_mistakes` on `nodes`. A newer node may report an unknown `kind`."""
     remedy = _ROTATION if "." in option else f"respkv expands no variables, so write the value, or use {option}-file"
+    remedy = _REMOVAL if option == "cluster.alternate-secret" else remedy
     text = _MISTAKES.get(kind, "`{option}` on {nodes} is probably wrong: see the log")
     return text.format(option=option, nodes=", ".join(nodes), remedy=remedy)
 
