@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from typing import Final, NamedTuple
 
-SLICE_ROWS: Final = 2000
+SLICE_ROWS: Final = 1000
 
 
 class HintRows(NamedTuple):
