@@ -65,7 +65,8 @@ def test_the_port_opens_only_when_the_node_is_ready() -> None:
     async def scenario() -> None:
         with closing(make_listeners(port)) as listeners:
             await listeners.open_shared(is_ready, lambda: "ours")
-            assert (listeners_per_poll, len(platform.tcp_listeners(port))) == ([0, 0, 0], 1)
+            assert listeners_per_poll == [0, 0, 0]
+            assert len(platform.tcp_listeners(port)) in (1, 2)  # also on ::1, if the machine has it
 
     uvloop.run(scenario())
     assert not platform.tcp_listeners(port)
