@@ -475,7 +475,7 @@ class Config:
         0, "sentinel-port", PORT_OR_ZERO, "Port for Redis Sentinel clients; 0 disables it.", own=True
     )
     replica_announce_ip: str = option(
-        "", "replica-announce-ip", announced_address, "Address announced to Sentinel clients.", live=True
+        "", "replica-announce-ip", text(), "Address announced to Sentinel clients.", live=True
     )
     replica_announce_port: int = option(
         0,

@@ -11,6 +11,7 @@ from respkv.acl.user import User
 from respkv.cluster.map_store import MapStore
 from respkv.config import Config
 from respkv.config.live import Live
+from respkv.config.values import announced_address
 from respkv.peers.messenger import Announced, Messenger
 from respkv.peers.service import Service
 from respkv.server.auth.access import Access
@@ -134,8 +135,12 @@ class Sentinel(Service):
 
     def _follow_options(self) -> None:
         settings = self._config.config
-        self._records.hosts[self._router.node] = settings.replica_announce_ip
-        self._host.set(AnnouncedHost(0, settings.replica_announce_ip))
+        try:
+            host = announced_address(settings.replica_announce_ip)
+        except ValueError:  # the option takes any text, as in Redis, but a peer would close its link
+            host = ""
+        self._records.hosts[self._router.node] = host
+        self._host.set(AnnouncedHost(0, host))
         self._selection.set_ports(*_announced_ports(settings))
 
     def _update_status(self, *, is_ready: bool) -> None:
