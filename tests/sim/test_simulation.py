@@ -81,7 +81,7 @@ FAMILIES = {
         30,
         ("corrupt block", "corrupt table file", "corrupt record", "snapshot_installed", "loses power"),
     ),
-    "lost blocks": (LOST_BLOCKS_FROM + 3, 30, ("corrupt copies", "damaged_files_kept")),
+    "lost blocks": (LOST_BLOCKS_FROM + 4, 29, ("corrupt copies", "damaged_files_kept")),
     "cold reads": (COLD_FROM + 52, 6, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
     "slow links": (SLOW_LINKS_FROM, 6, ("large response on a slow link",)),
     "connection order": (
