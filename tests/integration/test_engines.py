@@ -185,7 +185,7 @@ def test_an_interrupted_conversion_is_finished_or_undone_by_another_run(
 @pytest.mark.parametrize("command", [["convert", "--to", "rocksdb"], ["check"]])
 def test_a_shards_directory_is_refused_in_favor_of_its_parent(node: Path, capsys: Capture, command: list[str]) -> None:
     assert main([*command, str(node / "shard-0")]) == 2
-    assert f"its parent is: {command[0]} {node.resolve()}\n" in capsys.readouterr().err
+    assert re.search(f"its parent is: run `.*respkv {command[0]} {node.resolve()}`", capsys.readouterr().err)
 
 
 def test_the_advice_for_a_generated_configuration_names_the_machines_file(node: Path, capsys: Capture) -> None:
