@@ -194,10 +194,13 @@ class Client:
     After a timeout or a protocol error, every command fails, because a late reply could pass for its own.
     """
 
+    _prefix: tuple[str, ...] = ()  # the words before each command
+
     def __init__(self, address: Address, timeout_s: float = 2.0) -> None:
         self._reader = hiredis.Reader()
         self._failure = ""
-        self._prefix = ("CLUSTER", "RELAY", address.relay_to) if address.relay_to else ()
+        if address.relay_to:
+            self._prefix = ("CLUSTER", "RELAY", address.relay_to)
         # Appended to connection errors until the first reply. Peer and TLS ports close on a plain command.
         self._hint = f"; check that {address} is a client port, not a peer port, and use rediss:// if it needs TLS"
         if address.tls is not None:
