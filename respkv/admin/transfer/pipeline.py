@@ -52,7 +52,8 @@ class Pipeline(Client):
 
     def send_all(self, commands: Sequence[Sequence[Any]]) -> None:
         """Sends the commands without waiting; read their results with `replies`."""
-        self.send(b"".join([hiredis.pack_command((*self._prefix, *command)) for command in commands]))
+        prefix: Any = self._prefix
+        self.send(b"".join([hiredis.pack_command((*prefix, *command)) for command in commands]))
 
     def replies(self, count: int) -> list[Any]:
         """Reads the next `count` replies."""
