@@ -7,8 +7,7 @@ line breaks, always do. Stopwords are dropped and take no position.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -37,12 +36,10 @@ _CHUNK_BYTES: Final = 16 << 10
 _STEMMED_BYTES_MAX: Final = 128
 
 
-def _stem_function(language: str) -> Callable[[str], str]:
+def _stemmer_for(language: str) -> Any:
     """PyStemmer and the slower snowballstemmer are generated from the same algorithms, and find the same stems."""
     # PyStemmer needs no cache, as each term is stemmed once.
-    stemmer = snowballstemmer.stemmer(language) if Stemmer is None else Stemmer(language, 0)
-    stem: Callable[[str], str] = stemmer.stemWord
-    return stem
+    return snowballstemmer.stemmer(language) if Stemmer is None else Stemmer(language, 0)
 
 
 class Language:
@@ -51,7 +48,7 @@ class Language:
     def __init__(self, definition: Definition) -> None:
         given = definition.stopwords
         self.stopwords = DEFAULT_STOPWORDS if given is None else frozenset(map(fold, given))
-        self._stem = _stem_function(definition.language)
+        self._stemmer = _stemmer_for(definition.language)
 
     @classmethod
     def of_query(cls, definition: Definition, language: str | None, keeps_stopwords: bool) -> Language:
@@ -88,7 +85,7 @@ class Language:
         if len(term) > _STEMMED_BYTES_MAX:
             return term
         try:
-            stem = self._stem(term.decode())
+            stem: str = self._stemmer.stemWord(term.decode())
         except UnicodeDecodeError:
             return term
         return stem.encode() or term
