@@ -508,7 +508,7 @@ def test_a_location_takes_32_bytes_of_memory(tmp_path: Path, pattern: bytes) -> 
             written = _allocation_sizes("keydir.py")
         with Bitcask(tmp_path) as cask:
             assert cask.get(keys[-1]) is not None
-            loaded = _allocation_sizes("keydir.py")
+            loaded = _allocation_sizes("loading.py")
     finally:
         tracemalloc.stop()
     for kept in (written, loaded):
