@@ -13,9 +13,11 @@ import hiredis
 import pytest
 
 from tests.bench import background, cold, documents, etcd, steps
-from tests.bench.__main__ import applications, measure_cold, measure_requests
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
+from tests.bench.cli.cost import measure_requests
+from tests.bench.cli.data import measure_cold
+from tests.bench.cli.throughput import applications
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
 from tests.bench.processes import PeerError
 from tests.bench.runs import Bench

@@ -14,9 +14,9 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.bench import floor
-from tests.bench.__main__ import summarize
 from tests.bench.application_report import build_report, cpu_table, to_markdown
 from tests.bench.applications import choose_cpu_rows, choose_rows, choose_workloads
+from tests.bench.cli.throughput import summarize
 from tests.bench.driver import Load, Sample
 from tests.bench.plan import COMMANDS, Cell, Row, choose_cells, one_by_one, parse_options
 from tests.bench.processes import cpu_seconds

@@ -1,0 +1,178 @@
+"""Subcommands that measure the storage engines and data types with large data sets."""
+
+import json
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
+
+from tests.bench import cold, collections, documents, engines, machine, maintenance
+from tests.bench.cli.common import (
+    BUILD,
+    app,
+    choose,
+    prepared,
+    print_tables,
+    require_compiled_driver,
+    require_file_path,
+    scratch,
+)
+from tests.bench.collections import KINDS
+from tests.bench.driver import DriverError, Load
+from tests.support.page_cache import eviction_problem
+
+
+@app.command(name="cold")
+def measure_cold(
+    directory: ResolvedExistingDirectory | None = None,
+    *,
+    systems: str = ",".join(cold.SYSTEMS),
+    only: str = ",".join(cold.WORKLOADS),
+    rounds: PositiveInt = 3,
+    strings: PositiveInt = 200_000,
+    hashes: PositiveInt = 100_000,
+    lookups: PositiveInt = 3000,
+    mget_keys: PositiveInt = 2000,
+    sets: PositiveInt = 20_000,
+    json_file: Annotated[Path, Parameter(name="--json")] = BUILD / "cold.json",
+) -> int:
+    """Compare both engines with Kvrocks and Redis on data that is not in the page cache. Prints a Markdown table.
+
+    Parameters
+    ----------
+    directory
+        A directory on the volume to measure; by default `build`. The servers use a temporary directory in it.
+    systems
+        Systems, separated by commas. Kvrocks is taken from PATH.
+    only
+        Workloads, separated by commas.
+    strings
+        Number of stored strings of 1 kB.
+    hashes
+        Number of stored hashes of 1 kB.
+    lookups
+        Commands in each run of GET, HGETALL and HINCRBY. Keep it far below the number of keys.
+    mget_keys
+        Keys of the MGET.
+    sets
+        SETs of 4 kB in each run.
+    json_file
+        Write every sample to this file.
+    """
+    chosen = choose("system", systems, cold.SYSTEMS), choose("workload", only, cold.WORKLOADS)
+    parent = directory or BUILD
+    parent.mkdir(exist_ok=True)
+    if problem := eviction_problem(parent):
+        raise SystemExit(problem)
+    with prepared(Load("", pipeline=1), parent) as (base, facts):
+        require_compiled_driver(base)
+        require_file_path("--json", json_file)
+        bench = cold.ColdBench(base, cold.Sizes(strings, hashes, lookups, mget_keys, sets))
+        table = bench.table(*chosen, rounds)
+    report = {"machine": facts, "samples": bench.samples, "notes": sorted(bench.problems)}
+    json_file.write_text(json.dumps(report, indent=2) + "\n")
+    return print_tables([table], facts, bench.problems)
+
+
+@app.command
+def memory(*, keys: int = 1_000_000) -> int:
+    """Measure process memory per key and startup time: about half a minute.
+
+    Parameters
+    ----------
+    keys
+        Number of keys, of 20 bytes each.
+    """
+    with scratch() as directory:
+        figures = maintenance.memory_and_restart(directory, keys)
+    print(
+        f"{keys} keys of 20 bytes: {figures.bytes_per_key:.0f} bytes of process memory a key, "
+        f"serving {figures.restart_seconds:.1f} s after the start"
+    )
+    return 0
+
+
+@app.command(name="engines")
+def compare_engines(
+    *,
+    keys: PositiveInt = 5_000_000,
+    bitcask_keys: PositiveInt = 5_000_000,
+    rounds: PositiveInt = 7,
+    seconds: PositiveFloat = 2.0,
+    compaction_keys: int = 1_000_000,
+    compaction_seconds: PositiveFloat = 60.0,
+) -> int:
+    """Compare RocksDB with Bitcask, and count elections during compaction: about 10 minutes.
+
+    Parameters
+    ----------
+    keys
+        Number of keys for the memory, startup and throughput measurements.
+    bitcask_keys
+        Bitcask gets at most this many, so that they fit in memory.
+    rounds
+        Number of alternating SET and GET measurements; the medians are printed.
+    seconds
+        Duration of each run.
+    compaction_keys
+        Number of keys on three RocksDB replicas, with values of 500 bytes; 0 omits that part.
+    compaction_seconds
+        How long those keys are overwritten before a full compaction is requested.
+    """
+    report = partial(print, flush=True)
+    counts, elections = {"bitcask": min(keys, bitcask_keys), "rocksdb": keys}, 0
+    with prepared(Load("", pipeline=1, seconds=seconds)) as (bench, facts):
+        require_compiled_driver(bench)
+        try:
+            engines.compare(bench.directory, bench.driver, counts, bench.load, rounds, report)
+            if compaction_keys > 0:
+                path = bench.directory / "replicas"
+                elections = engines.compaction_elections(
+                    path, bench.driver, compaction_keys, compaction_seconds, report
+                )
+        except DriverError as error:
+            raise SystemExit(str(error)) from error
+    print(", ".join(f"{name}: {value}" for name, value in facts.items()))
+    return 1 if elections else 0
+
+
+@app.command(name="collections")
+def compare_collections(*, items: int = 1_000_000, only: str = ",".join(KINDS)) -> int:
+    """Compare the memory of large collections with redis-server, and measure command cost: 2 minutes per kind.
+
+    Parameters
+    ----------
+    items
+        Number of items per collection; for small hashes, the number of hashes.
+    only
+        Kinds of collections, separated by commas: hash, set, zset, list, hashes (small ones).
+    """
+    for name in only.split(","):
+        with scratch() as directory:
+            for line in collections.measure(directory, name, items):
+                print(line, flush=True)
+    return 0
+
+
+@app.command(name="documents")
+def measure_documents(*, scale: PositiveFloat = 1.0, only: str = ",".join(documents.PARTS)) -> int:
+    """Measure JSON commands, and the queries, memory and builds of search indexes: about 17 minutes.
+
+    Parameters
+    ----------
+    scale
+        Factor for the numbers of documents and commands. At 1, an index has 100,000 documents, or a million.
+    only
+        Parts, separated by commas: json, tags, queries, small, vectors, rebuild, writes.
+    """
+    if unknown := set(only.split(",")) - documents.PARTS.keys():
+        raise SystemExit(f"no such part: {', '.join(sorted(unknown))}; there are {', '.join(documents.PARTS)}")
+    with scratch() as directory:
+        facts = machine.describe(directory)
+    for name in only.split(","):
+        with scratch() as directory:
+            for line in documents.PARTS[name](directory, scale):
+                print(line, flush=True)
+    return print_tables([], facts, set())

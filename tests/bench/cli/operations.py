@@ -1,0 +1,184 @@
+"""Subcommands that measure operations on a cluster: scaling, backups, standbys and node replacement."""
+
+from typing import Literal
+
+from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
+
+from tests.bench import catchup, many_keys
+from tests.bench.backup import BackupBench, choosing_table
+from tests.bench.cli.common import BUILD, app, prepared, print_tables, require_compiled_driver, scratch
+from tests.bench.driver import DriverError, Load, find_driver
+from tests.bench.plan import parse_options
+from tests.bench.processes import PeerError
+from tests.bench.scaling import ScalingBench
+from tests.bench.standby import StandbyBench
+from tests.bench.wire import ServerError
+
+
+@app.command(name="scaling")
+def measure_scaling(
+    *,
+    only: Literal["migration", "shards"] | None = None,
+    keys: PositiveInt = 300_000,
+    seconds: PositiveFloat = 3.0,
+    commands: PositiveInt = 20_000,
+) -> int:
+    """Measure slot migrations, and CPU time per command with 1 to 8 shards. Prints Markdown tables: under 3 minutes.
+
+    Parameters
+    ----------
+    only
+        Run only this part.
+    keys
+        Number of keys in the cluster; each migration moves a quarter of them.
+    seconds
+        Duration of the runs that measure the peak load, and the latency before a migration.
+    commands
+        Number of commands in each measurement of CPU time; four times as many if they are pipelined.
+    """
+    with prepared(Load("", pipeline=1, seconds=seconds, keyspace=keys)) as (base, facts):
+        require_compiled_driver(base)
+        bench, printed = ScalingBench(base, commands), []
+        try:
+            if only != "shards":
+                printed.append(bench.migration_table())
+            if only != "migration":
+                printed.append(bench.cpu_table())
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    return print_tables(printed, facts, bench.problems)
+
+
+@app.command(name="backup")
+def measure_backup(
+    *,
+    only: Literal["log", "restore", "memory", "choosing"] | None = None,
+    nodes: Literal[1, 3] = 1,
+    rounds: PositiveInt = 4,
+    seconds: PositiveFloat = 2.0,
+    keys: PositiveInt = 300_000,
+    mib: PositiveFloat = 1000,
+) -> int:
+    """Measure the cost of a continuous backup and the speed of a restore. Prints Markdown tables: about 3 minutes.
+
+    Parameters
+    ----------
+    only
+        Run only this part. `log` measures the cost of archiving, and the replay.
+    nodes
+        Number of nodes in each cluster.
+    rounds
+        Number of alternating measurements with and without an archiver; the medians are printed.
+    seconds
+        Duration of each run. Give a whole number, because the archiver reads once a second.
+    keys
+        Number of keys in the part `restore`.
+    mib
+        Size of the data in the part `memory`, which is compared with a tenth of it.
+    """
+    with prepared(Load("", pipeline=1, seconds=seconds)) as (base, facts):
+        require_compiled_driver(base)
+        bench, printed = BackupBench(base, nodes), []
+        try:
+            if only in (None, "log"):
+                printed += bench.log_tables(rounds)
+            if only in (None, "restore"):
+                printed.append(bench.restore_table(keys))
+            if only in (None, "memory"):
+                printed.append(bench.memory_table(mib))
+            if only in (None, "choosing"):
+                printed.append(choosing_table())
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    return print_tables(printed, facts, bench.problems)
+
+
+@app.command(name="standby")
+def measure_standby(
+    *,
+    only: Literal["lag", "copy"] | None = None,
+    nodes: Literal[1, 3] = 1,
+    seconds: PositiveFloat = 30.0,
+    peak_seconds: PositiveFloat = 4.0,
+    keys: PositiveInt = 300_000,
+    entries: PositiveInt = 1_000_000,
+) -> int:
+    """Measure the lag, the resources and the start of `respkv restore --follow`. Prints Markdown tables.
+
+    Parameters
+    ----------
+    only
+        Run only this part.
+    nodes
+        Number of nodes in the source.
+    seconds
+        Duration of each of the four runs at a third of the peak rate.
+    peak_seconds
+        Duration of the runs that measure the peak rate.
+    keys
+        Number of keys in the part `copy`.
+    entries
+        Length of the stream in the part `copy`.
+    """
+    with prepared(Load("", pipeline=1, seconds=peak_seconds)) as (base, facts):
+        require_compiled_driver(base)
+        bench, printed = StandbyBench(base, nodes), []
+        try:
+            if only != "copy":
+                printed += bench.lag_tables(seconds)
+            if only != "lag":
+                printed.append(bench.copy_table(keys, entries))
+        except (PeerError, ServerError, DriverError) as error:
+            bench.problems.add(f"the benchmark stopped: {error}")
+    return print_tables(printed, facts, bench.problems)
+
+
+@app.command(name="catchup")
+def measure_catchup(*, gib: PositiveFloat = 1.0, seconds: PositiveFloat = 15.0) -> int:
+    """Compare the latency at a third of peak load before and while a new replica is copied: about two minutes.
+
+    Parameters
+    ----------
+    gib
+        Size of the data, in values of 1000 bytes.
+    seconds
+        How long the latency is measured before the copy.
+    """
+    with scratch() as directory:
+        try:
+            result = catchup.measure(directory / "cluster", find_driver(directory), gib, seconds)
+        except DriverError as error:
+            raise SystemExit(str(error)) from error
+    print("\n".join(result.lines()))
+    return 1 if result.problems() else 0
+
+
+@app.command(name="many-keys")
+def rehearse_many_keys(
+    *,
+    keys: PositiveInt = 1_000_000,
+    rate: PositiveInt = 200,
+    value_bytes: PositiveInt = 100,
+    shards: PositiveInt = 1,
+    options: str = "",
+    checksums: bool = False,
+    directory: ResolvedExistingDirectory | None = None,
+) -> int:
+    """Take three nodes with many keys through a rolling restart, a kill and a node replacement, under writes.
+
+    Parameters
+    ----------
+    rate
+        Keys written per second after the load, with values of --value-bytes.
+    options
+        Options of the nodes, as "name value,name value".
+    checksums
+        End with `respkv verify`, which reads every key on every node.
+    """
+    workload = many_keys.Workload(keys, rate, value_bytes)
+    with scratch(directory or BUILD) as temporary:
+        try:
+            many_keys.run(temporary, BUILD / "many-keys", workload, shards, parse_options(options), checksums=checksums)
+        except (many_keys.RehearsalError, ValueError) as error:
+            raise SystemExit(str(error)) from error
+    return 0

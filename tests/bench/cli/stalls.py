@@ -1,0 +1,129 @@
+"""Subcommands that measure how background jobs and large requests delay other clients."""
+
+from typing import Literal
+
+from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
+
+from tests.bench import background, machine, maintenance, steps
+from tests.bench import large as large_values
+from tests.bench.cli.common import BUILD, app, choose, prepared, print_tables, require_compiled_driver, scratch
+from tests.bench.driver import DriverError
+from tests.bench.processes import PeerError
+from tests.bench.wire import ServerError
+
+
+@app.command
+def latency(*, gib: float = 1.0) -> int:
+    """PING one node while it merges: about a minute.
+
+    Parameters
+    ----------
+    gib
+        Size of the data before merging; 60 % of it are dead.
+    """
+    with scratch() as directory:
+        quiet, busy, seconds = maintenance.merge_latency(directory, gib)
+    for name, figures in (("idle", quiet), (f"merging {gib:g} GiB ({seconds:.0f} s)", busy)):
+        print(
+            f"PING {name}: p50 {figures.p50_ms:.2f} ms, p99 {figures.p99_ms:.2f} ms, "
+            f"max {figures.max_ms:.2f} ms of {figures.count}"
+        )
+    return 0
+
+
+@app.command(name="background")
+def measure_background(
+    directory: ResolvedExistingDirectory | None = None,
+    *,
+    engine: Literal["bitcask", "rocksdb"] = "bitcask",
+    only: str = ",".join(background.JOBS),
+    keys: PositiveInt = 300_000,
+    rate: PositiveFloat = 1000.0,
+    seconds: PositiveFloat = 5.0,
+) -> int:
+    """Measure the latency of writes to one node during each background job. Prints a Markdown table.
+
+    Parameters
+    ----------
+    directory
+        A directory on the volume to measure; by default `build`.
+    only
+        Jobs, separated by commas.
+    keys
+        Number of stored strings of 200 bytes.
+    rate
+        Writes per second.
+    seconds
+        How long the latency is measured without a job.
+    """
+    jobs = choose("job", only, background.JOBS)
+    with prepared(background.steady_writes(rate), directory or BUILD) as (base, facts):
+        require_compiled_driver(base)
+        bench = background.BackgroundBench(base, keys)
+        try:
+            return print_tables([bench.table(engine, jobs, seconds)], facts, bench.problems)
+        except (PeerError, ServerError, DriverError) as error:
+            raise SystemExit(f"the benchmark stopped: {error}") from error
+
+
+@app.command
+def large(*, mib: int = 512) -> int:
+    """SET and GET one large value through every node of a cluster of three: about two minutes.
+
+    Parameters
+    ----------
+    mib
+        Size of the value.
+    """
+    failed = False
+
+    def report(step: large_values.Step) -> None:
+        nonlocal failed
+        failed = failed or step.leaders_changed or bool(step.pauses.errors)
+        peak = max(step.peak_bytes.values()) / (mib << 20)
+        print(
+            f"{step.what}: {step.seconds:.1f} s; longest pause of other shards {step.pauses.worst('shard'):.2f} s, of "
+            f"PING {step.pauses.worst('ping'):.2f} s; memory of a node up to {peak:.1f} times the value; "
+            f"{'LEADERS CHANGED' if step.leaders_changed else 'no leader changed'}",
+            flush=True,
+        )
+        for error in step.pauses.errors:
+            print(f"    {error}")
+
+    with scratch() as directory:
+        large_values.measure(directory / "large", mib << 20, report)
+    return 1 if failed else 0
+
+
+@app.command(name="steps")
+def measure_steps(
+    *, only: str = "", nodes: Literal[1, 3] = 3, direct: bool = False, scale: PositiveFloat = 1.0, port: int = 0
+) -> int:
+    """Measure the longest step of each node's event loop for requests at the limits: about 5 minutes.
+
+    Parameters
+    ----------
+    only
+        Names of families or cases, separated by commas, such as sets,zadd.
+    nodes
+        Number of nodes, and of shards.
+    direct
+        Send the requests to the leader instead of follower 1.
+    scale
+        Factor for the sizes of the requests.
+    port
+        Client port of the first node; by default a free one.
+    """
+    try:
+        families = steps.choose(only)
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+    problems, via = set(), 0 if direct or nodes == 1 else 1
+    print(steps.header(nodes))
+    with scratch() as directory:
+        facts = machine.describe(directory)
+        for result in steps.measure(directory / "steps", families, nodes=nodes, via=via, scale=scale, port=port):
+            print(result.row(), flush=True)
+            if result.has_new_term or result.error:
+                problems.add(f"{result.name} failed or caused an election")
+    return print_tables([""], facts, problems)

@@ -1,0 +1,294 @@
+"""Subcommands that compare throughput with Redis and etcd."""
+
+import json
+import sys
+import time
+from pathlib import Path
+from statistics import median
+from typing import Annotated, Literal
+
+from cyclopts import Parameter
+from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory, ResolvedExistingFile, ResolvedPath
+from rich.console import Console
+from rich.table import Table
+
+from tests.bench import application_report, summary
+from tests.bench.applications import ApplicationBench, choose_workloads
+from tests.bench.cli.common import (
+    BUILD,
+    app,
+    prepared,
+    require_compiled_driver,
+    require_disk,
+    require_file_path,
+    scratch,
+)
+from tests.bench.driver import Load, find_driver
+from tests.bench.plan import (
+    CELLS,
+    COMMANDS,
+    ROWS,
+    SIDES,
+    Row,
+    RowGroup,
+    choose_cells,
+    one_by_one,
+    parse_options,
+    side_by_side,
+)
+from tests.bench.runs import Bench, Results
+from tests.bench.table import build_command_table, build_report, build_table, summarize_cpu
+
+WIDTH_WITHOUT_TERMINAL = 130
+
+
+@app.default
+def applications(
+    *,
+    directory: ResolvedExistingDirectory | None = None,
+    replica_directories: tuple[ResolvedExistingDirectory, ResolvedExistingDirectory] | None = None,
+    rounds: PositiveInt = 5,
+    seconds: PositiveFloat = 0.8,
+    keys: PositiveInt = 100_000,
+    only: str = "",
+    tools: ResolvedPath = BUILD / "bench-tools",
+    json_file: Annotated[Path, Parameter(name="--json")] = BUILD / "bench.json",
+) -> int:
+    """Compare application workloads with Redis and etcd, and print Markdown tables: about 9 minutes on 2 cores.
+
+    Parameters
+    ----------
+    directory
+        A directory on the volume to measure; by default `build`. The servers use a temporary directory in it.
+    replica_directories
+        Directories on two more volumes, for the second and third of three nodes. Nodes on one file system wait for
+        each other's syncs.
+    rounds
+        Number of measurements per workload and system; the medians are printed.
+    seconds
+        Duration of each run. Job queues run twice as long.
+    keys
+        Number of keys, hashes or sorted set members.
+    only
+        Names of workloads, separated by commas. One node: get, setex, hgetall, incr, incr-single, hset, xadd, zrange,
+        limit, zadd, bullmq, rq, celery. Three nodes: cluster-put, cluster-get, cluster-lock.
+    tools
+        Directory into which .ci/bench has installed etcd and the job queue libraries.
+    json_file
+        Write the report, with every sample, to this file. It is updated after each workload.
+    """
+    try:
+        workloads = choose_workloads(only, keys)
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+    began, load = time.monotonic(), Load("", pipeline=1, seconds=seconds, keyspace=keys)
+    with prepared(load, directory or BUILD) as (base, facts):
+        require_compiled_driver(base)
+        require_file_path("--json", json_file)
+        for volume in (volumes := replica_directories or ()):
+            require_disk(volume)
+        bench = ApplicationBench(base.driver, load, base.directory, base.progress, tools=tools, replica_volumes=volumes)
+        measured = []
+        for results in bench.compare(workloads, rounds):
+            measured.append(results)
+            report = application_report.build_report(measured, facts, time.monotonic() - began)
+            json_file.write_text(json.dumps(report, indent=2) + "\n")
+    print(application_report.to_markdown(report))
+    return 0 if all(workload["complete"] for workload in report["workloads"].values()) else 1
+
+
+@app.command
+def tables(json_file: ResolvedExistingFile = BUILD / "bench.json", /) -> int:
+    """Print the Markdown tables of an earlier run of the application workloads.
+
+    Parameters
+    ----------
+    json_file
+        The report that the run wrote.
+    """
+    try:
+        print(application_report.to_markdown(json.loads(json_file.read_text())))
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise SystemExit(f"{json_file} is not a report of `python -m tests.bench`: {error!r}") from error
+    return 0
+
+
+@app.command(name="summary")
+def summarize(
+    local: ResolvedExistingFile,
+    slow: ResolvedExistingFile,
+    uncached: ResolvedExistingFile,
+    /,
+    *,
+    chart: Path,
+) -> int:
+    """Print the README's table and draw the performance page's chart, from three reports of one commit.
+
+    Parameters
+    ----------
+    local
+        The report of the application workloads on the local disk.
+    slow
+        The same on a slow volume.
+    uncached
+        The report of `cold` on that volume.
+    chart
+        The SVG file to write.
+    """
+    require_file_path("--chart", chart)
+    try:
+        reports = [json.loads(path.read_text()) for path in (local, slow, uncached)]
+        comparisons = summary.compare(*reports)
+        print(summary.headline_table(comparisons))
+    except KeyError as error:
+        raise SystemExit(f"a report lacks {error}; give complete reports, in the order that --help shows") from error
+    except (ValueError, TypeError) as error:
+        raise SystemExit(f"the reports cannot be combined: {error}") from error
+    summary.draw_chart(comparisons, chart)
+    for report in reports:
+        for note in report["notes"]:
+            print(f"Note: {note}")
+    return 0
+
+
+@app.command(name="set-get")
+def compare_set_and_get(
+    *,
+    rounds: PositiveInt = 3,
+    seconds: PositiveFloat = 4.0,
+    requests: int = 0,
+    only: str = "",
+    json_file: Annotated[Path | None, Parameter(name="--json")] = None,
+) -> int:
+    """Compare plain SET and GET, also pipelined, with redis-server: about 7 minutes on 2 cores.
+
+    Parameters
+    ----------
+    rounds
+        Number of measurements per row; the medians are printed.
+    seconds
+        Duration of each run; a row has four runs.
+    requests
+        Number of commands per run, instead of a duration.
+    only
+        Names of rows, separated by commas: respkv-1n, redis, respkv-3n1s, redis-wait, respkv-3n3s, respkv-3n3s-no.
+    json_file
+        Write every sample to this file.
+    """
+    rows = _choose_rows(only)
+    load = Load(COMMANDS["set"], pipeline=1, seconds=0 if requests else seconds, requests=requests)
+    with prepared(load) as (bench, facts):
+        results = Results(rows, CELLS, rounds, load, bench.driver.name)
+        bench.measure(one_by_one(rows, rounds), results)
+    if json_file is not None:
+        json_file.write_text(json.dumps(build_report(results, facts), indent=2) + "\n")
+    return _print(results, build_table(results, facts))
+
+
+@app.command(name="commands")
+def compare_commands(
+    *,
+    commands: str = ",".join(COMMANDS),
+    pipelines: str = "1,16",
+    nodes: Literal[1, 3] | None = None,
+    against: ResolvedExistingDirectory | None = None,
+    against_options: str = "",
+    redis: bool = True,
+    rounds: PositiveInt = 11,
+    seconds: PositiveFloat = 0.2,
+    json_file: Annotated[Path | None, Parameter(name="--json")] = None,
+) -> int:
+    """Compare any commands with redis-server and with another version of respkv: 5 to 10 minutes.
+
+    Parameters
+    ----------
+    commands
+        Names of commands (set, setex, setnx, get, incr, expire, del, append, mset10), of scripts (unlock, extend,
+        limit), or templates, separated by commas: "incr,GETRANGE %k 0 3". %k is a random existing key, %o an existing
+        key that is used only once (for commands that remove it), %n a new key, and %v a value of 64 letters.
+    pipelines
+        Pipeline depths: the number of commands that a client sends at a time.
+    nodes
+        1 compares one node with one redis-server. 3 compares three nodes with a redis-server that has two replicas and
+        WAIT 1 after writes. The default is both.
+    against
+        Folder with another version of respkv, to be measured side by side.
+    against_options
+        Options for the other version, separated by commas: "intake no,huge-pages no".
+    redis
+        Whether to measure redis-server too.
+    rounds
+        Number of interleaved measurements; the medians are printed. Many short rounds cancel drift in machine speed
+        better than a few long ones, because each ratio compares two consecutive runs.
+    seconds
+        Duration of each run.
+    json_file
+        Write every sample to this file.
+    """
+    try:
+        cells, options = choose_cells(commands, pipelines), parse_options(against_options)
+    except ValueError as error:
+        raise SystemExit(str(error)) from error
+    if options and against is None:
+        raise SystemExit("--against-options applies to another version; give its folder with --against")
+    if against is not None and not (against / "respkv/__main__.py").is_file():
+        raise SystemExit(f"--against {against}: this folder has no respkv/__main__.py")
+    load = Load(COMMANDS["set"], pipeline=1, seconds=seconds)
+    status, reports = 0, []
+    with prepared(load) as (bench, facts):
+        for count in [nodes] if nodes else SIDES:
+            rows = [row for row in side_by_side(count, against, **options) if redis or row.name != "redis"]
+            results = Results(rows, cells, rounds, load, bench.driver.name)
+            bench.measure([RowGroup(rows, range(1, rounds + 1))], results)
+            reports.append(build_report(results, facts))
+            title = SIDES[count] if against is None else f"{SIDES[count]}; other: {against} {against_options}"
+            status |= _print(results, build_command_table(results, facts, title))
+            for line in summarize_cpu(results, "respkv", "other"):
+                print(line)
+    if json_file is not None:
+        json_file.write_text(json.dumps(reports, indent=2) + "\n")
+    return status
+
+
+@app.command
+def sustained(*, seconds: int = 60, only: str = "respkv-1n,redis,respkv-3n1s") -> int:
+    """Measure sustained SET throughput while files fill up, get hint files and are merged: a minute per row.
+
+    Parameters
+    ----------
+    seconds
+        How long each row is loaded, with SETs at pipeline 16.
+    only
+        Names of rows, as for set-get.
+    """
+    with scratch() as directory:
+        driver = find_driver(directory)
+        for row in _choose_rows(only):
+            load = Load(COMMANDS["set"], pipeline=16, seconds=1.0, wait_replicas=row.wait_replicas)
+            samples = Bench(driver, load, directory / "row", lambda _: None).sustain(row, seconds)
+            rates, p99s_ms = [sample.rps for sample in samples], [sample.p99_ms for sample in samples]
+            print(
+                f"{row.title}, SET p16 for {seconds} s: {median(rates[: seconds // 6]):,.0f}/s in the first sixth, "
+                f"{median(rates[seconds // 2 :]):,.0f}/s in the second half, {min(rates):,.0f}/s in the slowest second "
+                f"({min(rates) / median(rates):.2f} of the median); p99 {median(p99s_ms):.0f} ms, "
+                f"{max(p99s_ms):.0f} ms in the worst second",
+                flush=True,
+            )
+    return 0
+
+
+def _print(results: Results, table: Table) -> int:
+    """Prints the table and the notes, and returns the exit status."""
+    output = Console() if sys.stdout.isatty() else Console(width=WIDTH_WITHOUT_TERMINAL)
+    output.print(table)
+    for note in results.notes:
+        output.print(f"Note: {note}", markup=False, highlight=False)
+    return 1 if results.failed else 0
+
+
+def _choose_rows(only: str) -> list[Row]:
+    names = [name.strip() for name in only.split(",") if name.strip()]
+    unknown = set(names) - {row.name for row in ROWS}
+    if unknown:
+        raise SystemExit(f"no such row: {', '.join(sorted(unknown))}; there are {', '.join(row.name for row in ROWS)}")
+    return [row for row in ROWS if not names or row.name in names]
