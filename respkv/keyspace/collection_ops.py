@@ -9,9 +9,11 @@ from respkv import errors
 from respkv.keyspace.collections import timers
 from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.encodings import Encodings
+from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.kinds import VALUES
-from respkv.keyspace.collections.pages import Fields, Items, Page
+from respkv.keyspace.collections.list_pages import Items
+from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.values import C, Collection
 from respkv.keyspace.slots import SlotRecord

@@ -12,8 +12,9 @@ from respkv.documents.lazy_free import hold
 from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.document_pages import Document, Loan
 from respkv.keyspace.collections.documents import DocumentValue
+from respkv.keyspace.collections.field_pages import plain_hash
 from respkv.keyspace.collections.hashes import HashValue
-from respkv.keyspace.collections.pages import earliest, plain_hash
+from respkv.keyspace.collections.pages import earliest
 from respkv.keyspace.collections.values import Collection, Mapping
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import without_waiting

@@ -16,10 +16,10 @@ import pytest
 
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections import page_cache
+from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.hashes import HashValue
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.orphans import Orphans, remove_orphans
-from respkv.keyspace.collections.pages import Fields
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.tree import Root, TreeNode

@@ -9,7 +9,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from respkv.fileio.checksum import crc32
-from respkv.keyspace.collections.pages import Fields, earliest
+from respkv.keyspace.collections.field_pages import Fields
+from respkv.keyspace.collections.pages import earliest
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.values import HASH, ReadNeedsLog

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from respkv.keyspace.collections.pages import Items, Page
+from respkv.keyspace.collections.list_pages import Items
+from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.tree import Root, count_items
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import LIST

@@ -19,8 +19,11 @@ from collections.abc import Iterator
 from typing import Final
 
 from respkv.keyspace.collections.document_pages import Document
+from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.generations import Generations
-from respkv.keyspace.collections.pages import DELTA_BYTES, Bound, Fields, Items, ListPage, Page, Ranks, earliest
+from respkv.keyspace.collections.list_pages import Items, ListPage
+from respkv.keyspace.collections.pages import DELTA_BYTES, Bound, Page, earliest
+from respkv.keyspace.collections.rank_pages import Ranks
 from respkv.keyspace.collections.read_ahead import lookups_ahead
 from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items, items_in

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from respkv.keyspace.collections.pages import Fields, Page
+from respkv.keyspace.collections.field_pages import Fields
+from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.values import SET
 

@@ -10,7 +10,9 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from respkv.fileio.checksum import crc32
-from respkv.keyspace.collections.pages import Fields, Order, Page, Ranks
+from respkv.keyspace.collections.field_pages import Fields
+from respkv.keyspace.collections.pages import Order, Page
+from respkv.keyspace.collections.rank_pages import Ranks
 from respkv.keyspace.collections.tree import Root, count_items
 from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.suspension import CHUNK_ITEMS, sorted_in_chunks

@@ -16,8 +16,9 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.encodings import Encodings
+from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.page_cache import PageCache
-from respkv.keyspace.collections.pages import Bound, Fields, Page
+from respkv.keyspace.collections.pages import Bound, Page
 from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
 from respkv.keyspace.suspension import in_chunks
 from respkv.keyspace.values import TREE_FLAG

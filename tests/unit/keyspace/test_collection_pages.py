@@ -5,7 +5,7 @@ from __future__ import annotations
 from sys import getsizeof
 from typing import Any
 
-from respkv.keyspace.collections.pages import Fields
+from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.values import HASH
 from respkv.storage.record import Record
 

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from respkv.keyspace.collections.pages import Fields
+from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.tree import END_SCAN_CHILDREN, TreeNode, count_items
 from respkv.keyspace.values import SET
 

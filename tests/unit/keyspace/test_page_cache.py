@@ -10,9 +10,9 @@ import pytest
 
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.hashes import HashValue
+from respkv.keyspace.collections.list_pages import ListPage
 from respkv.keyspace.collections.lists import ListValue
 from respkv.keyspace.collections.page_cache import PageCache
-from respkv.keyspace.collections.pages import ListPage
 from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.values import ChangeInFlight
 from respkv.server.limits.eviction import COLLECTIONS_BYTES_MIN, divide_memory

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from respkv.keyspace.collections import pages
+from respkv.keyspace.collections import field_pages
 from respkv.reply import RespError
 from tests.support.one_shard import OneShard
 
@@ -98,7 +98,7 @@ def test_the_accounting_is_close_to_the_allocated_memory(shard: OneShard, kind: 
 
 def test_long_field_names_are_not_interned(shard: OneShard) -> None:
     shard([b"HSET", b"key", b"f" * 1000, b"value"])
-    assert b"f" * 1000 not in pages._names
+    assert b"f" * 1000 not in field_pages._names
 
 
 def test_a_cached_document_has_no_spare_capacity(shard: OneShard) -> None:
