@@ -158,7 +158,7 @@ class DropTracker(Orphans):
             if self.knows_sizes and (self._suspects or self._orphans):
                 # A step grows by the suspects that arrived during the last one, so that writes cannot outpace it.
                 count = min(CHECKS_PER_STEP + max(0, len(self._suspects) - left), _CHECKS_PER_STEP_MAX)
-                if (yield from self._check_all(list(islice(self._suspects, count)))):
+                if (yield from self._visit_all(list(islice(self._suspects, count)))):
                     self._needs_scan = True
                 left = len(self._suspects)
                 yield from self._until_removed(self._take_orphans())
@@ -216,7 +216,7 @@ class DropTracker(Orphans):
         if not self._is_in_memory:  # in memory, eviction may need the space
             self._resting_passes = self._engine.bucket_size(PAGES_BUCKET) // _SCANNED_PER_PASS
 
-    def _check(self, collection_id: bytes) -> bool:
+    def _visit(self, collection_id: bytes) -> bool:
         """Queues the pages of a dropped collection. Returns True if only a scan can list them."""
         try:
             key = self._key_of(collection_id)

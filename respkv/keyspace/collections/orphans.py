@@ -50,7 +50,7 @@ class Orphans:
         dropped: list[bytes] = []
         for pages in self._all_pages():
             for ids in in_batches([parse_page_key(key)[0] for key in pages if is_name(key)], CHECKS_PER_STEP):
-                dropped += yield from self._check_all(ids)
+                dropped += yield from self._visit_all(ids)
                 yield []
             if len(dropped) >= self._engine.tunables.orphan_scan_collections_max:
                 yield from self._pages_of(dropped)
@@ -59,12 +59,12 @@ class Orphans:
         if dropped:
             yield from self._pages_of(dropped)
 
-    def _check_all(self, ids: list[bytes]) -> Generator[list[bytes], None, list[bytes]]:
-        """Returns the ids for which `_check` is true. A cold read ends the step, and prefetches for the next ids."""
+    def _visit_all(self, ids: list[bytes]) -> Generator[list[bytes], None, list[bytes]]:
+        """Returns the ids for which `_visit` is true. A cold read ends the step, and prefetches for the next ids."""
         found, at = [], 0
         while at < len(ids):
             try:
-                if self._check(ids[at]):
+                if self._visit(ids[at]):
                     found.append(ids[at])
                 at += 1
             except ColdRead as cold:
@@ -76,9 +76,13 @@ class Orphans:
         return found
 
     def _look_up(self, collection_id: bytes) -> None:
-        Orphans._check(self, collection_id)
+        self._was_dropped(collection_id)
 
-    def _check(self, collection_id: bytes) -> bool:
+    def _visit(self, collection_id: bytes) -> bool:
+        """Checks one collection, and returns whether it has orphans that only a scan can list."""
+        return self._was_dropped(collection_id)
+
+    def _was_dropped(self, collection_id: bytes) -> bool:
         """Whether the collection was dropped. It is assumed to exist while its name page or root is unreadable."""
         try:
             key = self._key_of(collection_id)
