@@ -85,7 +85,7 @@ def cpu_table(measured: Sequence[Results]) -> str:
         for name in others:
             if rounds := results.ratios(name, baseline, cell, "server_cpu_us"):
                 medians[name].append(median(rounds))
-                row.append(f"{_microseconds(results.median(name, cell, 'server_cpu_us'))}; {_spread(rounds)}")
+                row.append(f"{_microseconds(results.median(name, cell, 'server_cpu_us'))}; {format_spread(rounds)}")
             else:
                 row.append(NOT_MEASURED)
         rows.append(row)
@@ -188,10 +188,10 @@ def _client_cpu(system: Json | None) -> str:
 
 def _ratio(workload: Json, peer: str) -> str:
     ratio = workload["ratios"].get(peer)
-    return _spread(ratio["rounds"]) if ratio else NOT_MEASURED
+    return format_spread(ratio["rounds"]) if ratio else NOT_MEASURED
 
 
-def _spread(rounds: Sequence[float]) -> str:
+def format_spread(rounds: Sequence[float]) -> str:
     return f"{median(rounds):.2f} ({min(rounds):.2f} to {max(rounds):.2f})"
 
 

@@ -13,7 +13,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tests.bench import wire
@@ -164,11 +164,10 @@ def _arguments(port: int, load: Load) -> list[str]:
 
 def _benchmark_driver(benchmark: str) -> Driver:
     def run_requests(port: int, load: Load, requests: int) -> Sample:
-        command = [benchmark, "-h", wire.HOST, "-p", str(port), "-c", str(load.connections), "--csv"]
-        command += ["-P", str(load.pipeline), "-n", str(requests), "-r", str(load.keyspace)]
         marks = {"%k": "key:__rand_int__", "%v": "x" * load.value_bytes}
-        command += [re.sub("%[kv]", lambda mark: marks[mark[0]], word) for word in shlex.split(load.command)]
-        return _benchmark_sample(_output(command, timeout_s=load.seconds * 10 + GRACE_S), requests)
+        words = [re.sub("%[kv]", lambda mark: marks[mark[0]], word) for word in shlex.split(load.command)]
+        arguments, timeout_s = ["-r", str(load.keyspace), *words], load.seconds * 10 + GRACE_S
+        return run_redis_benchmark(benchmark, port, replace(load, requests=requests), arguments, timeout_s)
 
     def run(port: int, load: Load) -> Sample:
         requests = load.requests
@@ -183,18 +182,21 @@ def _benchmark_driver(benchmark: str) -> Driver:
     return Driver("redis-benchmark", run, can_send)
 
 
-def _benchmark_sample(text: str, requests: int) -> Sample:
+def run_redis_benchmark(program: str, port: int, load: Load, arguments: list[str], timeout_s: float) -> Sample:
+    """Returns the figures of the last test that `arguments` select; LRANGE's tests run an LPUSH test first."""
+    command = [program, "-h", wire.HOST, "-p", str(port), "-c", str(load.connections), "--csv"]
+    text = _output([*command, "-P", str(load.pipeline), "-n", str(load.requests), *arguments], timeout_s)
     rows = list(csv.DictReader(line for line in text.splitlines() if line.startswith('"')))
-    if len(rows) != 1:
-        raise DriverError(f"redis-benchmark printed no figures: {text.strip()[:200]}")
-    row = {name: float(value) for name, value in rows[0].items() if name != "test"}
+    if not rows:
+        raise DriverError(f"redis-benchmark printed no figures for {load.command}: {text.strip()[:200]}")
+    row = {name: float(value) for name, value in rows[-1].items() if name != "test"}
     return Sample(
         rps=row["rps"],
         p50_ms=row["p50_latency_ms"],
         p99_ms=row["p99_latency_ms"],
         max_ms=row["max_latency_ms"],
-        commands=requests,
-        elapsed_s=requests / row["rps"],
+        commands=load.requests,
+        elapsed_s=load.requests / row["rps"],
         client_cpu=0.0,
     )
 

@@ -6,18 +6,19 @@ import json
 import shutil
 import socketserver
 import struct
+import subprocess
 import threading
 from pathlib import Path
 
 import hiredis
 import pytest
 
-from tests.bench import background, cold, documents, etcd, steps
+from tests.bench import background, cold, documents, etcd, peers, redis_benchmark, steps
 from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.cli.cost import measure_requests
 from tests.bench.cli.data import measure_cold
-from tests.bench.cli.throughput import applications
+from tests.bench.cli.throughput import applications, compare_default_tests
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
 from tests.bench.processes import PeerError
 from tests.bench.runs import Bench
@@ -339,3 +340,23 @@ def test_requests_are_compared_with_redis(options: dict, capsys: pytest.CaptureF
     rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("|")]
     assert [row[0].strip() for row in rows[2:]] == ["hset", "hset-expire-1k", "Geometric mean", "Highest"]
     assert [float(cell) > 0 for cell in rows[-1][2:]] == [True] * (1 + ("against" in options))
+
+
+# ---- redis-benchmark's default tests ----
+
+
+@pytest.mark.skipif(not peers.REDIS_8.exists(), reason="needs Redis 8")
+def test_the_listed_tests_are_the_defaults_of_redis_benchmark(tmp_path: Path) -> None:
+    with peers.start_redis(tmp_path) as target:
+        command = [redis_benchmark.find_program(), "-p", str(target.port), "-n", "1", "-c", "1", "--csv"]
+        _, *lines = subprocess.check_output(command, text=True, timeout=60).splitlines()
+    assert tuple(dict.fromkeys(line.split('"')[1].split()[0] for line in lines)) == redis_benchmark.TESTS
+
+
+@pytest.mark.skipif(not peers.REDIS_8.exists(), reason="needs Redis 8")
+def test_the_default_tests_are_compared_with_redis_in_their_usual_order(capsys: pytest.CaptureFixture[str]) -> None:
+    assert compare_default_tests(only="lrange_100,set", rounds=2, requests=1600) == 0
+    header, _, *rows = (line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("|"))
+    assert "-P 16" in header[4]
+    assert [row[0].strip() for row in rows] == ["`SET`", "`LRANGE_100`", "**Geometric mean**"]
+    assert all(" to " in row[3] and " to " in row[6] for row in rows)

@@ -12,18 +12,20 @@ from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import application_report, summary
+from tests.bench import application_report, machine, redis_benchmark, summary
 from tests.bench.applications import ApplicationBench, choose_workloads
 from tests.bench.cli.common import (
     BUILD,
     app,
+    choose,
     prepared,
+    print_tables,
     require_compiled_driver,
     require_disk,
     require_file_path,
     scratch,
 )
-from tests.bench.driver import Load, find_driver
+from tests.bench.driver import DriverError, Load, find_driver
 from tests.bench.plan import (
     CELLS,
     COMMANDS,
@@ -149,6 +151,42 @@ def summarize(
         for note in report["notes"]:
             print(f"Note: {note}")
     return 0
+
+
+@app.command(name="redis-benchmark")
+def compare_default_tests(
+    *,
+    directory: ResolvedExistingDirectory | None = None,
+    only: str = ",".join(redis_benchmark.TESTS),
+    rounds: PositiveInt = 5,
+    requests: int = 16_000,
+) -> int:
+    """Compare one node with Redis on redis-benchmark's default tests, also with -P 16: about 5 minutes.
+
+    Parameters
+    ----------
+    directory
+        A directory on the volume to measure; by default `build`.
+    only
+        Tests, separated by commas. LPOP and RPOP need LPUSH and RPUSH. Redis 7.0's redis-benchmark lacks XADD.
+    rounds
+        Number of alternating measurements; their medians and ranges are printed.
+    requests
+        Number of requests per test; four times as many with -P 16. LRANGE has a quarter in both cases.
+    """
+    tests = choose("test", only.upper(), redis_benchmark.TESTS)
+    if requests < redis_benchmark.REQUESTS_MIN:
+        raise SystemExit(f"--requests must be at least {redis_benchmark.REQUESTS_MIN}")
+    with scratch(directory or BUILD) as temporary, Console(stderr=True).status("preparing") as status:
+        require_disk(temporary)
+        facts = machine.describe(temporary)
+        try:
+            measured = redis_benchmark.measure(temporary / "servers", tests, rounds, requests, status.update)
+        except DriverError as error:
+            raise SystemExit(str(error)) from error
+    facts |= {"redis": measured[0].facts["redis"][1]["version"], "rounds": str(rounds), "requests": str(requests)}
+    notes = {note for results in measured for note in results.notes}
+    return print_tables([redis_benchmark.table(measured), ""], facts, notes)
 
 
 @app.command(name="set-get")

@@ -13,10 +13,10 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.bench import floor
+from tests.bench import floor, redis_benchmark
 from tests.bench.application_report import build_report, cpu_table, to_markdown
 from tests.bench.applications import choose_cpu_rows, choose_rows, choose_workloads
-from tests.bench.cli.throughput import summarize
+from tests.bench.cli.throughput import compare_default_tests, summarize
 from tests.bench.driver import Load, Sample
 from tests.bench.plan import COMMANDS, Cell, Row, choose_cells, one_by_one, parse_options
 from tests.bench.processes import cpu_seconds
@@ -256,6 +256,33 @@ def test_the_sharding_benchmark_compares_versions_only_if_given_another() -> Non
     ):
         with pytest.raises(ValueError, match=message):
             choose_parts(only, against)
+
+
+# ---- redis-benchmark's default tests ----
+
+
+def test_the_default_tests_have_a_geometric_mean_for_each_round() -> None:
+    results = results_of("respkv", "redis")
+    results.cells = [GET, Cell("set", "SET", 1)]
+    rates = {"respkv": [(10, 80, 90), (40, 20, 40)], "redis": [(100, 200, 100), (100, 200, 100)]}
+    for name, tests in rates.items():
+        samples = (dict(enumerate(map(sample, rounds))) for rounds in tests)
+        results.samples[name] = dict(zip(results.cells, samples, strict=True))
+    assert table_rows(redis_benchmark.table([results]))[2:] == [
+        ["`get`", "80", "100", "0.40 (0.10 to 0.90)"],
+        ["`set`", "40", "100", "0.40 (0.10 to 0.40)"],
+        ["**Geometric mean**", "", "", "0.20 (0.20 to 0.60)"],
+    ]
+
+
+def test_a_short_run_still_fills_the_list_for_lrange() -> None:
+    assert redis_benchmark.request_count(Cell("", "LRANGE_600", 1), redis_benchmark.REQUESTS_MIN) >= 600
+
+
+@pytest.mark.parametrize(("options", "message"), [({"only": "get,no"}, "test: NO;"), ({"requests": 10}, "at least")])
+def test_invalid_options_for_the_default_tests_are_rejected(options: dict, message: str) -> None:
+    with pytest.raises(SystemExit, match=message):
+        compare_default_tests(**options)
 
 
 # ---- the summary of both disks ----
