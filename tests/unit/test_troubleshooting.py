@@ -1,4 +1,4 @@
-"""Checks that docs/troubleshooting.md quotes whole messages, and explains every warning event and error prefix."""
+"""Checks that the manual quotes whole messages, and explains every warning event and error prefix."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from tests.support.markdown import section
 from tests.support.source import literals, log_events, modules
 
 PAGE = DOCS / "troubleshooting.md"
+EVENTS = DOCS / "reference/log-events.md"
 # These mean what they mean in Redis, and need nothing from an operator.
 ORDINARY_PREFIXES = {
     "BUSYGROUP",
@@ -33,7 +34,7 @@ def first_cells(text: str) -> list[str]:
 
 
 def listed_events() -> set[str]:
-    return {event for cell in first_cells(section(PAGE, "Log events")) for event in re.findall("`([^`]+)`", cell)}
+    return {event for cell in first_cells(EVENTS.read_text()) for event in re.findall("`([^`]+)`", cell)}
 
 
 def error_prefixes() -> Iterator[str]:
@@ -52,7 +53,7 @@ def test_every_row_quotes_a_whole_message_or_its_first_sentence() -> None:
 
     messages = {comparable(text) for _, module in modules() for text in literals(module)}
     messages |= {"".join(message.partition(". ")[:2]).rstrip() for message in messages}
-    quotes = first_cells(PAGE.read_text().replace(section(PAGE, "Log events"), ""))
+    quotes = first_cells(PAGE.read_text())
     assert "`CLUSTERDOWN no leader for the shard of this key`" in quotes
     assert [quote for quote in quotes if comparable(quote) not in messages] == []
 
