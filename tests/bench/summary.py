@@ -1,4 +1,4 @@
-"""The README's table and the performance page's chart, which compare respkv with Redis on two kinds of disk."""
+"""A table and a chart that compare respkv with Redis on two kinds of disk."""
 
 from pathlib import Path
 from statistics import median

@@ -124,7 +124,7 @@ def summarize(
     *,
     chart: Path,
 ) -> int:
-    """Print the README's table and draw the performance page's chart, from three reports of one commit.
+    """Compare two kinds of disk in a table and a chart, from three reports of one commit.
 
     Parameters
     ----------
