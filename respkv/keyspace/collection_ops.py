@@ -7,18 +7,18 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.keyspace.collections import timers
+from respkv.keyspace.collections.data_types import VALUES
 from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.hashes import HashValue
-from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.list_pages import Items
 from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.sets import SetValue
 from respkv.keyspace.collections.values import C, Collection
 from respkv.keyspace.slots import SlotRecord
 from respkv.keyspace.suspension import CHUNK_ITEMS, Suspender, checked
-from respkv.keyspace.values import HASH, TREE_FLAG
+from respkv.keyspace.values import HASH, STRING, TREE_FLAG
 from respkv.keyspace.view import NO_EXPIRY
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.reply_limit import size_of
@@ -67,7 +67,7 @@ class CollectionOps(WriteTxn):
     def any_collection(self, key: bytes, *, whole: bool = True) -> Collection | None:
         """Like `collection`, for a collection of any type. Returns None for a string."""
         record_type = self.type_of(key)
-        if record_type not in VALUES:
+        if record_type <= STRING:  # 0 if the key is absent
             return None
         root = self._root(key, whole)
         return None if root is None else VALUES[record_type](self, key, root)

@@ -16,11 +16,6 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from respkv.keyspace.collections.applied import Applied
-from respkv.keyspace.collections.documents import DocumentValue
-from respkv.keyspace.collections.hashes import HashValue
-from respkv.keyspace.collections.lists import ListValue
-from respkv.keyspace.collections.streams import StreamValue
-from respkv.keyspace.collections.values import Mapping
 from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import FETCHES_MAX, prefetch_keys, without_waiting
 from respkv.keyspace.values import STRING, TREE_FLAG, ColdRead
@@ -124,19 +119,9 @@ def _digest_of_items(engine: Reader, applied: Applied, key: bytes) -> Steps[byte
 
 
 def _items_at(applied: Applied, key: bytes, position: Any) -> tuple[Any, list[Any]]:
-    """Returns the next position, which is 0 at the end, and some items. The last ones of a hash are its expiries."""
+    """Works like `Collection.digest_items`. The collection may have been deleted since the last time slice."""
     value = applied.find(key)
-    if isinstance(value, ListValue):
-        stop = position + _ITEMS
-        return stop if stop < len(value) else 0, value.slice(position, stop)
-    if isinstance(value, Mapping):
-        position, pairs = value.scan(position, _ITEMS)
-        if not position and isinstance(value, HashValue) and value.root.due_ms:
-            return 0, [*pairs, *value.expiries()]
-        return position, pairs
-    if isinstance(value, StreamValue):
-        return value.encoded(position, _ITEMS)
-    return 0, [value.text()] if isinstance(value, DocumentValue) else []
+    return (0, []) if value is None else value.digest_items(position, _ITEMS)
 
 
 def _packed(field: bytes, value: Any) -> bytes:

@@ -1,12 +1,13 @@
-"""The data types: the type byte that is stored with each key, and its name for TYPE and SCAN.
+"""The type code that is stored with each key. `respkv.keyspace.collections.data_types` describes the types.
 
 The storage engine reserves 0 and 255.
 """
 
 from __future__ import annotations
 
-from typing import Final, NoReturn
+from typing import Final, NoReturn, TypeVar
 
+from respkv.storage.errors import StorageError
 from respkv.storage.fetching import Fetch
 
 STRING: Final = 1
@@ -21,9 +22,23 @@ TREE_FLAG: Final = 32
 KEY_BYTES_MAX: Final = 65_536
 """The longest key that a client may use."""
 
-TYPE_NAMES: Final[dict[int, str]] = {
-    STRING: "string", LIST: "list", SET: "set", SORTED_SET: "zset", HASH: "hash", STREAM: "stream", JSON: "ReJSON-RL",
-}  # fmt: skip
+T = TypeVar("T")
+
+
+class UnknownType(StorageError):
+    """A value has a type code that this version does not know."""
+
+    def __init__(self, code: int) -> None:
+        super().__init__(f"a value has the unknown data type {code}; use the version of respkv that wrote it")
+
+
+class TypeTable(dict[int, T]):
+    """A table by type code. Indexing it with any other code raises `UnknownType`."""
+
+    __slots__ = ()
+
+    def __missing__(self, code: int) -> NoReturn:
+        raise UnknownType(code)
 
 
 class ReadNeedsLog(Exception):
@@ -51,8 +66,3 @@ class ColdRead(ReadNeedsLog):
 
 def raise_cold_read(fetch: Fetch) -> NoReturn:
     raise ColdRead(fetch)
-
-
-def type_name(type_byte: int) -> str:
-    """The name that TYPE reports, or `"unknown"` for a type that this version does not know."""
-    return TYPE_NAMES.get(type_byte & ~TREE_FLAG, "unknown")

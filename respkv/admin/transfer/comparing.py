@@ -23,8 +23,9 @@ from respkv.admin.transfer.large import call_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.unsupported import unsupported_name
 from respkv.keyspace import hyperloglog, rdb
+from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
-from respkv.keyspace.values import JSON, SET, STREAM, STRING, TYPE_NAMES
+from respkv.keyspace.values import JSON, SET, STREAM, STRING
 from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK
 
@@ -173,7 +174,7 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
 
 
 def _is_same_large(source: Pipeline, target: Pipeline, name: bytes, their_kind: bytes, kind: bytes) -> bool:
-    if not their_kind == kind == TYPE_NAMES[JSON].encode():
+    if not their_kind == kind == DATA_TYPES[JSON].name.encode():
         return is_same_value(source, target, name, their_kind, kind)
     (theirs,), (ours,) = call_both(source, target, [("DUMP", name)])  # a document cannot be read in chunks
     return bool(checked(theirs) and checked(ours)) and _is_same_dump(name, theirs, ours)

@@ -21,9 +21,9 @@ from respkv.admin.transfer import declarations
 from respkv.admin.transfer.foreign import Conversion, snapshot
 from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
-from respkv.keyspace.rdb import documents, modules
+from respkv.keyspace.rdb import modules
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
-from respkv.keyspace.rdb.values import VALKEY_VERSION, ExpiryTooLate, skip_value
+from respkv.keyspace.rdb.values import MODULE_TYPES, VALKEY_VERSION, ExpiryTooLate, decode_value, skip_value
 
 MAGIC: Final = b"REDIS"
 _MAGICS: Final = {MAGIC: 4, b"VALKEY": 3}
@@ -249,14 +249,14 @@ def _skip_any_value(code: int, source: Reader) -> str:
 
 
 def _check_module_value(source: Reader) -> str:
-    """Like `_skip_any_value`, for a module's value. Only decoding a document shows whether it is supported."""
+    """Like `_skip_any_value`, for a module's value. Only decoding it shows whether it is supported."""
     start, name = source.at, modules.skip(source)
-    if name != documents.TYPE_NAME:
+    if name not in MODULE_TYPES:
         return f"module type {name}"
     end, source.at = source.at, start
     try:
-        documents.decode_document(source)
-    except rdb.BadDocument as error:
+        decode_value(modules.CODE, source)
+    except rdb.BadModuleValue as error:
         source.at = end
         return f"type {name} ({error})"
     return ""

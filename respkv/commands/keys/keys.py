@@ -12,11 +12,11 @@ from respkv.commands.core.glob import key_matcher
 from respkv.commands.core.members import scan_options
 from respkv.commands.core.table import command
 from respkv.keyspace.collections import timers
+from respkv.keyspace.collections.data_types import type_name
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import EVICTED, GENERIC
 from respkv.keyspace.prefetch import read_together
 from respkv.keyspace.system import timed_key
-from respkv.keyspace.values import type_name
 from respkv.reply import OK, Reply, Simple
 from respkv.search import catalog
 

@@ -14,8 +14,8 @@ from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import FLUSH
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace import rdb
+from respkv.keyspace.collections.data_types import DATA_TYPES, VALUES
 from respkv.keyspace.collections.hashes import HashValue
-from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import GENERIC
 from respkv.keyspace.system import RESERVED
@@ -262,7 +262,7 @@ def _load(db: Db, payload: bytes, value_bytes_max: int) -> rdb.Value:
             f"Bad data format: the payload expands to more than {value_bytes_max} bytes or {items_max} elements; "
             "write the value with several commands"
         ) from None
-    except rdb.BadDocument as error:
+    except rdb.BadModuleValue as error:
         raise errors.generic(f"Bad data format: {error}") from None
     except rdb.BadFormat:
         raise errors.generic("Bad data format") from None
@@ -317,7 +317,7 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     ttl_ms = integer(args[2])
     if ttl_ms < 0:
         raise errors.generic("Invalid TTL value, must be >= 0")
-    if rdb.is_document(payload):
+    if (code := rdb.type_of(payload)) and DATA_TYPES[code].cluster_version:
         ctx.require_documents("")
     value = _load(db, payload, ctx.value_bytes_max)
     if ttl_ms:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from respkv.keyspace.collections.data_types import VALUES
 from respkv.keyspace.collections.encodings import Encodings
-from respkv.keyspace.collections.kinds import VALUES
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import TREE_FLAG

@@ -23,6 +23,7 @@ class DocumentValue(Collection):
 
     __slots__ = ()
     type = JSON
+    encoding_names = ("raw",)
     root: Document
 
     @classmethod
@@ -50,6 +51,9 @@ class DocumentValue(Collection):
 
     def exported(self) -> bytes:
         return self.text()
+
+    def digest_items(self, position: Any, count: int) -> tuple[Any, list[Any]]:
+        return 0, [self.text()]
 
     def content(self) -> Json:
         """The parsed document, which the caller must not modify. Later changes may modify it in place."""

@@ -24,7 +24,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from respkv.keyspace.collections.kinds import VALUES
+from respkv.keyspace.collections.data_types import VALUES
 from respkv.keyspace.collections.orphans import CHECKS_PER_STEP, PAGES_MAX, Orphans, in_batches
 from respkv.keyspace.collections.tree import collection_id_and_last
 from respkv.keyspace.prefetch import Prefetch, without_waiting

@@ -18,12 +18,9 @@ from itertools import takewhile
 from typing import Any, Final, NamedTuple, Protocol
 
 from respkv.keyspace.collections.pages import Page
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM
+from respkv.keyspace.values import HASH, SET
 
 _match_integer: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}").fullmatch
-_NAMES: Final = {HASH: ("listpack", "hashtable"), SET: ("intset", "hashtable"), SORTED_SET: ("listpack", "skiplist")}
-_ONLY_NAMES: Final = {LIST: "quicklist", STREAM: "stream", JSON: "raw"}
-
 
 LIMITS: Final = (
     "hash-max-listpack-entries",
@@ -42,6 +39,8 @@ class _Collection(Protocol):
 
     @property
     def type(self) -> int: ...
+    @property
+    def encoding_names(self) -> tuple[str, ...]: ...
     @property
     def root(self) -> Page: ...
     def __len__(self) -> int: ...
@@ -62,13 +61,14 @@ class Encodings(NamedTuple):
 
     def of(self, collection: _Collection) -> str:
         """The name that OBJECT ENCODING reports for `collection`."""
-        if collection.type not in _NAMES:
-            return _ONLY_NAMES[collection.type]
+        names = collection.encoding_names
+        if len(names) == 1:
+            return names[0]
         kind, count = collection.type, len(collection)
         is_large = collection.root.was_large or any(
             self.is_large_with(kind, count, field, value) for field, value in collection.items()
         )
-        return _NAMES[kind][is_large]
+        return names[is_large]
 
     def as_intset(self, members: Iterable[bytes], count: int) -> list[bytes] | None:
         """The `count` members in ascending order if Redis would keep them as an intset, otherwise None."""

@@ -24,6 +24,7 @@ class HashValue(Mapping):
 
     __slots__ = ()
     type = HASH
+    encoding_names = ("listpack", "hashtable")
 
     def _page(self, field: bytes) -> Fields:
         root: Any = self.root
@@ -41,6 +42,11 @@ class HashValue(Mapping):
                 raise ReadNeedsLog
             return None
         return value
+
+    def digest_items(self, position: Any, count: int) -> tuple[Any, list[Any]]:
+        """The last items are the expiries of the fields."""
+        position, pairs = self.scan(position, count)
+        return position, pairs if position or not self.root.due_ms else [*pairs, *self.expiries()]
 
     def put_all(self, words: Sequence[bytes]) -> int:
         """Sets fields and returns how many are new. `words` holds alternating fields and values."""

@@ -85,6 +85,10 @@ class ListPage(Items):
     count: int = 0
     in_use: bool = False
 
+    @classmethod
+    def empty(cls, record_type: int, key: bytes) -> Page:
+        return cls(record_type, key, [])
+
     def __len__(self) -> int:
         return self.count if self.packed_image else len(self.data)
 

@@ -26,6 +26,7 @@ class ListValue(Collection):
 
     __slots__ = ()
     type = LIST
+    encoding_names = ("quicklist",)
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:
@@ -33,6 +34,10 @@ class ListValue(Collection):
 
     def content(self) -> Any:
         return self
+
+    def digest_items(self, position: Any, count: int) -> tuple[Any, list[Any]]:
+        stop = position + count
+        return stop if stop < len(self) else 0, self.slice(position, stop)
 
     def splice(self, start: int, removed: int, items: list[bytes], taken: list[bytes] | None = None) -> None:
         """Replaces `removed` existing items, from position `start` on, with `items`.

@@ -18,24 +18,29 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final
 
+from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.field_pages import Fields
 from respkv.keyspace.collections.generations import Generations
-from respkv.keyspace.collections.list_pages import Items, ListPage
+from respkv.keyspace.collections.list_pages import ListPage
 from respkv.keyspace.collections.pages import DELTA_BYTES, Bound, Page, earliest
-from respkv.keyspace.collections.rank_pages import Ranks
 from respkv.keyspace.collections.read_ahead import lookups_ahead
-from respkv.keyspace.collections.rows import Rows, StreamRoot
 from respkv.keyspace.collections.tree import Root, TreeNode, count_items, items_in
 from respkv.keyspace.prefetch import Prefetch, prefetch_keys
 from respkv.keyspace.suspension import CHUNK_ITEMS, Check, CheckedList
 from respkv.keyspace.system import COLLECTION_ID_BYTES, TYPE, page_key, timer_key
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, TREE_FLAG, ChangeInFlight
+from respkv.keyspace.values import (
+    SORTED_SET,
+    STRING,
+    TREE_FLAG,
+    ChangeInFlight,
+    TypeTable,
+)
 from respkv.storage.batch import GONE, Batch, is_expiry
 from respkv.storage.delta import flagged
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged
-from respkv.storage.record import Record
+from respkv.storage.record import MARKER, Record
 
 MEMORY_BYTES: Final = 256 << 20
 """The default size limit of the page cache."""
@@ -47,24 +52,12 @@ _PAGES_PER_CHECK: Final = 16  # pages written between two calls of `check`
 _RECOUNTS: Final = 8  # how often a page's memory is estimated while its deltas grow to the size of its image
 _RECOUNT_BYTES_MIN: Final = 128
 _UNCOUNTED_BYTES_MAX: Final = 16 << 10  # parsing multiplies the size of a document's deltas
-_TYPES: Final = frozenset((LIST, SET, SORTED_SET, HASH, STREAM, JSON))
-
-
-def _page_class(record_type: int, order: int) -> type[Fields | Items | Ranks | Rows]:
-    """The class of the leaf pages in tree number `order` of a collection."""
-    if record_type == STREAM:
-        return Rows
-    if order:
-        return Ranks
-    return ListPage if record_type == LIST else Fields
-
-
-def _root_class(record_type: int) -> type[Page]:
-    if record_type & TREE_FLAG:
-        return StreamRoot if record_type & ~TREE_FLAG == STREAM else Root
-    if record_type == JSON:
-        return Document
-    return Items if record_type == LIST else Fields
+_ROOT_CLASSES: Final = TypeTable[type[Page] | None]({
+    **dict.fromkeys((STRING, TYPE, MARKER)),
+    **{code: each.page_class for code, each in DATA_TYPES.items() if each.page_class},
+    **{code | TREE_FLAG: each.root_class for code, each in DATA_TYPES.items() if each.root_class},
+})  # fmt: skip
+"""The class of the root page by record type; None for the records that are not pages."""
 
 
 class PageCache(Generations):
@@ -91,6 +84,7 @@ class PageCache(Generations):
         Raises:
             ChangeInFlight: the collection has changes that are not applied yet.
             Damaged: its records are corrupt.
+            UnknownType: this version does not know its type.
         """
         version = self._engine.record_version(key)
         return None if version is None else self.at_version(key, version)
@@ -108,10 +102,9 @@ class PageCache(Generations):
                 self.recount(root)
             return root
         records = self._engine.versions(key, self._engine.bucket_of(key))
-        if not records or records[0].type & ~TREE_FLAG not in _TYPES:
+        if not records or (root_class := _ROOT_CLASSES[records[0].type]) is None:
             return None
-        record_type = records[0].type
-        root = _root_class(record_type).load(record_type, key, records)
+        root = root_class.load(records[0].type, key, records)
         root.version = version
         self._insert(key, root)
         self._make_room(root)
@@ -198,7 +191,7 @@ class PageCache(Generations):
             self._engine.on_damage(corruption)
             raise corruption
         record_type = records[0].type
-        kind: type[Page] = TreeNode if node.height else _page_class(record_type, order)
+        kind: type[Page] = TreeNode if node.height else DATA_TYPES[record_type].leaf_classes[order]
         page = kind.load(record_type, key, records)
         if node.evicted and at in node.evicted:
             page.restore(*node.evicted.pop(at))
@@ -215,7 +208,7 @@ class PageCache(Generations):
         if node.evicted:
             node.evicted.pop(at, None)
         key = page_key(root.collection_id, number)
-        page = Rows(STREAM, key, [], []) if node.type == STREAM else ListPage(LIST, key, [])
+        page = DATA_TYPES[node.type].leaf_classes[0].empty(node.type, key)
         self._add(root, number, page)
         return page
 

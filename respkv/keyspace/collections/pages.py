@@ -100,6 +100,11 @@ class Page(_PageState, gc=False, eq=False):
         """Builds a page from `records`: an image followed by deltas."""
         raise NotImplementedError
 
+    @classmethod
+    def empty(cls, record_type: int, key: bytes) -> Page:
+        """A leaf page without items, for the types that remove pages without loading them."""
+        raise NotImplementedError
+
     def rekeyed(self, key: bytes) -> Page:
         """A new page for `key` that shares this page's items."""
         raise NotImplementedError

@@ -45,6 +45,10 @@ class Rows(Page):
     keys: list[bytes]
     rows: list[Any]
 
+    @classmethod
+    def empty(cls, record_type: int, key: bytes) -> Page:
+        return cls(record_type, key, [], [])
+
     def __len__(self) -> int:
         return len(self.keys)
 

@@ -16,6 +16,7 @@ class SetValue(Mapping):
 
     __slots__ = ()
     type = SET
+    encoding_names = ("intset", "hashtable")
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:

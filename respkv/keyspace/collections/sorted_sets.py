@@ -31,6 +31,7 @@ class SortedSetValue(Mapping):
 
     __slots__ = ()
     type = SORTED_SET
+    encoding_names = ("listpack", "skiplist")
 
     @classmethod
     def page_of(cls, key: bytes, items: Any) -> Page:

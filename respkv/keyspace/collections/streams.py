@@ -74,6 +74,7 @@ class StreamValue(Collection):
 
     __slots__ = ()
     type = STREAM
+    encoding_names = ("stream",)
     may_be_empty = True
     content_trees = 2
     root: StreamRoot
@@ -183,9 +184,8 @@ class StreamValue(Collection):
             assert isinstance(child, Rows)
             page, stop, before = child, offset + 1, before - 1 - offset
 
-    def encoded(self, position: Any, count: int) -> tuple[Any, list[bytes]]:
-        """Scans all rows, for the stream's digest. Returns the next cursor and up to `count` MessagePack-encoded rows
-        from the cursor `position` on. A scan starts and ends with cursor 0."""
+    def digest_items(self, position: Any, count: int) -> tuple[Any, list[Any]]:
+        """The items are the rows of both trees, in MessagePack."""
         order, start = position or (_ENTRIES, FIRST)
         rows = list(islice(self._rows(order, start), count))
         if len(rows) == count:

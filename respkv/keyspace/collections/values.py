@@ -17,10 +17,9 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 from respkv.fileio.checksum import crc32
 from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.field_pages import Fields
-from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.pages import Bound, Page
 from respkv.keyspace.collections.tree import Path, Root, TreeNode, count_items
-from respkv.keyspace.suspension import in_chunks
+from respkv.keyspace.suspension import Check, in_chunks
 from respkv.keyspace.values import TREE_FLAG
 from respkv.reply_limit import Meter
 from respkv.storage.batch import Batch
@@ -35,14 +34,27 @@ Selection = Callable[[list[Any]], list[Any]]
 C = TypeVar("C", bound="Collection")
 
 
+class PageSource(Protocol):
+    """The part of `PageCache` that collections use."""
+
+    check: Check
+    lookups: int
+    changed: dict[bytes, Page]
+
+    def child(self, root: Root, order: int, node: TreeNode, at: int) -> Page: ...
+    def empty(self, root: Root, node: TreeNode, at: int) -> Page: ...
+    def recount(self, root: Page) -> None: ...
+
+
 class CollectionOwner(Protocol):
     """The part of `Db` that collections and hash field expiry use."""
 
     now_ms: int
-    pages: PageCache
     tunables: Tunables
     encodings: Encodings
 
+    @property
+    def pages(self) -> PageSource: ...
     @property
     def batch(self) -> Batch | None: ...
     @property
@@ -63,6 +75,7 @@ class Collection:
 
     __slots__ = ("_db", "_is_open", "key", "root")
     type: ClassVar[int]
+    encoding_names: ClassVar[tuple[str, ...]]  # for OBJECT ENCODING: the only one, or the small and the large one
     may_be_empty: ClassVar[bool] = False
     content_trees: ClassVar[int] = 1  # any further tree is only an index
 
@@ -92,6 +105,11 @@ class Collection:
     def items(self) -> Iterable[tuple[bytes, Any]]:
         """The fields and values of a hash, set or sorted set. Lists and streams have none."""
         return ()
+
+    def digest_items(self, position: Any, count: int) -> tuple[Any, list[Any]]:
+        """Returns the next position and about `count` items for `respkv.keyspace.digest`. A scan starts and ends with
+        position 0. Items are bytes if their order matters, and otherwise pairs of a field and its value."""
+        raise NotImplementedError
 
     def is_larger_than(self, bytes_max: int) -> bool:
         """Whether the encoded items exceed `bytes_max`. Loads one page at a time, and stops at the limit.
@@ -187,6 +205,9 @@ class Mapping(Collection):
 
     def content(self) -> Any:
         return self.items()
+
+    def digest_items(self, position: Any, count: int) -> tuple[Any, list[Any]]:
+        return self.scan(position, count)
 
     def get(self, field: bytes) -> Any:
         """The value of `field`; None if it is absent."""

@@ -19,14 +19,14 @@ from typing import Any, Final
 
 from crcmod import mkCrcFun
 
-from respkv.keyspace.rdb.documents import BadDocument, is_document
+from respkv.keyspace.rdb.modules import BadModuleValue
 from respkv.keyspace.rdb.streams import CODE_WITH_RELEASED
 from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_string, never_suspend
-from respkv.keyspace.rdb.values import EXPIRING_HASH, Value, decode_value, encode_value
+from respkv.keyspace.rdb.values import EXPIRING_HASH, Value, decode_value, encode_value, type_of
 from respkv.keyspace.suspension import Check
 
-__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadDocument", "BadFormat", "TooLarge", "Value", "crc64",
-           "dump", "dump_libraries", "is_document", "load", "load_libraries", "version_of", "with_footer"]  # fmt: skip
+__all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "BadModuleValue", "TooLarge", "Value", "crc64",
+           "dump", "dump_libraries", "load", "load_libraries", "type_of", "version_of", "with_footer"]  # fmt: skip
 
 VERSION: Final = 10
 _VERSIONS_OF_CODES: Final = {EXPIRING_HASH: 12, CODE_WITH_RELEASED: 14}
@@ -118,7 +118,7 @@ def load(
     Raises:
         BadChecksum: the footer is invalid.
         BadFormat: the value is malformed, or is an empty collection.
-        BadDocument: a kind of BadFormat that says what is wrong with a document.
+        BadModuleValue: a kind of BadFormat that says what is wrong with the value of a module type.
         TooLarge: a kind of BadFormat, for more than `value_bytes_max` bytes or `items_max` compactly encoded elements.
     """
     source = _without_footer(payload, value_bytes_max, items_max, check, before_parsing)

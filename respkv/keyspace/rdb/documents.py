@@ -17,15 +17,15 @@ from math import isfinite
 from typing import Final
 
 from respkv.documents.codec import DEPTH_MAX, DOCUMENT_BYTES_MAX, INTEGERS, Json, compact, printer, too_deep, too_large
+from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.rdb import modules
-from respkv.keyspace.rdb.modules import field
+from respkv.keyspace.rdb.modules import BadModuleValue, field
 from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_length, encode_string
-from respkv.keyspace.values import JSON, TYPE_NAMES
+from respkv.keyspace.values import JSON
 from respkv.reply import RespError
 
-TYPE_NAME: Final = TYPE_NAMES[JSON]
-
-_ID: Final = encode_length(modules.id_of(TYPE_NAME, 3))
+_TYPE_NAME: Final = DATA_TYPES[JSON].name
+_ID: Final = encode_length(modules.id_of(_TYPE_NAME, 3))
 _ENCODED_BYTES_MAX: Final = 3 * DOCUMENT_BYTES_MAX  # CBOR needs up to 9 bytes for a float of 4 characters
 _VALUES_PER_CHECK: Final = 1024
 
@@ -39,30 +39,16 @@ _TYPED_ARRAYS: Final = dict(zip((64, 69, 70, 71, 72, 77, 78, 79, 84, 85, 86), "B
 """The `struct` format of the elements of a little-endian typed array, by its tag."""
 
 
-class BadDocument(BadFormat):
-    """A document is not valid JSON, exceeds a limit, or has an unknown encoding version. The message says which."""
-
-
-def is_document(payload: bytes) -> bool:
-    """Whether a DUMP payload starts like that of a document."""
-    if payload[:2] != bytes((modules.CODE, _ID[0])):
-        return False
-    return modules.name_of(int.from_bytes(payload[2 : 1 + len(_ID)], "big")) == TYPE_NAME
-
-
 def encode_document(text: bytes) -> bytes:
     return b"".join((_ID, bytes((modules.STRING,)), encode_string(text), bytes((modules.END,))))
 
 
-def decode_document(source: Reader) -> bytes:
-    """Decodes a module's value to compact JSON text. Raises BadFormat, also for any other module type."""
-    module_id = source.length()
-    if modules.name_of(module_id) != TYPE_NAME:
-        raise BadFormat
+def decode_document(source: Reader, version: int) -> bytes:
+    """Decodes the fields of an encoding version to compact JSON text. Raises BadFormat."""
     kept_bytes = max(0, source.available_bytes - _ENCODED_BYTES_MAX)  # a larger value is not even decompressed
     source.available_bytes -= kept_bytes
     try:
-        text = _read(source, module_id & modules.VERSION_MASK)
+        text = _read(source, version)
         if len(text) > DOCUMENT_BYTES_MAX:
             raise too_large()
     except TooLarge:
@@ -72,15 +58,15 @@ def decode_document(source: Reader) -> bytes:
     except RespError as error:
         raise _refusal(error) from None
     except UnicodeDecodeError:
-        raise BadDocument("invalid JSON: a string is not UTF-8") from None
+        raise BadModuleValue("invalid JSON: a string is not UTF-8") from None
     finally:
         source.available_bytes += kept_bytes
     field(source, modules.END)
     return text
 
 
-def _refusal(error: RespError) -> BadDocument:
-    return BadDocument(error.text.removeprefix("ERR "))
+def _refusal(error: RespError) -> BadModuleValue:
+    return BadModuleValue(error.text.removeprefix("ERR "))
 
 
 def _read(source: Reader, version: int) -> bytes:
@@ -88,7 +74,7 @@ def _read(source: Reader, version: int) -> bytes:
     if version == 0:
         return to_text(_Version0(source).value())
     if version not in (2, 3, 4):
-        raise BadDocument(f"encoding version {version} of {TYPE_NAME} is not supported")
+        raise BadModuleValue(f"encoding version {version} of {_TYPE_NAME} is not supported")
     data = field(source, modules.STRING).string()
     if version == 2 and field(source, modules.UNSIGNED).length():
         field(source, modules.STRING).skip_strings(1)

@@ -25,6 +25,11 @@ _ALPHABET: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz01234567
 _SHIFTS: Final = range(58, 9, -6)
 
 
+class BadModuleValue(BadFormat):
+    """A value of a supported module type is invalid, exceeds a limit, or has an unknown encoding version. The message
+    says which."""
+
+
 def id_of(type_name: str, version: int) -> int:
     return version + sum(_ALPHABET.index(letter) << shift for letter, shift in zip(type_name, _SHIFTS, strict=True))
 

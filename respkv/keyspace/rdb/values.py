@@ -33,20 +33,21 @@ little endian.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from math import isnan
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
+from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.rdb import modules, streams
 from respkv.keyspace.rdb.documents import decode_document, encode_document
 from respkv.keyspace.rdb.packed import intset, listpack, reserve, unpack, ziplist, zipmap
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 from respkv.keyspace.suspension import CheckedList
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING
+from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
 
-_CODES: Final = {STRING: 0, LIST: 1, SET: 2, HASH: 4, SORTED_SET: 5}
 EXPIRING_HASH: Final = 24
 
 _SCORE: Final = Struct("<d")
@@ -55,6 +56,7 @@ _EXPIRY_MAX: Final = (1 << 46) - 1  # the latest expiry of a hash field
 _SINGLE_STRINGS: Final = frozenset((0, *range(9, 14), 16, 17, 20))
 _STRINGS_OF_ITEMS: Final = {1: 1, 2: 1, 4: 2, 14: 1}
 """The number of strings per item, for the codes whose data is a count followed by strings."""
+_SORTED_SET_CODE: Final = 5
 _NODES_CODE: Final = 18
 _TEXT_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}  # special values of the length byte
 _PLAIN, _PACKED = 1, 2
@@ -75,6 +77,19 @@ class Value(NamedTuple):
     expiries: dict[bytes, int] = {}  # noqa: RUF012 - never modified. Hash field -> Unix time in ms
 
 
+class Codec(NamedTuple):
+    """The RDB format of one data type.
+
+    Attributes:
+        encode: returns the code and the data for a value's content.
+        decode_module: for a module type, decodes what follows the module ID, given the encoding version. Redis's own
+            types have several codes each, which `_READERS` lists.
+    """
+
+    encode: Callable[[Any], tuple[int, bytes]]
+    decode_module: Callable[[Reader, int], Any] | None = None
+
+
 def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | None = None) -> tuple[int, bytes]:
     """Returns a value's RDB type code and its RDB encoding.
 
@@ -82,12 +97,6 @@ def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | Non
     iterable of a collection's items. For a hash these are (field, value) pairs, and for a sorted set (member, score)
     pairs. `expiries` holds the field expiries of a hash.
     """
-    if value_type == STRING:
-        return _CODES[STRING], encode_string(content)
-    if value_type == JSON:
-        return modules.CODE, encode_document(content)
-    if value_type == STREAM:
-        return streams.encode_stream(content)
     if expiries:
         base = min(expiries.values())
         parts = [
@@ -96,14 +105,20 @@ def encode_value(value_type: int, content: Any, expiries: dict[bytes, int] | Non
             + encode_string(value)
             for field, value in content
         ]
-        return EXPIRING_HASH, _TIME.pack(base) + encode_length(len(parts)) + b"".join(parts)
-    if value_type == HASH:
-        parts = [encode_string(field) + encode_string(value) for field, value in content]
-    elif value_type == SORTED_SET:
-        parts = [encode_string(member) + _SCORE.pack(score) for member, score in content]
-    else:
-        parts = list(map(encode_string, content))
-    return _CODES[value_type], encode_length(len(parts)) + b"".join(parts)
+        return EXPIRING_HASH, _TIME.pack(base) + _counted(parts)
+    return CODECS[value_type].encode(content)
+
+
+def _counted(parts: list[bytes]) -> bytes:
+    return encode_length(len(parts)) + b"".join(parts)
+
+
+def _encode_hash(pairs: Iterable[tuple[bytes, bytes]]) -> tuple[int, bytes]:
+    return 4, _counted([encode_string(field) + encode_string(value) for field, value in pairs])
+
+
+def _encode_sorted_set(pairs: Iterable[tuple[bytes, float]]) -> tuple[int, bytes]:
+    return _SORTED_SET_CODE, _counted([encode_string(member) + _SCORE.pack(score) for member, score in pairs])
 
 
 def decode_value(code: int, source: Reader) -> Value:
@@ -112,10 +127,34 @@ def decode_value(code: int, source: Reader) -> Value:
     read_rows = _EXPIRING_HASHES[source.version >= VALKEY_VERSION].get(code)
     if read_rows is not None:
         return _with_expiries(read_rows(source))
+    if code == modules.CODE:
+        return _module_value(source)
     if code not in _READERS:
         raise BadFormat
     value_type, read = _READERS[code]
     return Value(value_type, read(source))
+
+
+def _module_value(source: Reader) -> Value:
+    module_id = source.length()
+    value_type = MODULE_TYPES.get(modules.name_of(module_id))
+    if value_type is None or (decode := CODECS[value_type].decode_module) is None:
+        raise BadFormat
+    return Value(value_type, decode(source, module_id & modules.VERSION_MASK))
+
+
+def type_of(payload: bytes) -> int | None:
+    """The type code of the value with which `payload` starts, without decoding it; None if it is not supported."""
+    if not payload:
+        return None
+    code = payload[0]
+    if code in _READERS:
+        return _READERS[code][0]
+    if code == modules.CODE:
+        with suppress(BadFormat):
+            module_id = Reader(payload, 1, len(payload), version=0, available_bytes=0).length()
+            return MODULE_TYPES.get(modules.name_of(module_id))
+    return HASH if any(code in codes for codes in _EXPIRING_HASHES) else None
 
 
 def skip_value(code: int, source: Reader) -> None:
@@ -126,7 +165,7 @@ def skip_value(code: int, source: Reader) -> None:
         source.skip_strings(_STRINGS_OF_ITEMS[code] * source.length())
     elif code in _SINGLE_STRINGS:
         source.skip_strings(1)
-    elif code == _CODES[SORTED_SET]:
+    elif code == _SORTED_SET_CODE:
         for _ in range(source.length()):
             source.skip_strings(1)
             source.skip(_SCORE.size)
@@ -246,6 +285,18 @@ def _node(source: Reader) -> Callable[[], list[bytes]]:
     raise BadFormat
 
 
+CODECS: Final = TypeTable({
+    STRING: Codec(lambda string: (0, encode_string(string))),
+    LIST: Codec(lambda items: (1, _counted(list(map(encode_string, items))))),
+    SET: Codec(lambda members: (2, _counted(list(map(encode_string, members))))),
+    SORTED_SET: Codec(_encode_sorted_set),
+    HASH: Codec(_encode_hash),
+    STREAM: Codec(streams.encode_stream),
+    JSON: Codec(lambda text: (modules.CODE, encode_document(text)), decode_document),
+})  # fmt: skip
+MODULE_TYPES: Final = {DATA_TYPES[code].name: code for code, codec in CODECS.items() if codec.decode_module}
+"""The type codes of the supported module types, by name."""
+
 _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     0: (STRING, Reader.string),
     1: (LIST, _strings),
@@ -253,7 +304,6 @@ _READERS: Final[dict[int, tuple[int, Callable[[Reader], Any]]]] = {
     3: (SORTED_SET, _old_sorted_set),
     4: (HASH, _hash),
     5: (SORTED_SET, _sorted_set),
-    modules.CODE: (JSON, decode_document),
     9: (HASH, lambda source: _pairs(unpack(source, zipmap))),
     10: (LIST, lambda source: unpack(source, ziplist)),
     11: (SET, lambda source: unpack(source, intset)),

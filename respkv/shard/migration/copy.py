@@ -21,6 +21,7 @@ from copy import copy
 from itertools import compress, islice
 from typing import Final
 
+from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.slots import CopyAttempt, slot_set
 from respkv.keyspace.system import (
@@ -33,7 +34,7 @@ from respkv.keyspace.system import (
     parse_page_key,
     timed_key,
 )
-from respkv.keyspace.values import TREE_FLAG, ColdRead
+from respkv.keyspace.values import ColdRead
 from respkv.shard.migration.rows import RowReader, StringStream
 from respkv.shard.protocol.migration import PURGED, Purge, Stage
 from respkv.storage.engine import BulkReader, Reader, Row
@@ -286,8 +287,8 @@ class SlotCopy:
                 self._scan_without_bulk()
                 return
             queue.update(dict.fromkeys(others))
-            # Besides roots, the types of markers and timers have this flag.
-            queue.update({row[0]: None for row in found if row[1] & TREE_FLAG or row[0] in dirty})
+            # The reader handles the other record types: roots of trees, markers, timers and unknown types.
+            queue.update({row[0]: None for row in found if row[1] not in DATA_TYPES or row[0] in dirty})
             if stale:  # the queue skips them
                 queue.update({row[0]: None for row in found if client_key(row[0])[0] in stale})
             found = [row for row in found if row[0] not in queue]

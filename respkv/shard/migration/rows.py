@@ -13,11 +13,12 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
+from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.collections.tree import collection_id_and_last, with_collection_id
 from respkv.keyspace.prefetch import Lookup, Prefetch
 from respkv.keyspace.slots import CopyAttempt
 from respkv.keyspace.system import COLLECTION_ID_BYTES, PAGES_BUCKET, TYPE, client_key, page_key, parse_page_key
-from respkv.keyspace.values import JSON, STRING, TREE_FLAG
+from respkv.keyspace.values import STRING, TREE_FLAG
 from respkv.shard.protocol.migration import Chunk
 from respkv.storage import delta
 from respkv.storage.engine import LargeValueReader, Reader, Row
@@ -27,6 +28,7 @@ from respkv.storage.record import MARKER, MARKER_VALUE, TOMBSTONE, Record
 from respkv.storage.unreadable import is_marker_error
 
 PREFETCH_BYTES: Final = 8 << 20
+_PLAIN_TYPES: Final = frozenset((STRING, TOMBSTONE, TYPE, MARKER))  # the records that are not pages
 
 
 class StringStream:
@@ -51,7 +53,7 @@ class StringStream:
 
 
 class RowReader:
-    """Reads the applied state of `engine` for `attempt`. Its methods raise `Damaged` if a record is corrupt.
+    """Reads the applied state of `engine` for `attempt`. Its methods may raise `Damaged` and `UnknownType`.
 
     A marker is copied like any other record if `is_lost` says that no replica has the value of its key.
 
@@ -108,10 +110,12 @@ class RowReader:
         if bucket == PAGES_BUCKET:
             collection_id, number = parse_page_key(key)
             key = page_key(self.staged_ids[collection_id], number)
-        elif records[0].type & TREE_FLAG and records[0].type not in (TYPE, MARKER):
-            return self._root_rows(key, records)
-        elif records[0].type == JSON and self._may_follow_by_deltas(records[0]):
-            self._streamed[key] = engine.base_version(key)
+        elif records[0].type not in _PLAIN_TYPES:
+            data_type = DATA_TYPES[records[0].type & ~TREE_FLAG]
+            if records[0].type & TREE_FLAG:
+                return self._root_rows(key, records)
+            if data_type.join_deltas and self._may_follow_by_deltas(records[0]):
+                self._streamed[key] = engine.base_version(key)
         return [(key, *record) for record in records]
 
     def _records(self, key: bytes, bucket: int) -> list[Record]:
@@ -171,10 +175,8 @@ class RowReader:
     def _joined_delta(self, key: bytes) -> Row:
         """Joins all deltas of a value. Applying those that the target's copy already includes changes nothing."""
         expire_ms = self._engine.stored_expiry(key) or 0
-        if self._engine.type_of(key) == JSON:
-            history = b"".join(self._engine.deltas_of(key))
-            return key, JSON, delta.flagged(expire_ms, joined=bool(history), empty=not history), history
-        length, pieces = delta.combine(0, self._engine.deltas_of(key))
-        if not length:
-            return key, STRING, delta.flagged(expire_ms, empty=True), b""
-        return key, STRING, delta.flagged(expire_ms, joined=True), delta.encode(length, pieces)
+        record_type = self._engine.type_of(key)
+        join = DATA_TYPES[record_type].join_deltas
+        assert join is not None
+        value = join(self._engine.deltas_of(key))
+        return key, record_type, delta.flagged(expire_ms, joined=bool(value), empty=not value), value

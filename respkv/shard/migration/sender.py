@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from respkv import errors
 from respkv.keyspace.slots import CopyAttempt
-from respkv.keyspace.values import ColdRead
+from respkv.keyspace.values import ColdRead, UnknownType
 from respkv.reply import RespError
 from respkv.search import catalog
 from respkv.search.schema import Definition
@@ -154,7 +154,7 @@ class Sender:
             except ColdRead as cold:
                 cold.fetch.then(partial(self._build_and_submit, copy, target))
                 return
-            except (Damaged, OSError) as error:
+            except (Damaged, UnknownType, OSError) as error:
                 self.close()
                 self._repair.prepare_copy()
                 self._problem, self._backoff_ticks = f"the source shard cannot read its data: {error}", BACKOFF_TICKS

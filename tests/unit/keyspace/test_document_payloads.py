@@ -129,7 +129,7 @@ def test_the_limits_are_exact(shard: OneShard) -> None:
     assert all(restore(shard, payload) == OK for payload in nested(DEPTH_MAX))
     longest = b'["%b",1000000000000000.0]' % (b"x" * (DOCUMENT_BYTES_MAX - 23))
     assert len(rdb.load(rdb.dump(JSON, longest), UNLIMITED).content) == DOCUMENT_BYTES_MAX
-    with pytest.raises(rdb.BadDocument, match="would exceed"):  # the limit applies to the printed form
+    with pytest.raises(rdb.BadModuleValue, match="would exceed"):  # the limit applies to the printed form
         rdb.load(rdb.dump(JSON, longest.replace(b'",1000000000000000.0', b'x",1e15')), UNLIMITED)
     with pytest.raises(rdb.TooLarge):
         rdb.load(rdb.dump(JSON, TEXT), len(TEXT) - 1)

@@ -27,7 +27,7 @@ Command = Sequence[Any]
 
 def is_large(payload: bytes) -> bool:
     """Whether `restoring` yields several commands for a DUMP payload."""
-    return len(payload) >= _LARGE_BYTES and not rdb.is_document(payload)  # a document is a single record
+    return len(payload) >= _LARGE_BYTES and rdb.type_of(payload) != JSON  # a document is a single record
 
 
 def string_in(name: bytes, payload: bytes) -> bytes | None:
@@ -38,7 +38,7 @@ def string_in(name: bytes, payload: bytes) -> bytes | None:
 def _load(name: bytes, payload: bytes) -> rdb.Value:
     try:
         return rdb.load(payload, _VALUE_BYTES_MAX)
-    except rdb.BadDocument as error:
+    except rdb.BadModuleValue as error:
         raise FileError(f"cannot import key {name!r}: {error}") from None
     except (rdb.BadFormat, rdb.BadChecksum):
         raise FileError(f"cannot read the value of key {name!r}: it is corrupt or of an unsupported type") from None
