@@ -51,7 +51,7 @@ class KnownError(StrEnum):
     ONLY_ONE_SHARD = "the cluster has only one shard; use BACKUP BEGIN 0"
     CUT_NEEDS_VERSION_2 = "BACKUP CUT needs cluster version 2; run `respkv change upgrade`"
     NEEDS_DOCUMENTS = "JSON and search need cluster version 3; {}"
-    NEEDS_VERSION_4 = "{} needs cluster version 4; upgrade every node, then run `respkv change upgrade`"
+    NEEDS_VERSION = "{} needs cluster version {}; upgrade every node, then run `respkv change upgrade`"
     INDEX_EXISTS = "Index already exists"
     ALIAS_EXISTS = "Alias already exists"
     NAME_TAKEN_BY_INDEX = "Alias conflicts with an existing index name"
@@ -106,8 +106,8 @@ def needs_documents(*, is_new: bool) -> RespError:
     return KnownError.NEEDS_DOCUMENTS.error(remedy)
 
 
-def needs_version_4(feature: str) -> RespError:
-    return KnownError.NEEDS_VERSION_4.error(feature)
+def needs_version(version: int, feature: str) -> RespError:
+    return KnownError.NEEDS_VERSION.error(feature, str(version))
 
 
 def index_exists() -> RespError:

@@ -77,7 +77,7 @@ def _foreign() -> dict[str, frozenset[str]]:
 
 def _is_baseline(spec: Spec) -> bool:
     """Whether Redis 7.0 has the command. The `since` of a JSON or search command is the version of its module."""
-    return not spec.needs_documents and tuple(map(int, spec.since.split("."))) < (7, 1)
+    return not spec.cluster_version and tuple(map(int, spec.since.split("."))) < (7, 1)
 
 
 @cache

@@ -48,15 +48,20 @@ class Capabilities(Service):
         """Returns whether the cluster is new, and as far as is known will allow documents once all nodes connect."""
         return self._maps.is_new and all(version >= DOCUMENTS_VERSION for version in self._versions.values())
 
-    def require_documents(self, feature: str) -> None:
-        """Raises RespError unless JSON and search are allowed, including a `feature` that needs cluster version 4.
+    def has_version(self, version: int) -> bool:
+        """Returns whether the cluster version is at least `version`."""
+        return self._maps.current.version >= version
+
+    def require_version(self, version: int, feature: str) -> None:
+        """Raises RespError unless the cluster version is at least `version`, which the named `feature` needs.
 
         A node sends a new map on a link before anything else, so a leader allows whatever its peers forward.
         """
-        if not self.has_documents():
+        if self.has_version(version):
+            return
+        if version <= REPAIR_VERSION and not self.has_documents():  # up to there, all features are of JSON or search
             raise errors.needs_documents(is_new=self.expects_documents())
-        if feature and not self.has_version_4():
-            raise errors.needs_version_4(feature)
+        raise errors.needs_version(version, feature)
 
     def has_markers(self) -> bool:
         """Returns whether replicas may store markers for unreadable keys."""
@@ -64,7 +69,7 @@ class Capabilities(Service):
 
     def has_version_4(self) -> bool:
         """Returns whether all nodes understand the search commands, definitions and headers of cluster version 4."""
-        return self._maps.current.version >= REPAIR_VERSION
+        return self.has_version(REPAIR_VERSION)
 
     def _others(self) -> list[str]:
         return [node for node in self._maps.current.node_ids if node != self._messenger.node]

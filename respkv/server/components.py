@@ -45,13 +45,13 @@ from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.dispatch.cluster_view import ViewRouter
 from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.debug_flags import DebugFlags
-from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.order import Order
 from respkv.server.dispatch.runner import CommandRunner
 from respkv.server.dispatch.stale_reads import StaleReads
+from respkv.server.dispatch.versions import VersionCheck
 from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.flushes import ScriptFlushLog
@@ -369,7 +369,7 @@ class ServerComponents:
             handlers=self.handlers,
             cursors=self.cursors,
             stale_reads=self.stale_reads,
-            documents=DocumentsCheck(self.capabilities, self.handles[0].timeout_s, self.clock),
+            versions=VersionCheck(self.capabilities, self.handles[0].timeout_s, self.clock),
         )
         batched = BatchedRoute(self.cross_shard_route, self.order, self.hooks, self.timekeeper, self.renamed)
         self.maps.watch(batched.follow)

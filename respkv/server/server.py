@@ -136,7 +136,7 @@ class Server(ServerComponents):
             cross_shard=self.cross_shard.hooks[shard],
             may_split_slots=self.capabilities.may_split_slots,
             may_mark=self.capabilities.has_markers,
-            require_documents=self.capabilities.require_documents,
+            require_version=self.capabilities.require_version,
         )
 
     def _step_down_recipients(self) -> list[str]:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import respkv.commands
+from respkv.cluster.map import NEWEST_VERSION
 from respkv.commands.core.table import COMMANDS
 from respkv.server.dispatch.batched.keyed import keyed_commands
 from tests.support.running import respkv
@@ -27,7 +28,7 @@ SETBIT e 7 1|GETBIT e 7|GETBIT e 0|BITCOUNT e|BITPOS e 1|BITPOS none 1|incr lowe
 
 
 def test_commands_with_keys_at_any_position_are_batchable() -> None:
-    found = keyed_commands((), has_documents=True)
+    found = keyed_commands((), NEWEST_VERSION)
     assert {
         b"SET",
         b"set",
@@ -42,7 +43,7 @@ def test_commands_with_keys_at_any_position_are_batchable() -> None:
     } <= found.keys()
     assert not {b"PING", b"SCAN", b"OBJECT", b"SORT", b"COPY", b"FT.SEARCH"} & found.keys()
     assert found.keys() <= COMMANDS.keys()
-    assert b"INCR" not in keyed_commands({b"incr": b""}, has_documents=True)
+    assert b"INCR" not in keyed_commands({b"incr": b""}, NEWEST_VERSION)
 
 
 def counted(wire: Wire) -> dict[str, str]:

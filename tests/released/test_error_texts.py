@@ -23,7 +23,7 @@ RELEASED = {
     "ONLY_ONE_SHARD": "the cluster has only one shard; use BACKUP BEGIN 0",
     "CUT_NEEDS_VERSION_2": "BACKUP CUT needs cluster version 2; run `respkv change upgrade`",
     "NEEDS_DOCUMENTS": "JSON and search need cluster version 3; x",
-    "NEEDS_VERSION_4": "x needs cluster version 4; upgrade every node, then run `respkv change upgrade`",
+    "NEEDS_VERSION": "x needs cluster version 4; upgrade every node, then run `respkv change upgrade`",
     "NO_SUCH_LIBRARY": "Library not found",
     "CORRUPT_VALUE": "the value is corrupt on disk and there is no other replica that can supply it: x",
     "INDEX_EXISTS": "Index already exists",
@@ -40,7 +40,7 @@ RELEASED = {
 def test_the_released_texts_are_still_sent_and_recognized() -> None:
     assert RELEASED.keys() == KnownError.__members__.keys()
     for name, text in RELEASED.items():
-        assert KnownError[name].error("x", "x").text == f"ERR {text}"
+        assert KnownError[name].error("x", "4" if name == "NEEDS_VERSION" else "x").text == f"ERR {text}"
         assert KnownError.of(f"ERR {text}") is KnownError[name]
 
 

@@ -35,7 +35,7 @@ NO_SERVER = ServerHooks(
     cross_shard=SimpleNamespace(is_enabled=False, discard_execution=_ignore),
     may_split_slots=lambda: True,
     may_mark=lambda: True,
-    require_documents=lambda _feature: None,
+    require_version=lambda _version, _feature: None,
 )
 
 

@@ -100,12 +100,11 @@ class Context:
     SCAN iterates over keys in the order of their hash slots. `may_split_slots` returns whether SCAN may return a cursor
     in the middle of a slot, which requires that all nodes run a version that understands such a cursor.
 
-    `require_documents` raises RespError unless the cluster version allows JSON documents. Only a command outside the
-    groups `json` and `search` that can create a document, such as RESTORE, needs to call it. A search command
-    passes it the name of a feature that needs cluster version 4, and any other an empty string.
+    `require_version` takes a cluster version and the name of a feature, and raises RespError if the cluster has a lower
+    version. A command calls it if its arguments need more than its `Spec.cluster_version`, as a RESTORE payload may.
     """
 
-    __slots__ = ("encode", "indexes", "may_split_slots", "require_documents", "rng", "scripts", "value_bytes_max")
+    __slots__ = ("encode", "indexes", "may_split_slots", "require_version", "rng", "scripts", "value_bytes_max")
     encode: Callable[[Reply, int, Check], bytes]
     """Encodes a reply in a RESP version."""
     indexes: Indexes
@@ -116,9 +115,9 @@ class Context:
         seed: int = 0,
         value_bytes_max: int = VALUE_BYTES_MAX,
         may_split_slots: Callable[[], bool] = lambda: True,
-        require_documents: Callable[[str], None] = lambda _feature: None,
+        require_version: Callable[[int, str], None] = lambda _version, _feature: None,
     ) -> None:
         self.value_bytes_max = value_bytes_max
         self.may_split_slots = may_split_slots
-        self.require_documents = require_documents
+        self.require_version = require_version
         self.rng = random.Random(seed)

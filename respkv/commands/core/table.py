@@ -26,6 +26,8 @@ from typing import Any, Final, Literal, TypeVar
 from respkv import errors
 from respkv.commands.core.fanout import FanOut
 from respkv.commands.core.routing import Routing
+from respkv.keyspace.collections.data_types import DATA_TYPES
+from respkv.keyspace.values import JSON
 
 Fn = TypeVar("Fn", bound=Callable[..., Any])
 Kind = Literal["data", "server"]
@@ -41,9 +43,9 @@ FLAGS: Final = (
     "skip_monitor", "skip_slowlog", "asking", "fast", "no_auth", "no_mandatory_keys", "no_async_loading", "no_multi",
     "movablekeys", "allow_busy",
 )  # fmt: skip
-DOCUMENT_GROUPS: Final = ("json", "search")
-"""The groups, and ACL categories, of the commands that Redis has in its JSON and search modules."""
-_VERSION_4_COMMANDS: Final = ("FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID")
+GROUP_VERSIONS: Final = {"json": DATA_TYPES[JSON].cluster_version, "search": 3}
+"""The groups, and ACL categories, of the commands that Redis has in modules, and their cluster versions."""
+_COMMAND_VERSIONS: Final = dict.fromkeys(("FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID"), 4)
 _DOCUMENT_PREFIXES: Final = (b"json.", b"ft.", b"_ft.")
 
 # The ACL category that Redis's command files give the commands of a group.
@@ -144,8 +146,7 @@ class Spec:
         key_slice: the same positions as a slice of the arguments.
         keys_of: locates keys that are not at fixed positions. It returns none if the declared key count is wrong.
         fan_out: how to split the command across shards and merge the replies, if its keys are independent.
-        needs_documents: it is refused below cluster version 3, like every command of the groups `json` and `search`.
-        version_4_feature: its upper-case name if it is also refused below cluster version 4, and otherwise empty.
+        cluster_version: for a command of `GROUP_VERSIONS`, the cluster version below which it is refused; otherwise 0.
         categories: the ACL categories, without `@`.
         syntax: the arguments, in the notation of `respkv.commands.core.syntax`.
         history: the changes to the command, as (version, text) pairs.
@@ -174,8 +175,7 @@ class Spec:
     routing: Routing
     is_write: bool
     is_readonly: bool
-    needs_documents: bool
-    version_4_feature: str
+    cluster_version: int
     growth: Growth
     syntax: str
     history: tuple[tuple[str, str], ...]
@@ -269,8 +269,7 @@ def command(
             routing=Routing(**dict.fromkeys(routed.split(), True)),
             is_write="write" in words or (is_about_scripts and not words & {"readonly", "allow_busy"}),
             is_readonly="readonly" in words or (is_about_scripts and "allow_busy" in words),
-            needs_documents=group in DOCUMENT_GROUPS,
-            version_4_feature=name.upper() if name.upper() in _VERSION_4_COMMANDS else "",
+            cluster_version=_COMMAND_VERSIONS.get(name.upper(), GROUP_VERSIONS.get(group, 0)),
             growth=Growth.REWRITES if rewrites else _growth(words, key_specs),
             syntax=syntax,
             history=tuple((since, text) for since, _, text in (entry.partition(" ") for entry in history)),

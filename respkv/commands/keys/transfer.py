@@ -318,7 +318,7 @@ def restore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if ttl_ms < 0:
         raise errors.generic("Invalid TTL value, must be >= 0")
     if (code := rdb.type_of(payload)) and DATA_TYPES[code].cluster_version:
-        ctx.require_documents("")
+        ctx.require_version(DATA_TYPES[code].cluster_version, f"the type {DATA_TYPES[code].name}")
     value = _load(db, payload, ctx.value_bytes_max)
     if ttl_ms:
         ttl_ms = wrap64(ttl_ms + (db.ahead_ms if options.absolute else db.now_ms))

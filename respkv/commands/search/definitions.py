@@ -88,7 +88,7 @@ def ft_alter(db: Db, args: list[bytes], ctx: Context) -> Reply:
 def _storable(definition: Definition, ctx: Context) -> Definition:
     """Raises RespError unless every node can decode `definition`."""
     if feature := version_4_feature(definition):
-        ctx.require_documents(feature)
+        ctx.require_version(4, feature)
     return definition
 
 

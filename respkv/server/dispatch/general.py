@@ -45,7 +45,6 @@ from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.cross_shard.waiting import CrossShardWait
 from respkv.server.dispatch.cursor_query import run_index_read
 from respkv.server.dispatch.debugger import check_debugger, note_refusal
-from respkv.server.dispatch.documents import DocumentsCheck
 from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import (
     Hooks,
@@ -69,6 +68,7 @@ from respkv.server.dispatch.shards import (
     read_local,
 )
 from respkv.server.dispatch.stale_reads import StaleReads, read_when_fetched, serves_stale_reads
+from respkv.server.dispatch.versions import VersionCheck
 from respkv.server.metrics import probes
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -105,7 +105,7 @@ class GeneralRoute:
         renamed: Mapping[bytes, bytes],
         handlers: Handlers,
         cursors: Cursors,
-        documents: DocumentsCheck,
+        versions: VersionCheck,
         stale_reads: StaleReads,
     ) -> None:
         self._config = config
@@ -123,7 +123,7 @@ class GeneralRoute:
         self._renamed = renamed
         self._handlers = handlers
         self._cursors = cursors
-        self._documents = documents
+        self._versions = versions
         self._stale_reads = stale_reads
 
     def dispatch(self, batch: PipelineBatch, args: list[bytes]) -> bool:
@@ -155,10 +155,10 @@ class GeneralRoute:
                 return False
             if self._router.only_handle is None and self._cross_shard.hold_if_stale(call):
                 return False
-            if call.spec.needs_documents:
-                if self._documents.hold_if_founding(call):
+            if call.spec.cluster_version:
+                if self._versions.hold_if_founding(call):
                     return False
-                call = self._documents.checked(call)
+                call = self._versions.checked(call)
         if session.reply_mode == REPLY_SKIP:
             session.reply_mode = REPLY_ON
             self._execute(batch, call, args)
@@ -261,7 +261,7 @@ class GeneralRoute:
                 break
             if not spec.arity_ok(len(args)) or connection.closing:
                 break
-            if spec.needs_documents and not self._documents.has_version_4():
+            if spec.cluster_version and not self._versions.has_version(spec.cluster_version):
                 break
             try:
                 if not connection.session.user.everything:
@@ -376,7 +376,7 @@ class GeneralRoute:
             handle = router.handles[self._view.default_shard(session)]
         elif spec.routing.is_polled:
             call = MultiStepCall.of(call, router, self._gate)
-            has_version_4 = self._documents.has_version_4()
+            has_version_4 = self._versions.has_version_4()
             return call.start(run_index_read(call, self._timekeeper, self._cursors, has_version_4=has_version_4))
         elif spec.fan_out is SCAN and not isinstance(page := self._scan_at_once(call), NotLocal):
             return page

@@ -66,4 +66,4 @@ class ServerHooks:
     script_server: ScriptServer
     cross_shard: CrossShardHooks
     may_split_slots: Callable[[], bool]
-    require_documents: Callable[[str], None]
+    require_version: Callable[[int, str], None]

@@ -237,7 +237,7 @@ class Replica:
             script_server=hooks.script_server,
             cross_shard=hooks.cross_shard,
             may_split_slots=hooks.may_split_slots,
-            require_documents=hooks.require_documents,
+            require_version=hooks.require_version,
         )
 
     def _make_group(self, configuration: Indexed) -> Group:

@@ -143,7 +143,7 @@ class Executor:
         self.context = Context(
             seed=random.getrandbits(63),
             may_split_slots=settings.may_split_slots,
-            require_documents=settings.require_documents,
+            require_version=settings.require_version,
         )
         self.context.encode = encode_checked
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)

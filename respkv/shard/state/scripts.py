@@ -123,7 +123,7 @@ class Scripts:
     ) -> None:
         self.libraries = Libraries(db, clock)
         self.running: Running | None = None
-        self.host = ScriptHost(run_command, db, clock, settings.require_documents)
+        self.host = ScriptHost(run_command, db, clock, settings.require_version)
         self._settings = settings
         self._db = db
         self._now = clock.now

@@ -47,8 +47,8 @@ class MachineSettings:
     That requires every node to be newer than build `bf34db6`, which ends a SCAN at any cursor that is not a slot
     number.
     """
-    require_documents: Callable[[str], None]
-    """Raises RespError unless the cluster version allows JSON and search, and the named feature, if any."""
+    require_version: Callable[[int, str], None]
+    """Raises RespError unless the cluster version is at least the given one, which the named feature needs."""
     slow_s: float = math.inf
     """Commands that take at least this long are reported for the slow log."""
     busy_s: float = 0.0
@@ -68,7 +68,7 @@ class MachineSettings:
             script_server=NoServer(),
             cross_shard=None,
             may_split_slots=lambda: True,
-            require_documents=lambda _feature: None,
+            require_version=lambda _version, _feature: None,
         )
 
 

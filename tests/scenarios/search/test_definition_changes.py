@@ -18,7 +18,7 @@ def test_of_a_change_that_is_sent_to_every_node_only_the_first_succeeds() -> Non
 
 
 def test_new_definitions_are_refused_below_cluster_version_4(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Capabilities, "has_version_4", lambda _self: False)
+    monkeypatch.setattr(Capabilities, "has_version", lambda _self, version: version < 4)
     with Sim(nodes=1) as sim:
         assert sim.call("a", "FT.CREATE i SCHEMA a TAG") == b"OK"
         lines = "FT.CREATE j SCHEMA a GEO", "FT.ALTER i SCHEMA ADD b GEO", "FT.ALTER i SKIPINITIALSCAN SCHEMA ADD b TAG"

@@ -136,7 +136,7 @@ def test_the_limits_are_exact(shard: OneShard) -> None:
 
 
 def test_only_a_document_needs_the_cluster_version_for_documents(shard: OneShard) -> None:
-    shard.context = Context(require_documents=Mock(side_effect=RespError("ERR too old")))
+    shard.context = Context(require_version=Mock(side_effect=RespError("ERR too old")))
     assert restore(shard, rdb.dump(STRING, b"old")) == OK
     for payload in (*DOCUMENT_PAYLOADS, rdb.dump(JSON, b"{")):
         assert restore(shard, payload).text == "ERR too old"

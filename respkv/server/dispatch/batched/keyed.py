@@ -62,14 +62,14 @@ def _is_keyed(spec: Spec) -> bool:
     return bool(spec.key_specs) and spec.fn is not None and (spec.is_write or not routing.uses_scripts)
 
 
-def keyed_commands(renamed: Container[bytes], *, has_documents: bool) -> dict[bytes, KeyedCommand]:
+def keyed_commands(renamed: Container[bytes], cluster_version: int) -> dict[bytes, KeyedCommand]:
     """Returns the batched route's commands by lower- and upper-case name.
 
-    `renamed` holds the lower-case names that `rename-command` affects, which are left out. So are the JSON commands
-    until the cluster version allows them (`has_documents`), which the general route then refuses.
+    `renamed` holds the lower-case names that `rename-command` affects, which are left out. So are the commands that
+    need more than `cluster_version`, which the general route then refuses.
     """
     return {
         name: KeyedCommand.of(spec)
         for name, spec in COMMANDS.items()
-        if _is_keyed(spec) and name.lower() not in renamed and (has_documents or not spec.needs_documents)
+        if _is_keyed(spec) and name.lower() not in renamed and spec.cluster_version <= cluster_version
     }

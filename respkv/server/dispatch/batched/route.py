@@ -21,7 +21,7 @@ from itertools import chain, repeat
 from operator import itemgetter
 from typing import Any, Final, Literal, cast
 
-from respkv.cluster.map import DOCUMENTS_VERSION, ClusterMap
+from respkv.cluster.map import FIRST_VERSION, ClusterMap
 from respkv.commands.core.table import COMMANDS, Spec, spec_keys
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.prefetch import without_waiting
@@ -94,7 +94,7 @@ class BatchedRoute:
         self.unpipelined: dict[bytes, KeyedCommand] = {}
         self.parked = ParkedReads(router)
         self._renamed = renamed
-        self._has_documents = False
+        self._cluster_version = FIRST_VERSION
         self._router = router
         self._cross_shard = cross_shard
         self._order = order
@@ -106,15 +106,15 @@ class BatchedRoute:
         self._add_commands()
 
     def _add_commands(self) -> None:
-        self.commands.update(keyed_commands(self._renamed, has_documents=self._has_documents))
+        self.commands.update(keyed_commands(self._renamed, self._cluster_version))
         self.unpipelined.update(
             (name, each) for name, each in self.commands.items() if each.counts and not each.may_block
         )
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Adds the commands that the map's cluster version allows."""
-        if cluster_map.version >= DOCUMENTS_VERSION and not self._has_documents:
-            self._has_documents = True
+        if cluster_map.version > self._cluster_version:
+            self._cluster_version = cluster_map.version
             self._add_commands()
 
     def resolve(self, commands: list[list[bytes]]) -> list[KeyedCommand | None]:

@@ -1,4 +1,4 @@
-"""Refuses the JSON and search commands on the client's node until the cluster version allows them.
+"""Refuses a command on the client's node until the cluster version allows it.
 
 Such a command must not be forwarded, because a leader of an older release closes the link on a command that it does not
 know. The batched route leaves these commands to the general route until the version is raised, and a script's calls are
@@ -19,14 +19,15 @@ from respkv.system.clock import Clock
 _RECHECK_S: Final = 0.05
 
 
-class DocumentsCheck:
-    """Checks the commands that have `Spec.needs_documents`.
+class VersionCheck:
+    """Checks the commands that have a `Spec.cluster_version`.
 
     A new cluster serves clients shortly before it raises its version. Its commands wait for that, until `timeout_s`
     after the first of them arrived.
     """
 
     def __init__(self, capabilities: Capabilities, timeout_s: float, clock: Clock) -> None:
+        self.has_version = capabilities.has_version
         self.has_version_4 = capabilities.has_version_4
         self._capabilities = capabilities
         self._timeout_s = timeout_s
@@ -49,7 +50,7 @@ class DocumentsCheck:
         """Returns the call, or the error that refuses it. A client that must log in first gets NOAUTH later."""
         try:
             if call.session.authenticated:
-                self._capabilities.require_documents(call.spec.version_4_feature)
+                self._capabilities.require_version(call.spec.cluster_version, call.spec.name.upper())
         except RespError as error:
             return error.with_traceback(None)
         return call
