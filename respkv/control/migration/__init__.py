@@ -7,6 +7,7 @@
 | `service`     | on every node: starts copies and drops, reports their progress, and drives the others  |
 | `coordinator` | on shard 0's leader: closes all gates, executes the handover, and publishes the map    |
 | `messages`    | the peer messages between the coordinator and the gates                                |
+| `sizes`       | estimates how much data each step of a change copies                                   |
 | `stats`       | the counters for INFO and Prometheus                                                   |
 
 `docs/internals/migration.md` lists the gate's rules. Safety does not depend on them: a shard refuses any request that

@@ -19,6 +19,7 @@ from respkv.cluster.reports import Report, ShardReport
 from respkv.control.membership.changes import MembershipChanges
 from respkv.control.migration.coordinator import HandoverCoordinator, move_of
 from respkv.control.migration.messages import CloseGate, GateDrained, OpenGate, Send
+from respkv.control.migration.sizes import StepSizes
 from respkv.control.migration.stats import MigrationStats
 from respkv.control.planning import steps
 from respkv.keyspace.slots import slot_set
@@ -96,6 +97,7 @@ class Migrations(Service):
         self._send = messenger.send
         self._changes = changes
         self._gate = gate
+        self._clock = clock
         self._wake_loop = wake
         self._coordinator = HandoverCoordinator(
             maps,
@@ -112,6 +114,7 @@ class Migrations(Service):
         self._change: Change | None = None  # the running change, if it moves slots
         self._migration: Migration | None = None
         self._keys: int | None = None  # about how many keys it moves; None if they must be counted again
+        self._sizes: StepSizes | None = None  # of the last change, whether or not it moves slots
         self._ticks = 0
         self._is_due = False
         self._progress: object = None
@@ -255,7 +258,12 @@ class Migrations(Service):
     # -- reports
 
     def extend_report(self, report: Report) -> Report:
-        """Adds the state of the running migration to this node's report."""
+        """Adds the sizes of the running change and the state of its migration to this node's report."""
+        if (change := self._maps.current.change) is not None:
+            if self._sizes is None or self._sizes.change.id != change.id:
+                self._sizes = StepSizes(change, self._clock)
+            self._sizes.measure(self._handles)
+            report = self._sizes.extend_report(report)
         if self._migration is None:
             return report
         shards = tuple(self._extend_shard_report(each, self._migration) for each in report.shards)

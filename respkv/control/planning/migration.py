@@ -87,14 +87,6 @@ def source_report(migration: Migration, view: ReportView) -> ShardReport | None:
     return report if report is not None and report.migration == migration.id else None
 
 
-def percent_copied(migration: Migration, view: ReportView) -> int:
-    """Returns how much of the migration's data has reached the target."""
-    if migration.state != "copying":
-        return 100 if migration.state == "handed_over" else 0
-    report = source_report(migration, view)
-    return 0 if report is None else 100 * report.copied_keys // max(report.keys, 1)
-
-
 def keys_copied(change: Change, view: ReportView) -> int:
     """Returns about how many keys the change has handed over, or has copied in its current migration."""
     migration = change.migration
