@@ -71,7 +71,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """The approximate limit for the writes of one entry, which has to fit into one data file."""
     slow_load_bytes: int = 64 << 20
     """Loading a string of this size may block the event loop for longer than the election timeout."""
-    slot_scan_step_keys: int = 2048
+    slot_scan_step_keys: int = 1024
     """The number of keys after which `SlotSet.scan` yields. It yields sooner if the keys are on disk."""
     expiry_step_fields: int = 30_000
     """The number of hash fields that active expiry examines in one step, which takes about 10 ms."""
@@ -175,14 +175,15 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     cross_shard_copy_bytes_max: int = 64 << 20
     """The limit on the values that one command may copy from other shards."""
 
-    migration_part_rows: int = 512
+    migration_part_rows: int = 256
+    """Clients wait while a part is read or written, but each part costs every replica a sync."""
     migration_large_key_bytes: int = 1 << 20
     """A larger key gets a part of its own or, if it is a string, one part per chunk."""
     migration_slow_part_bytes: int = 16 << 20
     """Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
     migration_probed_pages_max: int = 1024
     """Page numbers up to this one are looked up one by one. Collections with higher ones need a scan of all pages."""
-    migration_delete_keys: int = 512
+    migration_delete_keys: int = 256
     """A request that drops or purges keys deletes about this many."""
 
     # --- the server and the node

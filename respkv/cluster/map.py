@@ -40,6 +40,10 @@ class Transfer(msgspec.Struct, frozen=True):
     def slots(self) -> tuple[int, ...]:
         return tuple(chain.from_iterable(range(first, last + 1) for first, last in self.ranges))
 
+    @property
+    def slot_count(self) -> int:
+        return sum(last - first + 1 for first, last in self.ranges)
+
 
 class Migration(msgspec.Struct, frozen=True):
     """A transfer of slots that has begun. `respkv.control.planning.migration` describes its states.

@@ -189,7 +189,7 @@ def _change_status(cluster_map: ClusterMap, change: Change, view: ReportView) ->
     if change.migration is not None:
         shard = change.migration.source
         done -= change.migration.state == "handed_over"
-    slots = sum(len(transfer.slots) for transfer in change.transfers)
+    slots = sum(transfer.slot_count for transfer in change.transfers)
     step = steps.next_step(cluster_map, view)
     if not isinstance(step, str):
         step = "" if 0 in view.leaders else "shard 0, whose leader coordinates the change, has no leader"
@@ -203,7 +203,7 @@ def _change_status(cluster_map: ClusterMap, change: Change, view: ReportView) ->
         percent=progress.percent_done(cluster_map, view),
         waiting_for=step,
         slots=slots,
-        slots_moved=slots - sum(len(transfer.slots) for transfer in pending),
+        slots_moved=slots - sum(transfer.slot_count for transfer in pending),
         keys_copied=migration.keys_copied(change, view),
         blocked_by=steps.blocked_by(cluster_map, view),
     )

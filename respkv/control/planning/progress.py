@@ -43,7 +43,7 @@ def _steps(cluster_map: ClusterMap, view: ReportView) -> Iterator[_Step]:
     pending = migration.pending_transfers(cluster_map)
     slots = [cluster_map.topology.slot_count(shard) for shard in range(len(change.goal))]  # before the first migration
     for number, transfer in enumerate(change.transfers):
-        count, is_pending = len(transfer.slots), transfer in pending
+        count, is_pending = transfer.slot_count, transfer in pending
         if not is_pending:
             slots[transfer.source] += count
             slots[transfer.target] -= count
@@ -60,7 +60,7 @@ def _steps(cluster_map: ClusterMap, view: ReportView) -> Iterator[_Step]:
 
 def _migrated(change: Change, transfer: Transfer, size: int, is_pending: bool, view: ReportView) -> float:
     current = change.migration
-    if current is None or current.slots[0] != transfer.slots[0]:
+    if current is None or current.slots[0] != transfer.ranges[0][0]:
         return 0 if is_pending else 1
     if current.state != "copying":
         return _COPY_SHARE if current.state == "handed_over" else 0

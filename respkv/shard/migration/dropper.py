@@ -23,6 +23,7 @@ from respkv.storage.errors import Damaged
 from respkv.storage.fetching import Fetch
 
 _SWEEP_STEPS: Final = 4  # the most steps of the search for orphans between two requests
+_FIRST_REST_S: Final = 0.05  # the clients that the handover has paused go first
 _INDEXING_TICKS_MAX: Final = 600  # so that an index which is stuck cannot block the change
 
 Requests = Iterator[list[bytes] | Fetch]
@@ -76,6 +77,8 @@ class Dropper:
                 machine = self._handle.state.writer
                 assert machine is not None
                 self._requests = _requests(due[0], machine.db.slot_record, machine.indexes)
+                if self._handle.load.is_busy:
+                    self._throttle.rest(_FIRST_REST_S)
         if self._requests is not None and not self._is_in_flight:
             self._send_next(self._requests)
 

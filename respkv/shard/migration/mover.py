@@ -18,7 +18,7 @@ from respkv.shard.replica.repair import Repair
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.migration import is_recreated
 
-_BUSY_SHARE: Final = 0.4  # an operator waits for it, and the clients' worst wait is one request at any share
+_BUSY_SHARE: Final = 1 / 3  # an operator waits for it, and the clients' worst wait is one request at any share
 
 
 class Move(NamedTuple):

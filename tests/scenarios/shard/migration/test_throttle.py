@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 from respkv.shard.pipeline.background import Load
 from tests.scenarios.shard.migration.support import MigrationSim
+from tests.sim.slot_moves import run_handover_until
 
 KEYS = 60
 READ_EVERY_S = 0.02
@@ -56,3 +57,13 @@ def test_a_busy_node_rests_between_reading_a_part_and_writing_it():
         sim.run_until(lambda: copy.copied_keys)
         mover = sim["a"].server.migrations._movers[1]
         assert (mover._throttle.is_resting, mover._sender._is_in_flight) == (True, False)
+
+
+def test_a_busy_node_serves_the_paused_clients_before_it_begins_the_drop():
+    with MigrationSim() as sim, patch.object(Load, "is_busy", True):
+        sim("SET {g}k v")
+        sim.stage("g")
+        run_handover_until(sim, "gate_closed")
+        assert sim("GET {g}k") == b"v"
+        assert not sim.events("drop_proposed")
+        sim.wait_for_change()
