@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
-from respkv.admin.transfer.target.pieces import ADDING, Command, expiring_fields, in_batches
+from respkv.admin.transfer.splitting import ADDING, Command, expiring_fields, in_batches
 from respkv.keyspace.collections.applied import Applied
 from respkv.keyspace.collections.document_pages import APPEND, PUT, REMOVE
 from respkv.keyspace.collections.lists import ListValue

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from respkv.admin.standby.edits import Side
-from respkv.admin.transfer.target.pieces import Command, in_batches
+from respkv.admin.transfer.splitting import Command, in_batches
 from respkv.commands.streams.stream_ids import format_id
 from respkv.keyspace.collections.rows import ID_MIN
 from respkv.keyspace.collections.streams import CONSUMER, ID_MAX, PENDING, Group, Pending, StreamValue

@@ -16,7 +16,8 @@ from respkv.admin.standby.edits import STRING_BYTES_MAX, Side, document_edit, li
 from respkv.admin.standby.mirror import EarlierValue, Mirror, ShardUpdate, is_lost
 from respkv.admin.standby.stream_edits import StreamEdit
 from respkv.admin.transfer.declarations import CREATE, declarations_of
-from respkv.admin.transfer.target.pieces import Command, in_batches, restoring
+from respkv.admin.transfer.splitting import Command, in_batches
+from respkv.admin.transfer.target.pieces import restoring
 from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.applied import Applied

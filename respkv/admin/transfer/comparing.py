@@ -8,23 +8,22 @@ of members, which Redis changes when it deletes one, and the difference between 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 from typing import Any, Final
 
 import hiredis
-import msgspec
 
 from respkv.admin.client import ClientError, error_code, parse_info
 from respkv.admin.transfer import OnProgress, definitions
+from respkv.admin.transfer.canonical import canonical_document, canonical_stream, canonical_string
 from respkv.admin.transfer.definitions import ONLY_AT_SOURCE, ONLY_AT_TARGET, Difference
 from respkv.admin.transfer.large import call_both, is_same_value
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.unsupported import unsupported_name
-from respkv.keyspace import hyperloglog, rdb
+from respkv.keyspace import rdb
 from respkv.keyspace.collections.data_types import DATA_TYPES
-from respkv.keyspace.collections.streams import GROUP, PENDING, Pending
 from respkv.keyspace.values import JSON, SET, STREAM, STRING
 from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK
@@ -194,41 +193,12 @@ def _content(payload: bytes, now_ms: int) -> Any:
     if kind == SET:
         content = sorted(content)
     elif kind == STREAM:
-        content = _stream_content(content)
+        content = canonical_stream(content)
     elif kind == JSON:
-        content = msgspec.json.encode(msgspec.json.Decoder(float_hook=_number).decode(content), order="sorted")
+        content = canonical_document(content)
     elif kind == STRING:
-        content = _string_content(content)
+        content = canonical_string(content)
     elif expiries:  # DUMP may include fields that have expired but were not yet deleted
         content = {field: value for field, value in content.items() if expiries.get(field, now_ms) >= now_ms}
         expiries = {field: at_ms for field, at_ms in expiries.items() if field in content}
     return kind, content, expiries
-
-
-def _number(text: str) -> float:
-    number = float(text)
-    return int(number) if number.is_integer() else number
-
-
-def _string_content(value: bytes) -> Any:
-    """Returns a string's comparable form: itself, or the registers of a HyperLogLog.
-
-    The encoding and the cached count of a HyperLogLog depend on the server.
-    """
-    is_sparse = value.startswith(b"HYLL\1") and len(value) > hyperloglog.HEADER_BYTES
-    if is_sparse or (value.startswith(b"HYLL\0") and len(value) == hyperloglog.DENSE_BYTES):
-        with suppress(hyperloglog.Corrupted):
-            return [hyperloglog.registers_of(value)]
-    return value
-
-
-def _stream_content(content: Any) -> Any:
-    """Returns a stream's comparable form: last ID, entries, groups' last delivered IDs, owners of pending entries."""
-    (last_id, *_), entries, rows = content
-    groups = {row[0]: (key[1:], row[1]) for key, row in rows if key[:1] == GROUP}  # numbered in any order
-    pending = {
-        (groups[int.from_bytes(key[1:5], "big")], key[5:]): Pending(key[5:], *row).owner
-        for key, row in rows
-        if key[:1] == PENDING
-    }
-    return last_id, entries, set(groups.values()), pending
