@@ -92,7 +92,7 @@ def _fields(side: Side | None) -> tuple[dict[bytes, Any], dict[bytes, int]]:
     return values, expiries
 
 
-def list_edit(name: bytes, before: Side, after: Side) -> Iterator[Command]:
+def list_edit(name: bytes, before: Side, after: Side, _logged: dict[bytes, Any]) -> Iterator[Command]:
     """Edits the runs of written pages from the last to the first, so that the earlier positions stay valid."""
     assert isinstance(before.value, ListValue)
     for (start, old), (_, new) in reversed(list(zip(_runs(before), _runs(after), strict=True))):
@@ -156,7 +156,9 @@ def string_edit(
     return [("SETRANGE", name, offset, data) for offset, data in pieces]  # growth always writes the last byte
 
 
-def document_edit(name: bytes, before: list[bytes], after: list[bytes]) -> list[Command] | None:
+def document_edit(
+    name: bytes, before: list[bytes], after: list[bytes], _read: Callable[[], bytes]
+) -> list[Command] | None:
     """`before` and `after` are deltas of the same image. Joined or not, they list all operations since that image."""
     commands: list[Command] = []
     for line in b"".join(after)[sum(map(len, before)) :].splitlines():

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from respkv.admin.backup.moments import Moment, ShardWrites
 from respkv.admin.backup.replay import Replay
 from respkv.admin.backup.restoring import OWN_KEYS, RestoreScope
+from respkv.admin.standby.data_types import STANDBY_TYPES
 from respkv.commands.core.glob import key_matcher
 from respkv.keyspace.collections.pages import decode
 from respkv.keyspace.collections.tree import collection_id_and_last
@@ -28,7 +29,7 @@ from respkv.keyspace.system import (
     library_key,
     parse_page_key,
 )
-from respkv.keyspace.values import HASH, JSON, SET, SORTED_SET, STRING, TREE_FLAG
+from respkv.keyspace.values import HASH, SET, SORTED_SET, TREE_FLAG
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.entry import Row, rows_of
 from respkv.storage.engine import Engine
@@ -245,7 +246,7 @@ class Mirror:
         kind, expire_ms = engine.type_of(key), engine.expiry(key) or 0
         if not (kind & TREE_FLAG or engine.stored_bytes(key) >= EDITED_BYTES_MIN):
             return
-        if kind in (STRING, JSON):
+        if STANDBY_TYPES[kind & ~TREE_FLAG].edit_deltas:
             deltas = list(filter(None, engine.deltas_of(key)))
             shard.earlier[key] = EarlierValue(kind, expire_ms, [], engine.base_version(key), deltas)
             self.update.earlier_bytes += sum(map(len, deltas))

@@ -12,20 +12,19 @@ from typing import Any, Final, NamedTuple, cast
 
 import structlog
 
-from respkv.admin.standby.edits import STRING_BYTES_MAX, Side, document_edit, list_edit, mapping_edit, string_edit
+from respkv.admin.standby.data_types import STANDBY_TYPES
+from respkv.admin.standby.edits import STRING_BYTES_MAX, Side
 from respkv.admin.standby.mirror import EarlierValue, Mirror, ShardUpdate, is_lost
-from respkv.admin.standby.stream_edits import StreamEdit
 from respkv.admin.transfer.declarations import CREATE, declarations_of
 from respkv.admin.transfer.splitting import Command, in_batches
 from respkv.admin.transfer.target.pieces import restoring
 from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.applied import Applied
-from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import alias_key, client_key, index_key, library_key
-from respkv.keyspace.values import JSON, LIST, STREAM, STRING
+from respkv.keyspace.values import STRING, TREE_FLAG
 from respkv.printable import printable
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.storage.engine import Engine, Reader
@@ -218,25 +217,21 @@ class _ShardWriter:
         engine = self._engine
         if engine.type_of(key) != earlier.type:
             return None
-        if not earlier.records:
+        standby_type = STANDBY_TYPES[earlier.type & ~TREE_FLAG]
+        if standby_type.edit_deltas:
             if engine.base_version(key) != earlier.base_version:
                 return None
             deltas = list(filter(None, engine.deltas_of(key)))
-            if earlier.type == JSON:
-                return document_edit(name, earlier.deltas, deltas)
-            return string_edit(name, earlier.deltas, deltas, lambda: cast("Record", engine.get(key)).value)
+            return standby_type.edit_deltas(name, earlier.deltas, deltas, lambda: cast("Record", engine.get(key)).value)
+        if not standby_type.edit_pages:
+            return None
         old, new = self._earlier_reader.find(key), self._reader.find(key)
         assert old is not None
         assert new is not None
         if isinstance(old.root, Root) and old.root.collection_id != cast("Root", new.root).collection_id:
             return None
         before, after = Side(self._earlier_reader, old, self._compared), Side(self._reader, new, self._compared)
-        if new.type == STREAM:
-            stream_edit = StreamEdit(name, before, after)
-            return stream_edit if stream_edit.is_possible else None
-        if new.type == LIST:
-            return list_edit(name, before, after)
-        return mapping_edit(name, before, after, self._update.fields[key])
+        return standby_type.edit_pages(name, before, after, self._update.fields[key])
 
     def _whole(self, name: bytes, key: bytes, expire_ms: int) -> Iterator[Command]:
         if self._engine.type_of(key) == STRING and (record := self._engine.get(key)) is not None:
@@ -249,14 +244,10 @@ class _ShardWriter:
         else:
             value = self._reader.find(key)
             assert value is not None
-            if value.type not in (JSON, STREAM) and not value.root.due_ms:
+            create = STANDBY_TYPES[value.type].create
+            if create is None or (commands := create(name, Side(self._reader, value, None))) is None:
                 yield from restoring(name, expire_ms, rdb.dump(value.type, value.exported()), replaces=True)
                 return
-            side = Side(self._reader, value, None)
-            if isinstance(value, DocumentValue):
-                commands: Iterable[Command] = [("JSON.SET", name, "$", value.text())]
-            else:
-                commands = StreamEdit(name, None, side) if value.type == STREAM else mapping_edit(name, None, side, {})
             yield from [("UNLINK", name), *commands]  # all pages are read first, because one may be lost
         if expire_ms:
             yield "PEXPIREAT", name, expire_ms

@@ -17,14 +17,13 @@ import hiredis
 
 from respkv.admin.client import ClientError, error_code, parse_info
 from respkv.admin.transfer import OnProgress, definitions
-from respkv.admin.transfer.canonical import canonical_document, canonical_stream, canonical_string
+from respkv.admin.transfer.data_types import TRANSFER_TYPES
 from respkv.admin.transfer.definitions import ONLY_AT_SOURCE, ONLY_AT_TARGET, Difference
-from respkv.admin.transfer.large import call_both, is_same_value
+from respkv.admin.transfer.large import call_both
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.unsupported import unsupported_name
 from respkv.keyspace import rdb
-from respkv.keyspace.collections.data_types import DATA_TYPES
-from respkv.keyspace.values import JSON, SET, STREAM, STRING
+from respkv.keyspace.collections.data_types import TYPE_CODES
 from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK
 
@@ -173,9 +172,13 @@ def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large:
 
 
 def _is_same_large(source: Pipeline, target: Pipeline, name: bytes, their_kind: bytes, kind: bytes) -> bool:
-    if not their_kind == kind == DATA_TYPES[JSON].name.encode():
-        return is_same_value(source, target, name, their_kind, kind)
-    (theirs,), (ours,) = call_both(source, target, [("DUMP", name)])  # a document cannot be read in chunks
+    if their_kind != kind:
+        return False
+    if (code := TYPE_CODES.get(printable(kind))) is None:
+        raise _unsupported(name)
+    if is_same := TRANSFER_TYPES[code].is_same_large:
+        return is_same(source, target, name)
+    (theirs,), (ours,) = call_both(source, target, [("DUMP", name)])
     return bool(checked(theirs) and checked(ours)) and _is_same_dump(name, theirs, ours)
 
 
@@ -184,21 +187,17 @@ def _is_same_dump(name: bytes, theirs: bytes, ours: bytes) -> bool:
     try:
         return theirs == ours or bool(_content(theirs, now_ms) == _content(ours, now_ms))
     except (rdb.BadFormat, rdb.BadChecksum):
-        raise ClientError(f"cannot compare key {name!r}: its value is of an unsupported type") from None
+        raise _unsupported(name) from None
+
+
+def _unsupported(name: bytes) -> ClientError:
+    return ClientError(f"cannot compare key {name!r}: its value is of an unsupported type")
 
 
 def _content(payload: bytes, now_ms: int) -> Any:
-    """Decodes a DUMP payload to a canonical form that does not depend on the server's encoding or set order."""
+    """Decodes a DUMP payload to its type code, its canonical form and its field expiries."""
     kind, content, expiries = rdb.load(payload, _VALUE_BYTES_MAX)
-    if kind == SET:
-        content = sorted(content)
-    elif kind == STREAM:
-        content = canonical_stream(content)
-    elif kind == JSON:
-        content = canonical_document(content)
-    elif kind == STRING:
-        content = canonical_string(content)
-    elif expiries:  # DUMP may include fields that have expired but were not yet deleted
+    if expiries:  # DUMP may include fields that have expired but were not yet deleted
         content = {field: value for field, value in content.items() if expiries.get(field, now_ms) >= now_ms}
         expiries = {field: at_ms for field, at_ms in expiries.items() if field in content}
-    return kind, content, expiries
+    return kind, TRANSFER_TYPES[kind].canonical(content), expiries

@@ -1,11 +1,11 @@
 """Compares a large value on two servers in chunks.
 
-A DUMP of such a value would block writers, and fails if it takes too long.
+A DUMP of such a value would block writers, and fails if it takes too long. Every function may raise ClientError.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from respkv.admin.client import as_dict
@@ -14,14 +14,6 @@ from respkv.errors import is_unknown_command
 
 _ITEMS: Final = 1000
 _STRING_BYTES: Final = 1 << 20
-_LENGTHS: Final = {
-    b"string": "STRLEN",
-    b"list": "LLEN",
-    b"set": "SCARD",
-    b"hash": "HLEN",
-    b"zset": "ZCARD",
-    b"stream": "XLEN",
-}
 _GROUP: Final = (b"name", b"pending", b"last-delivered-id")
 
 Command = Sequence[Any]
@@ -34,34 +26,42 @@ def call_both(source: Pipeline, target: Pipeline, commands: Sequence[Command]) -
     return source.replies(len(commands)), target.replies(len(commands))
 
 
-def is_same_value(source: Pipeline, target: Pipeline, name: bytes, their_kind: bytes, kind: bytes) -> bool:
-    """Whether key `name` has the same value on both servers. Raises ClientError.
+def _common_length(source: Pipeline, target: Pipeline, *command: Any) -> int | None:
+    """Returns the length with which both servers reply to `command`, or None if they differ."""
+    (theirs,), (ours,) = call_both(source, target, [command])
+    return theirs if checked(theirs) == checked(ours) else None
 
-    `their_kind` is the source's reply to TYPE, and `kind` the target's.
-    """
-    if their_kind != kind:
+
+def _has_same_ranges(
+    source: Pipeline,
+    target: Pipeline,
+    length: int | None,
+    size: int,
+    read: Callable[[int, int], Command],
+    parse: Callable[[Any], Any] = lambda reply: reply,
+) -> bool:
+    """Compares ranges of `size` positions. `read` returns the command for a first and a last position."""
+    if length is None:
         return False
-    lengths, others = call_both(source, target, [(_LENGTHS[kind], name)])
-    length = checked(lengths[0])
-    if length != checked(others[0]):
-        return False
-    match kind:
-        case b"set" | b"hash":
-            batches = source.scan(["SSCAN" if kind == b"set" else "HSCAN", name], "COUNT", _ITEMS)
-            return all(_has(target, name, kind, items, source) for items in batches if items)
-        case b"stream":
-            return _is_same_stream(source, target, name)
-    size = _STRING_BYTES if kind == b"string" else _ITEMS
-    ranges = ((start, start + size - 1) for start in range(0, length, size))
-    return all(_is_same_range(source, target, name, kind, each) for each in ranges)
+    replies = (call_both(source, target, [read(start, start + size - 1)]) for start in range(0, length, size))
+    return all(parse(checked(theirs)) == parse(checked(ours)) for (theirs,), (ours,) in replies)
 
 
-def _is_same_range(source: Pipeline, target: Pipeline, name: bytes, kind: bytes, ends: tuple[int, int]) -> bool:
-    if kind == b"zset":
-        theirs, ours = call_both(source, target, [("ZRANGE", name, *ends, "WITHSCORES")])
-        return _scores(checked(theirs[0])) == _scores(checked(ours[0]))
-    theirs, ours = call_both(source, target, [("GETRANGE" if kind == b"string" else "LRANGE", name, *ends)])
-    return bool(checked(theirs[0]) == checked(ours[0]))
+def is_same_string(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+    length = _common_length(source, target, "STRLEN", name)
+    return _has_same_ranges(source, target, length, _STRING_BYTES, lambda *ends: ("GETRANGE", name, *ends))
+
+
+def is_same_list(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+    length = _common_length(source, target, "LLEN", name)
+    return _has_same_ranges(source, target, length, _ITEMS, lambda *ends: ("LRANGE", name, *ends))
+
+
+def is_same_sorted_set(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+    length = _common_length(source, target, "ZCARD", name)
+    return _has_same_ranges(
+        source, target, length, _ITEMS, lambda *ends: ("ZRANGE", name, *ends, "WITHSCORES"), _scores
+    )
 
 
 def _scores(words: list[bytes]) -> list[tuple[bytes, float]]:
@@ -69,9 +69,21 @@ def _scores(words: list[bytes]) -> list[tuple[bytes, float]]:
     return list(zip(words[::2], map(float, words[1::2]), strict=True))
 
 
-def _has(target: Pipeline, name: bytes, kind: bytes, items: list[bytes], source: Pipeline) -> bool:
-    if kind == b"set":
-        return all(target.checked([("SISMEMBER", name, item) for item in items]))
+def is_same_set(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+    if _common_length(source, target, "SCARD", name) is None:
+        return False
+    batches = source.scan(["SSCAN", name], "COUNT", _ITEMS)
+    return all(all(target.checked([("SISMEMBER", name, item) for item in items])) for items in batches if items)
+
+
+def is_same_hash(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+    if _common_length(source, target, "HLEN", name) is None:
+        return False
+    batches = source.scan(["HSCAN", name], "COUNT", _ITEMS)
+    return all(_has_fields(source, target, name, items) for items in batches if items)
+
+
+def _has_fields(source: Pipeline, target: Pipeline, name: bytes, items: list[bytes]) -> bool:
     fields = items[::2]
     if target.checked([("HMGET", name, *fields)])[0] != items[1::2]:
         return False
@@ -84,7 +96,9 @@ def _expiries(reply: Any, count: int) -> Any:
     return [-1] * count if is_unknown_command(reply) else checked(reply)
 
 
-def _is_same_stream(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+def is_same_stream(source: Pipeline, target: Pipeline, name: bytes) -> bool:
+    if _common_length(source, target, "XLEN", name) is None:
+        return False
     theirs, ours = call_both(source, target, [("XINFO", "STREAM", name), ("XINFO", "GROUPS", name)])
     if as_dict(checked(theirs[0]))[b"last-generated-id"] != as_dict(checked(ours[0]))[b"last-generated-id"]:
         return False

@@ -15,17 +15,22 @@ _ARGUMENTS_MAX: Final = 1000
 ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
 
 Command = Sequence[Any]
+Split = tuple[bytes, Iterator[Command]]
 
 
-def split_value(name: bytes, value: rdb.Value) -> tuple[bytes, Iterator[Command]]:
-    """Returns a DUMP payload with the start of the value, and the commands that add the rest."""
+def split_string(name: bytes, value: rdb.Value) -> Split:
+    return rdb.dump(STRING, b""), iter([("SET", name, value.content)])  # a plain SET is replicated in chunks
+
+
+def split_stream(name: bytes, value: rdb.Value) -> Split:
+    (last_id, *numbers), entries, rows = value.content
+    head = [entries[0][0] if entries else last_id, *numbers]
+    return rdb.dump(STREAM, [head, entries[:1], rows]), _rest_of_stream(name, value.content)
+
+
+def split_items(name: bytes, value: rdb.Value) -> Split:
+    """Splits a value of one of the types in `ADDING`."""
     kind, content = value.type, value.content
-    if kind == STRING:
-        return rdb.dump(STRING, b""), iter([("SET", name, content)])  # a plain SET is replicated in chunks
-    if kind == STREAM:
-        (last_id, *numbers), entries, rows = content
-        head = [entries[0][0] if entries else last_id, *numbers]
-        return rdb.dump(STREAM, [head, entries[:1], rows]), _rest_of_stream(name, content)
     items = list(content.items()) if isinstance(content, dict) else content
     rows = [(score, member) for member, score in items] if kind == SORTED_SET else items
     if kind in (LIST, SET):

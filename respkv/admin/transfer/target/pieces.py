@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from respkv.admin.transfer.data_types import TRANSFER_TYPES
 from respkv.admin.transfer.files import FileError
-from respkv.admin.transfer.splitting import LARGE_BYTES, Command, split_value
+from respkv.admin.transfer.splitting import LARGE_BYTES, Command
 from respkv.keyspace import rdb
-from respkv.keyspace.values import JSON
 from respkv.system.clock import SYSTEM_CLOCK
 
 STRING_CODE: Final = 0  # the first byte of a string's DUMP payload
@@ -21,7 +21,10 @@ _VALUE_BYTES_MAX: Final = 1 << 62
 
 def is_large(payload: bytes) -> bool:
     """Whether `restoring` yields several commands for a DUMP payload."""
-    return len(payload) >= LARGE_BYTES and rdb.type_of(payload) != JSON  # a document is a single record
+    if len(payload) < LARGE_BYTES:
+        return False
+    code = rdb.type_of(payload)
+    return code is None or TRANSFER_TYPES[code].split is not None  # `restoring` reports an unsupported type
 
 
 def string_in(name: bytes, payload: bytes) -> bytes | None:
@@ -44,12 +47,16 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
     `expire_ms` is a Unix time, or 0 for no expiry. With `replaces`, an existing key is overwritten.
     """
     options = ("REPLACE",) if replaces else ()
-    if not is_large(payload):
-        if len(payload) >= LARGE_BYTES:  # the target would decode a binary document much more slowly than text
-            payload = rdb.dump(JSON, _load(name, payload).content)
+    if len(payload) < LARGE_BYTES:
         yield "RESTORE", name, expire_ms, payload, "ABSTTL", *options
         return
-    first, rest = split_value(name, _load(name, payload))
+    value = _load(name, payload)
+    if (split := TRANSFER_TYPES[value.type].split) is None:
+        # Encoded again, because the target would decode a binary document much more slowly than text.
+        yield "RESTORE", name, expire_ms, rdb.dump(value.type, value.content), "ABSTTL", *options
+        return
+    first, rest = split(name, value)
+    del value  # frees whatever `rest` does not need
     # A collection must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
     # A string is written by one SET, and has no expiry between that and PEXPIREAT.
     provisional_ms = expire_ms and max(expire_ms, SYSTEM_CLOCK.unix_ms() + _COPY_MS_MAX)
