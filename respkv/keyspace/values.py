@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Final, NoReturn, TypeVar
 
-from respkv.storage.errors import StorageError
 from respkv.storage.fetching import Fetch
 
 STRING: Final = 1
@@ -25,8 +24,8 @@ KEY_BYTES_MAX: Final = 65_536
 T = TypeVar("T")
 
 
-class UnknownType(StorageError):
-    """A value has a type code that this version does not know."""
+class UnknownType(ValueError):
+    """A value has a type code that this version does not know. Unlike a StorageError, it fails only one command."""
 
     def __init__(self, code: int) -> None:
         super().__init__(f"a value has the unknown data type {code}; use the version of respkv that wrote it")

@@ -16,6 +16,7 @@ from respkv.admin.backup.objects import ArchiveError, BadObject
 from respkv.admin.backup.points import NotRestorable, Point, Warn
 from respkv.admin.backup.replay import CorruptBase, Replay
 from respkv.admin.backup.times import format_time
+from respkv.keyspace.values import UnknownType
 from respkv.storage.errors import EngineUnavailable, StorageError
 
 _PREFIX: Final = "respkv-replay-"
@@ -85,10 +86,10 @@ def _lock(directory: Path, cleanup: ExitStack) -> None:
 
 @contextmanager
 def blaming_base_copy() -> Iterator[None]:
-    """Raises a StorageError of the block as an `ArchiveError`."""
+    """Raises a StorageError or `UnknownType` of the block as an `ArchiveError`."""
     try:
         yield
-    except EngineUnavailable as error:
+    except (EngineUnavailable, UnknownType) as error:
         raise ArchiveError(str(error)) from None
     except StorageError as error:
         raise ArchiveError(f"the base copy cannot be restored: {error}") from None

@@ -30,6 +30,7 @@ from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.rdb import streams
 from respkv.keyspace.rdb.packed import UNPORTABLE_ITEM_BYTES
+from respkv.keyspace.values import UnknownType
 from respkv.shard.state.machine import Machine
 from respkv.storage.engine import LogPosition
 from respkv.storage.errors import Damaged, StorageError
@@ -197,6 +198,8 @@ class _Export:
                 self._write_keys(machine, (_PROGRESS_SCALE - 1) * snapshot.size_bytes / max(1, len(engine)))
         except StorageError as error:
             raise _unreadable(snapshot, error) from None
+        except UnknownType as error:
+            raise ClientError(f"cannot export shard {snapshot.shard}: {error}") from None
         shutil.rmtree(path)
 
     def _write_keys(self, machine: Machine, progress_per_key: float) -> None:

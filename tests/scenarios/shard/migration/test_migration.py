@@ -13,6 +13,7 @@ from respkv import errors
 from respkv.admin.transfer.dumping import live_keys
 from respkv.commands.core.table import Growth
 from respkv.keyspace.collections.orphans import Orphans
+from respkv.keyspace.db import Db
 from respkv.keyspace.events import Observer
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import PAGES_BUCKET, TIMERS_BUCKET
@@ -28,8 +29,10 @@ from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP
 from respkv.shard.protocol.runs import sent_by
 from respkv.shard.protocol.transaction import WATCH_OP, exec_args
 from respkv.shard.state.restriction import Restriction
+from respkv.storage.record import Record
 from tests.scenarios.shard.migration.support import MigrationSim, movers_paused
 from tests.support.one_leader import watched
+from tests.support.type_samples import UNKNOWN_TYPE
 
 LIBRARY = b"#!lua name=%b\nredis.register_function('%b', function() return 7 end)"
 
@@ -118,6 +121,18 @@ def test_staging_and_dropping_raise_no_events(sim):
     assert [observer.seen for observer in observers] == [[], [], []]
     sim("DEL {g}k")
     assert observers[0].seen
+
+
+def test_a_value_of_an_unknown_type_fails_its_commands_and_blocks_the_copy_until_it_is_deleted(sim):
+    sim("SET {g}k v")
+    with patch.object(Db, "copy", lambda db, *_: db.set_record(b"{g}unknown", Record(UNKNOWN_TYPE, 0, b"\x80"))):
+        sim("COPY {g}k {g}unknown")
+    sim.expects_internal_errors = True
+    assert [str(sim(line)) for line in ("HLEN {g}unknown", "HSET {g}unknown f v")] == [errors.internal().text] * 2
+    sim.begin("g")
+    sim.run_until(lambda: f"unknown data type {UNKNOWN_TYPE}" in sim.problem)
+    assert sim("DEL {g}unknown") == 1
+    sim.wait_until_staged()
 
 
 def test_the_source_frees_keys_and_pages(sim):
