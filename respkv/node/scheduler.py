@@ -102,9 +102,9 @@ class Scheduler:
             batched = 0
             for replica in dirty:
                 batched += replica.handle.batched
-                if replica.leader_role.is_suspended:
+                if replica.leader_role.execution.is_suspended:
                     server.send_queued()  # the next slice of the suspended command takes several milliseconds
-                    if replica.leader_role.is_slow:  # it may have steps that cannot be split
+                    if replica.leader_role.execution.is_slow:  # it may have steps that cannot be split
                         server.stalls.renew()
             self._pace.poll(batched)
             for replica in dirty:

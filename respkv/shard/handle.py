@@ -226,7 +226,6 @@ class ShardHandle:
             hooks=hooks,
             backlog=self._backlog,
             pace=pace or BatchPacer(self._now),
-            leadership=self.leadership,
             wake=wake,
             set_busy=partial(self.refuse, "shard"),
             stepped_down=lambda: self._announce_step_down(hooks.step_down_recipients()),
@@ -275,7 +274,7 @@ class ShardHandle:
             self._send(peer, SteppedDown(self.shard, machine.applied, machine.wait_queues.numbers_of(peer)).wire())
 
     def _unanswered_batches(self) -> list[ClientBatch]:
-        running = [] if self.leader_role is None else self.leader_role.running_batches
+        running = [] if self.leader_role is None else self.leader_role.execution.batches
         return running + self.inflight.queued_or_proposed()
 
     # -- commands

@@ -98,7 +98,7 @@ def entry_during_suspended_command(replace: Replace) -> None:
 
     @wrap(replace, Membership, "__init__")
     def init(original: Any, self: Membership, *args: Any, **options: Any) -> None:
-        original(self, *args, **options | {"is_suspended": lambda: False})
+        original(self, *args, **options | {"must_defer": lambda: False})
 
 
 @mutation("a leader takes its steps only on ticks")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from respkv.shard.pipeline import leader
+from respkv.shard.pipeline.execution import Execution
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX, InFlightBatches
 from respkv.shard.pipeline.unlogged import UnloggedReplies
 from respkv.shard.state import machine
@@ -13,7 +13,7 @@ from tests.sim.planting import Replace, mutation, wrap
 
 @mutation("a batch that changes nothing is answered without a lease or a confirmation")
 def unlogged_without_confirmation(replace: Replace) -> None:
-    replace(leader, "confirm_leadership", lambda *_: None)
+    replace(Execution, "confirm_leadership", lambda *_: None)
 
 
 @mutation("a batch that has seen a key expire gets no entry")

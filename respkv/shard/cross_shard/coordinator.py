@@ -250,7 +250,7 @@ class TransactionCoordinator:
             self._decided.keep_alive(is_slow=False)
         if (current := self._round) is None:
             return
-        current.keep_alive(is_slow=role.is_slow)
+        current.keep_alive(is_slow=role.execution.is_slow)
         writer = self._home.state.writer
         assert writer is not None
         is_working = not writer.suspender.is_waiting and writer.scripts.running is None

@@ -69,7 +69,7 @@ class ExclusiveRound:
         if job is not None and not job.is_started and self._is_caught_up:
             assert role is not None
             job.is_started = True
-            role.begin_execution(partial(self._run, job), [])
+            role.execution.begin(partial(self._run, job), [])
         return self._job is not None
 
     def review(self) -> None:

@@ -250,7 +250,7 @@ class Participant:
             self._decline(part.coordinator, part.round)
             return
         self._part, part.phase, part.began_at = part, Phase.EXECUTING, self._now()
-        self._role.begin_execution(partial(self._run, part, self._machine.next_timestamp_ms()), [])
+        self._role.execution.begin(partial(self._run, part, self._machine.next_timestamp_ms()), [])
         log.debug("round_begun", shard=self._shard)
 
     def _matches_slot_epoch(self, part: _Part) -> bool:
@@ -296,9 +296,9 @@ class Participant:
             request, size_before = self._next_request(part), meter.size
             if request.size >= SLOW_BYTES or names_many_keys(request.commands, request.size):
                 self._before_large_step(part)
-            self._role.upcoming = request.commands
+            self._role.execution.upcoming = request.commands
             replies = [self._execute(part, local, args, meter) for args in request.commands]
-            self._role.upcoming = []
+            self._role.execution.upcoming = []
             if meter.size - size_before > self._tunables.reply_part_bytes_max and part.round >= ANNOUNCING_ROUNDS_FROM:
                 sizes = list(map(reply_limit.size_of, replies))
                 self._send(part.coordinator, ReplySizes(self._shard, part.round, sizes))
@@ -360,7 +360,7 @@ class Participant:
             self._send(part.coordinator, Failed(self._shard, part.round, part.executed, text))
 
     def _decline(self, coordinator: str, round_id: int) -> None:
-        if self._handle.leads and self._role.is_delayed:
+        if self._handle.leads and self._role.execution.is_delayed:
             self._turned_away = coordinator
         self._send(coordinator, Unavailable(self._shard, round_id, self._handle.leader()))
 
@@ -438,7 +438,7 @@ class Participant:
         If a prepared round holds the shard and its outcome is unknown, also requests that outcome from shard 0.
         """
         part = self._part
-        if not self._handle.leads or self._role.is_delayed:
+        if not self._handle.leads or self._role.execution.is_delayed:
             return False
         if part is None:
             return not self._machine.locks.are_held
@@ -494,13 +494,13 @@ class Participant:
             self._abandon_unprepared(self._next)
         for part in filter(None, (self._part, self._next)):
             if part.phase in (Phase.QUEUED, Phase.EXECUTING, Phase.PREPARING):
-                patience = SLOW_TICKS if role.is_slow or part.is_large else SILENT_TICKS
+                patience = SLOW_TICKS if role.execution.is_slow or part.is_large else SILENT_TICKS
                 self._send(part.coordinator, ParticipantAlive(self._shard, part.round, patience))
             part.silent_ticks += 1
             self._on_silence(part)
         held = self._part
         if held is not None and held.coordinator and held.silent_ticks == 1 and self._now() > held.began_at + 1:
-            role.postpone_waiting()  # a large round is making progress
+            role.execution.postpone_waiting()  # a large round is making progress
 
 
 def _removal(engine: Reader) -> Batch:

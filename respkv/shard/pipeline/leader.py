@@ -17,9 +17,7 @@ from collections.abc import Callable
 from functools import partial
 
 from respkv import errors
-from respkv.commands.core.table import Growth
 from respkv.keyspace.changes import Changes
-from respkv.keyspace.prefetch import all_of
 from respkv.raft.chunking import Body
 from respkv.raft.group import Group
 from respkv.reply import RespError
@@ -30,12 +28,12 @@ from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientB
 from respkv.shard.pipeline.callers import Sink
 from respkv.shard.pipeline.cold_batches import ColdBatches
 from respkv.shard.pipeline.epochs import SlotEpochs
+from respkv.shard.pipeline.execution import Execution
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
-from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S, LeaderHint
 from respkv.shard.pipeline.pace import BatchPacer
-from respkv.shard.pipeline.reads import LONG_WAIT_S, Reads
-from respkv.shard.pipeline.unlogged import UnloggedReplies, confirm_leadership
+from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.unlogged import UnloggedReplies
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
 from respkv.shard.protocol.large_values import in_chunks
 from respkv.shard.protocol.operations import REFUSED_OP
@@ -46,11 +44,9 @@ from respkv.shard.state.machine import Machine
 from respkv.shard.state.prefetching import Prefetcher
 from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
-from respkv.storage.fetching import Fetch
 from respkv.tunables import Tunables
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
-NOTIFY_AFTER_S = 0.1  # forwarding nodes learn of a slow execution after this long, and then once a second
 HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
 
 
@@ -77,9 +73,8 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
 class LeaderRole:
     """Does the leader's work for one shard. `proposed` counts the entries that it has proposed.
 
-    `set_busy` is called with a rule that rejects commands with BUSY while a long script runs, and with None afterwards.
     `stepped_down` is called when this node has stopped leading, before its queues of blocked clients (BLPOP and
-    similar) are cleared. `has_intact_copy` is that of `ShardHandle`.
+    similar) are cleared. `set_busy` is that of `Execution`, and `has_intact_copy` that of `ShardHandle`.
     """
 
     def __init__(
@@ -93,7 +88,6 @@ class LeaderRole:
         hooks: ServerHooks,
         backlog: Backlog,
         pace: BatchPacer,
-        leadership: LeaderHint,
         wake: Callable[[], None],
         set_busy: Callable[[Restriction | None], None],
         stepped_down: Callable[[], None],
@@ -107,35 +101,31 @@ class LeaderRole:
         self._reads = reads
         self._state = state
         self._epochs = SlotEpochs(batcher, state)
-        self._prefetcher = Prefetcher(state)
-        self._cold_batches = ColdBatches(batcher, inflight, reads, self._prefetcher)
-        self._lookahead: Fetch | None = None  # for the suspended execution
-        self._look_ahead_at = 0.0
-        self._slices = 0  # the time slices that the suspended execution has used up
-        self.upcoming: list[list[bytes]] = []
-        """The next commands of an execution that has no batches, for prefetching."""
+        prefetcher = Prefetcher(state)
+        self._cold_batches = ColdBatches(batcher, inflight, reads, prefetcher)
+        self.execution = Execution(
+            group,
+            batcher,
+            inflight,
+            state,
+            self._cold_batches,
+            prefetcher,
+            wake=wake,
+            set_busy=set_busy,
+            announce_stall=hooks.announce_stall,
+        )
         self._hooks = hooks
         self._backlog = backlog
         self.pace = pace
-        self._leadership = leadership
         self._wake = wake
-        self._set_busy = set_busy
         self._stepped_down = stepped_down
         self._has_intact_copy = has_intact_copy
         self._rewrite: Callable[[], Columns | None] | None = None
         self._led_in = -1  # the term in which this node leads, or -1
         self._acknowledged = 0  # the last entry that was acknowledged but is not yet applied
         self._needs_corrupt_record = False  # the next commands need a record that is corrupt here
-        self.is_suspended = False
-        """Whether an execution is suspended: it is slow, or waits for other nodes or the disk. `pump` resumes it."""
-        self.is_slow = False
-        """Whether the execution was suspended for taking too long, and not only to wait for another shard."""
-        self._running: list[ClientBatch] = []  # the batches of the suspended execution
         self._unlogged: list[ClientBatch] = []  # answered as soon as their execution has ended
         self.unlogged_replies = UnloggedReplies()
-        self._is_confirming = False
-        self._suspended_at = 0.0
-        self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
 
     def pump(self) -> bool:
         """Proposes waiting batches and serves reads, once per loop iteration. Returns whether this node leads."""
@@ -148,11 +138,15 @@ class LeaderRole:
         batcher, inflight, reads = self._batcher, self._inflight, self._reads
         batcher.is_cold = self._state.fetcher.is_cold
         if batcher.is_cold:
-            self._prefetch()
-        if self.is_suspended and not self._resume():
-            reads.serve(group)
-            group.feed()
-            return True
+            self._cold_batches.prefetch()
+            self.execution.preempt_if_cold()
+        if self.execution.is_suspended:
+            if not self.execution.resume():
+                reads.serve(group)
+                group.feed()
+                return True
+            if self._unlogged:
+                self._answer_unlogged()
         may_wait = self.pace.holds and batcher.callers and not (inflight.proposals or reads or self._is_in_round)
         if may_wait and self._holds_batch():
             return True  # there is nothing else to do
@@ -169,34 +163,6 @@ class LeaderRole:
         group.feed()
         return True
 
-    def _prefetch(self) -> None:
-        """Prefetches for the queued batches, and lets them overtake a cold read or a long unprefetched execution."""
-        self._cold_batches.prefetch()
-        machine = self._machine
-        if (fetch := machine.suspender.fetch) is None or not self._running:
-            return
-        is_unprepared = any(batch.fetch is None for batch in self._running)
-        if not fetch.is_done and (batch := self._cold_batches.to_preempt(self._running, machine.position())):
-            fetch = all_of(machine.fetcher, [fetch, self._lookahead or fetch])
-            self._cold_batches.on_preempted(batch, fetch, self._slices)
-            self._requeue_running()
-        elif is_unprepared and self._batcher.now() > self._suspended_at + LONG_WAIT_S:
-            self.abandon_execution()
-            self._cold_batches.prefetch()
-
-    @property
-    def is_executing(self) -> bool:
-        """Like `is_suspended`, except for a finished execution that only awaits the confirmation of the leader.
-
-        Polling clients can cause those without a break, so transfers and membership changes must not wait for them.
-        """
-        return self.is_suspended and not self._is_confirming
-
-    @property
-    def waits_for_disk(self) -> bool:
-        """Whether the execution is suspended for a fetch."""
-        return self._machine.suspender.fetch is not None
-
     @property
     def has_waiting_writes(self) -> bool:
         return bool(self._batcher.callers or self._inflight.queue or self._rewrite)
@@ -205,11 +171,6 @@ class LeaderRole:
     def has_ready_writes(self) -> bool:
         """Like `has_waiting_writes`, without the batches that wait for the disk."""
         return bool(self._batcher.callers or self._rewrite or self._cold_batches.split()[0])
-
-    @property
-    def running_batches(self) -> list[ClientBatch]:
-        """The batches of the suspended execution, which are neither queued nor proposed."""
-        return self._running
 
     @property
     def _is_in_round(self) -> bool:
@@ -221,17 +182,11 @@ class LeaderRole:
         assert self._state.writer is not None
         return self._state.writer
 
-    @property
-    def _reader(self) -> Machine:
-        """The state machine that serves reads: during a suspended execution, a second one on the same data."""
-        assert self._state.reader is not None
-        return self._state.reader
-
     def _change_role(self, leads_in: int) -> None:
         """Discards the earlier leader state. `leads_in` is the term in which this node leads, or -1."""
         has_led, self._led_in, self._needs_corrupt_record = self._led_in >= 0, leads_in, False
         self._rewrite, self._batcher.is_cold, self.unlogged_replies = None, False, UnloggedReplies()
-        self.abandon_execution()
+        self.execution.abandon()
         if has_led:
             self._stepped_down()
         self._inflight.refuse_stale(leads_in)
@@ -287,15 +242,10 @@ class LeaderRole:
             self._complete_committed()
 
     @property
-    def is_delayed(self) -> bool:
-        """Whether an execution of client batches has been suspended for longer than `NOTIFY_AFTER_S`."""
-        return bool(self._running) and self._batcher.now() >= self._suspended_at + NOTIFY_AFTER_S
-
-    @property
     def is_idle(self) -> bool:
         """Whether this is the shard's only replica and it has no work left for another loop iteration."""
         group = self._group
-        if not group.leader or group.nodes or group.appending or self.is_suspended:
+        if not group.leader or group.nodes or group.appending or self.execution.is_suspended:
             return False
         if self.has_waiting_writes or self._reads.waiting or self._is_in_round:
             return False
@@ -386,7 +336,7 @@ class LeaderRole:
             index = group.propose(encode_entry(now_ms, origins, writes))
             self._proposed(index, now_ms, batches, columns, None)
         else:
-            self.begin_execution(partial(self._run_and_propose, now_ms, batches), batches)
+            self.execution.begin(partial(self._run_and_propose, now_ms, batches), batches)
             if self._unlogged:
                 self._answer_unlogged()
 
@@ -397,42 +347,6 @@ class LeaderRole:
             self._inflight.complete(batch, batch.replies)
         if self.has_waiting_writes or self._is_in_round:
             self._wake()
-
-    def begin_execution(self, execute: Callable[[], None], batches: list[ClientBatch]) -> None:
-        """Calls `execute`, which executes `batches` and may be suspended."""
-        if self._machine.suspender.begin(execute):
-            return
-        self._running = batches
-        self.is_suspended, self._suspended_at = True, self._batcher.now()
-        self._notify_at = self._suspended_at + NOTIFY_AFTER_S
-        self._state.read_from(self._machine.reader())
-        self._on_suspended()
-
-    def _on_suspended(self) -> None:
-        """Schedules a slow execution to resume. One that waits is woken by a peer's message or by the fetch."""
-        self._reader.scripts.running = self._machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
-        if self._machine.suspender.is_waiting:
-            return
-        if self.waits_for_disk:
-            self._look_ahead()
-            if self._cold_batches.to_preempt(self._running, self._machine.position()) is not None:
-                self._wake()
-            return
-        if self._machine.suspender.expects_stall:
-            self._hooks.announce_stall()
-        elif not self.is_slow:
-            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
-        self.is_slow = True
-        self._slices += 1
-        self._wake()
-
-    def _look_ahead(self) -> None:
-        """Prefetches for the suspended execution, whose data was not prefetched or has left the cache again."""
-        now = self._batcher.now()
-        if (self._lookahead is None or self._lookahead.is_done) and now >= self._look_ahead_at:
-            runs = [run for batch in self._running for run in batch.runs] or [Ops(self.upcoming)]
-            self._lookahead = self._prefetcher.runs(runs)
-            self._look_ahead_at = now + max(LONG_WAIT_S, (now - self._suspended_at) / 4)  # the data may not fit
 
     def propose_records(self, now_ms: int, origins: list[Origin], columns: Columns, result: Result | None) -> None:
         """Proposes the storage records `columns` as an entry that belongs to no batch, for a cross-shard commit.
@@ -509,11 +423,7 @@ class LeaderRole:
             return False
         if not all(map(self.unlogged_replies.may_be_unlogged, batches)) or machine.needs_entry(result):
             return False
-        self._is_confirming = True
-        try:
-            confirm_leadership(self._group, machine.suspender)
-        finally:
-            self._is_confirming = False
+        self.execution.confirm_leadership()
         machine.keep_effects(result)
         self.unlogged_replies.add(origins)
         self._unlogged = batches
@@ -533,83 +443,16 @@ class LeaderRole:
         self._inflight.proposed(index, Proposal(self._group.term, now_ms, batches, columns, result))
         self.proposed += 1
 
-    def _resume(self) -> bool:
-        """Resumes the suspended execution, and returns whether it has finished."""
-        if not self._machine.suspender.resume():
-            self._on_suspended()
-            return False
-        self._end_execution()
-        self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
-        if self._unlogged:
-            self._answer_unlogged()
-        return True
-
     def tick(self) -> None:
-        """Extends the deadlines of the requests that wait for a suspended execution, or for a disk that responds.
-
-        Once a script has run past the busy threshold, the queued batches fail with BUSY instead.
-        """
-        batcher, now = self._batcher, self._batcher.now()
+        """Extends the deadlines of the requests that wait for a suspended execution, or for a disk that responds."""
+        batcher = self._batcher
         self._needs_corrupt_record = False  # it may have been repaired, or be corrupt on the other replicas too
         fetcher = self._state.fetcher
         batcher.is_cold = fetcher.is_cold and self._group.leader
         if (batcher.is_cold or self._reads.waiting) and self._group.readable and not fetcher.is_hung:
             self._reads.postpone_cold()
             self._cold_batches.postpone()
-        if not self.is_suspended:
-            return
-        if fetcher.is_hung and self.waits_for_disk:  # its batches must be able to time out, or go to the next leader
-            fetch, batches = self._machine.suspender.fetch, self._running
-            self.abandon_execution()
-            if len(batches) == 1:
-                batches[0].fetch = fetch
-            return
-        script, busy_s = self._machine.scripts.running, self._machine.settings.busy_s
-        if script is not None and 0 < busy_s <= script.seconds:
-            self._set_busy(Restriction(script.busy(), Growth.NONE))
-            self._inflight.close(batcher)
-            self._inflight.fail_queue(script.busy())
-        if self.is_slow and now >= self._notify_at:
-            self._group.elections.extend_election_timeout(ELECTION_EXTENSION_S)
-        self.postpone_waiting()
-
-    def postpone_waiting(self) -> None:
-        """Restarts the timeouts of all waiting batches, including those on the nodes that forwarded them."""
-        batcher, now = self._batcher, self._batcher.now()
-        batcher.restart_timeout()
-        self._inflight.postpone(now + batcher.timeout_s)
-        if now >= self._notify_at:
-            self._notify_at = now + 1
-            waiting = (caller for batch in self._running + self._inflight.queue for caller in batch.callers)
-            for caller in dict.fromkeys(waiting):  # the order of a set would differ between simulations of one seed
-                caller.postpone()
-
-    def _end_execution(self) -> None:
-        """Ends a suspended execution: lifts BUSY, and switches reads back to the state machine that performed it."""
-        self.is_suspended = self.is_slow = False
-        self._running, self._lookahead, self._look_ahead_at, self._slices = [], None, 0.0, 0
-        self._state.read_from(self._machine)
-        self._set_busy(None)
-
-    def abandon_execution(self) -> None:
-        """Abandons the suspended execution, if any, and puts its batches back at the head of the queue.
-
-        That includes forwarded batches, which are returned to their nodes only once the term has ended. If they were
-        returned while this node stays the leader, later batches of the same clients could overtake them.
-        """
-        if self.is_suspended:
-            for batch in self._running:
-                batch.leaders_lost += 1
-            self._requeue_running()
-
-    def _requeue_running(self) -> None:
-        batches = self._running
-        self._machine.suspender.abandon()
-        self._machine.discard_execution()  # it may have been suspended after its last command, while encoding replies
-        self._end_execution()
-        self._inflight.put_back(batches)
-        self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)
-        self._wake()
+        self.execution.tick()
 
     def _run(self, now_ms: int, batches: list[ClientBatch]) -> Result | None:
         """Executes `batches` at the Unix time `now_ms`, and stores the replies in each batch.
@@ -647,7 +490,8 @@ class LeaderRole:
         if len(result.replies) < len(sinks):
             self._requeue_rest(batches, len(result.replies))
             del sinks[len(result.replies) :]
-        if self.is_slow or (self.is_suspended and self.is_delayed):  # its replies may be large
+        execution = self.execution
+        if execution.is_suspended and (execution.is_slow or execution.is_delayed):  # its replies may be large
             check = machine.suspender.check
             for position, (caller, token) in enumerate(sinks):
                 original = [result.replies[position]]

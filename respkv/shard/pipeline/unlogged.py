@@ -18,26 +18,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from respkv.keyspace.suspension import Suspender
-from respkv.raft.group import Group
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.protocol.entry import Origin
 from respkv.shard.protocol.operations import LOGGED_OPS
 from respkv.shard.protocol.runs import Ops
 
 KEPT_PER_NODE_MAX: Final = 32
-
-
-def confirm_leadership(group: Group, suspender: Suspender) -> None:
-    """Suspends the execution until no other leader can have committed an entry before this call.
-
-    If this replica is deposed instead, the execution is abandoned.
-    """
-    now = group.clock.now()
-    if group.is_replicated and group.lease_until <= now:
-        group.confirm()
-        while group.confirmed < now:
-            suspender.wait()
 
 
 class UnloggedReplies:

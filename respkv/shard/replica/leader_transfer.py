@@ -14,7 +14,7 @@ from respkv.cluster.topology import Shard
 from respkv.raft.group import Group
 from respkv.search import libraries
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.execution import Execution
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.replica.leadership import Cause, Fitness, Transfer, fittest, next_leader
 from respkv.shard.replica.membership import Membership
@@ -94,14 +94,20 @@ class LeaderTransfers:
     """Applies `next_leader` while a replica leads. The node keeps `facts` current."""
 
     def __init__(
-        self, shard: Shard, group: Group, handle: ShardHandle, role: LeaderRole, repair: Repair, membership: Membership
+        self,
+        shard: Shard,
+        group: Group,
+        handle: ShardHandle,
+        execution: Execution,
+        repair: Repair,
+        membership: Membership,
     ) -> None:
         self.facts = ClusterFacts()
         self._placement = Placement(group.id, shard.replicas, handle.tunables)
         self._shard = shard
         self._group = group
         self._handle = handle
-        self._role = role
+        self._execution = execution
         self._repair = repair
         self._membership = membership
         self._now = group.clock.now
@@ -156,8 +162,8 @@ class LeaderTransfers:
         elif cause is Cause.REPAIR_REQUEST:
             self._repair.replacement.note_transfer(transfer.to)
         self._log(transfer)
-        if self._role.is_executing:
-            self._role.abandon_execution()
+        if self._execution.defers_raft_changes:
+            self._execution.abandon()
         self._group.transfer(transfer.to)
 
     def _choose(self, placed: str | None) -> Transfer | None:
@@ -214,7 +220,7 @@ class LeaderTransfers:
             return False
         if transfer.to in self._group.needs_spool:  # each attempt would stop writes, and time out
             return False
-        return _TIMING[transfer.cause].interrupts or not self._role.is_executing
+        return _TIMING[transfer.cause].interrupts or not self._execution.defers_raft_changes
 
     def _confirm_s(self, transfer: Transfer) -> float:
         if transfer.cause is Cause.BUILDING and self._has_built:
@@ -250,7 +256,7 @@ class LeaderTransfers:
         A slow command is aborted first, so that its node learns of that in time to retry it at the new leader.
         """
         if (target := self._successor(to)) is not None:
-            self._role.abandon_execution()
+            self._execution.abandon()
             self._group.transfer(target)
 
     def prepare_shutdown(self) -> None:

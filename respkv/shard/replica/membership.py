@@ -104,8 +104,8 @@ class Membership:
     """One replica's part in its shard's membership changes.
 
     Args:
-        is_suspended: returns whether this leader is still executing a slow command. No configuration entry may be
-            appended before that command's entry.
+        must_defer: returns whether this leader has an execution that may yet propose an entry. No configuration entry
+            may be appended before that one.
         copied: returns the bytes sent and the total size of the snapshot in flight to a node, or (0, 0).
         is_repair_source: returns whether a repair may need the data of the voter on a node.
 
@@ -124,7 +124,7 @@ class Membership:
         identity: Identity,
         *,
         send: Callable[[str, Message], object],
-        is_suspended: Callable[[], bool],
+        must_defer: Callable[[], bool],
         copied: Callable[[str], tuple[int, int]],
         is_repair_source: Callable[[str], bool],
     ) -> None:
@@ -134,7 +134,7 @@ class Membership:
         self._recovery = recovery
         self._identity = identity
         self._send = send
-        self._is_suspended = is_suspended
+        self._must_defer = must_defer
         self._copied = copied
         self._is_repair_source = is_repair_source
         self._target = tuple(group.configuration.voters)
@@ -196,7 +196,7 @@ class Membership:
     def advance(self) -> None:
         """On a leader, takes the next step towards the target if one is possible now."""
         group = self._group
-        self.is_step_deferred = group.leader and (group.appending or self._is_suspended())
+        self.is_step_deferred = group.leader and (group.appending or self._must_defer())
         self.must_leave = False
         if group.may_reconfigure and not self.is_step_deferred and group.term == self._led_in:
             step = next_step(self._situation())

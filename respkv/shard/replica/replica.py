@@ -177,12 +177,12 @@ class Replica:
             self.voter_recovery,
             identity,
             send=send,
-            is_suspended=lambda: self.leader_role.is_executing,
+            must_defer=lambda: self.leader_role.execution.defers_raft_changes,
             copied=self.snapshots.copied,
             is_repair_source=self.repair.is_source,
         )
         self.membership.follow(shard.replicas, epoch)
-        self.transfers = LeaderTransfers(shard, group, handle, self.leader_role, self.repair, self.membership)
+        self.transfers = LeaderTransfers(shard, group, handle, self.leader_role.execution, self.repair, self.membership)
         if invitation is not None:
             self.voter_recovery.on_invitation(invitation)
         self.installer = Installer(
@@ -501,7 +501,7 @@ class Replica:
         self._close_engine(discard=discard)
 
     def _close_engine(self, *, discard: bool = False) -> None:
-        self.leader_role.abandon_execution()
+        self.leader_role.execution.abandon()
         self.index_files.stop()
         self.indexing.stop()
         self.handle.applier.abort()  # no descriptor may be closed while it is written to

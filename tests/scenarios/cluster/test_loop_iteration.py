@@ -204,7 +204,7 @@ def test_replies_are_sent_before_a_suspended_execution_resumes(sim: Sim, is_susp
     node, replica, events = sim["a"].core, sim.replica("a"), []
     replica.pump = lambda: events.append("resumed")
     record(events, sent=(node.server, "send_queued"), flushed=(node.peers, "flush"))
-    with patch.object(replica.leader_role, "is_suspended", is_suspended):
+    with patch.object(replica.leader_role.execution, "is_suspended", is_suspended):
         sim.act("a", replica.handle.wake)
         run_iteration(sim)
     assert events[:2] == (["sent", "resumed"] if is_suspended else ["resumed", "flushed"])

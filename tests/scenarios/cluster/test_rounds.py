@@ -115,7 +115,7 @@ def test_a_prepared_shard_says_what_it_waits_for() -> None:
 def turn_a_round_away(node: Node) -> Wire:
     """Starts an endless script on shard 1, and returns the client of an MSET that the shard has declined."""
     node.send(["EVAL", ENDLESS, 1, node.b])
-    node.sim.run_until(lambda: node.core.handles[1].leader_role.is_delayed)
+    node.sim.run_until(lambda: node.core.handles[1].leader_role.execution.is_delayed)
     client = node.send(f"MSET {node.b} round {node.c} round")
     node.wait_for(Unavailable)
     return client

@@ -53,7 +53,7 @@ def test_a_large_reply_of_a_slow_execution_leaves_the_stream_unchanged(read: str
         assert client(script("for i = 1, 20000 do redis.call('XADD', 's', i, 'field', i) end")) is None
         slow_down(replica, lambda: True)
         client.send("SET before read", read)  # a read after a write is executed in the write's batch
-        sim.run_until(lambda: replica.leader_role.is_slow)
+        sim.run_until(lambda: replica.leader_role.execution.is_slow)
         assert client.reply() == b"OK"
         assert client.reply()
         assert client("XRANGE s - +") == [[b"%d-0" % i, [b"field", b"%d" % i]] for i in range(1, 20001)]
@@ -131,7 +131,7 @@ def test_blocking_commands_time_out_with_nil(name: str) -> None:
         ids = [worker.reply() for worker in workers]
         sim.run_until(lambda: waiters(sim, name, 0) == len(workers))
         sim.send(name, script(f"redis.call('RPUSH', 'list', 'rolled back') {ENDLESS}"))
-        sim.run_until(lambda: sim.replica("a").leader_role.is_suspended)
+        sim.run_until(lambda: sim.replica("a").leader_role.execution.is_suspended)
         sim.run_until(lambda: str(control("SET barrier 1")).startswith("BUSY"), "a busy script")
         assert [control(f"CLIENT UNBLOCK {each} TIMEOUT") for each in ids] == [1] * len(ids)
         sim.run(0.5)  # the leader rejects the queued cancellations

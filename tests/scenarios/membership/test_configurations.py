@@ -38,7 +38,7 @@ def test_a_configuration_entry_waits_for_a_suspended_script_and_then_needs_no_ti
         with patch.object(replica.membership, "tick", lambda: None):
             change_map(sim, "b")
             sim.send("b", ["EVAL", ENDLESS, 1, *sim.keys_of_shard(SHARD)])
-            sim.run_until(lambda: replica.leader_role.is_suspended)
+            sim.run_until(lambda: replica.leader_role.execution.is_suspended)
             sim.act("b", tick)
             sim.run(0.2)
             assert replica.group.configuration_index == 0, "the entry precedes that of the script"

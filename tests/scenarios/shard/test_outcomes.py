@@ -130,7 +130,7 @@ def test_the_leader_gives_no_outcome_while_an_entry_is_being_built(sim, state):
         sim.deliver("d", "a", request)
     else:
         sim.send("a", [b"SET", b"large", bytes(5000)])
-    sim.run_until(lambda: leader.leader_role.is_suspended or leader.group.appending)
+    sim.run_until(lambda: leader.leader_role.execution.is_suspended or leader.group.appending)
     reports = sim.record(OUTCOME_REPORT, sources="a")
     sim.hold(ACK)
     sim.deliver("d", "a", [OUTCOME_QUERY, 0, [[request[2], request[3], leader.group.applied]], []])

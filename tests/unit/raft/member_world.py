@@ -119,7 +119,7 @@ class MemberNode(StateLossNode):
             self.recovery,
             self.identity,
             send=self.send,
-            is_suspended=lambda: self.is_suspended,
+            must_defer=lambda: self.is_suspended,
             copied=lambda _: (0, 0),
             is_repair_source=lambda _: False,
         )
