@@ -478,7 +478,7 @@ class ShardHandle:
                 self.requests.on_may_overtake(peer, message)
                 self.wake()
             case OldestInFlight() if self.leader_role is not None:
-                self.leader_role.unlogged_replies.forget_before(peer, message.request)
+                self.leader_role.proposer.unlogged_replies.forget_before(peer, message.request)
             case IndexesBehind():
                 self.throttle.on_report(message)
             case OutcomeQuery():

@@ -41,6 +41,7 @@ from respkv.shard.pipeline.blocked import BlockedClients
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader import LeaderRole
 from respkv.shard.pipeline.leader_hint import LeaderHint
+from respkv.shard.pipeline.proposer import Proposer
 from respkv.shard.pipeline.reads import Read, Reads
 from respkv.shard.protocol import validation
 from respkv.shard.protocol.entry import Entry, Origin, decode_replies
@@ -518,10 +519,10 @@ def requests_divided(replace: Replace) -> None:
         batch.runs, batch.sinks = [Ops(run.commands[1:])], batch.sinks[1:]
         return [first]
 
-    def origins(self: LeaderRole, batches: list[ClientBatch]) -> list[Origin]:
+    def origins(self: Proposer, batches: list[ClientBatch]) -> list[Origin]:
         return [Origin(batch.origin.node, batch.origin.request, b"") for batch in batches if batch.origin is not None]
 
-    replace(LeaderRole, "_origins", origins)
+    replace(Proposer, "_origins", origins)
 
 
 @mutation("a node does not recognize its forwarded requests in the log")

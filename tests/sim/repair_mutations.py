@@ -162,7 +162,7 @@ def rewrites_stale_records(replace: Replace) -> None:
     def propose_rewrite(self: LeaderRole, read_records) -> None:
         self._rewrite = None
         if (columns := read_records()) is not None:
-            self.propose_records(self._machine.next_timestamp_ms(), [], columns, None)
+            self.proposer.propose_records(self._machine.next_timestamp_ms(), [], columns, None)
 
     replace(LeaderRole, "_propose_rewrite", propose_rewrite)
 

@@ -31,7 +31,7 @@ from respkv.shard.pipeline import reads as reads_module
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.forward_client import ForwardClient
 from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches, Lateness
-from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.proposer import Proposer
 from respkv.shard.pipeline.reads import Read, ReadResult, Reads
 from respkv.shard.replica import replica as replica_module
 from respkv.shard.replica.replacement import able_successors
@@ -117,7 +117,7 @@ def _machine_class(world: World) -> type[machine_module.Machine]:
 
 
 def _checking_unlogged(world: World, skip_entry: Any) -> Any:
-    def checked(self: LeaderRole, *args: Any) -> bool:
+    def checked(self: Proposer, *args: Any) -> bool:
         seen = dict(world.invariants.applied_max)
         if is_unlogged := skip_entry(self, *args):
             world.invariants.read_served(self._group.shard, self._group.applied, seen)
@@ -190,7 +190,7 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (replica_module, "Machine", _machine_class(world)),
         (reads_module, "Read", SimRead),
         (Reads, "_answer", answer),
-        (LeaderRole, "_skip_entry", _checking_unlogged(world, LeaderRole._skip_entry)),
+        (Proposer, "_skip_entry", _checking_unlogged(world, Proposer._skip_entry)),
         *_failed_batch_seams(world),
         *_corruption_seams(world),
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),

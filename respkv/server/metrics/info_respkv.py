@@ -115,7 +115,7 @@ def respkv(sources: MetricSources) -> Fields:
         "journal_bytes": sources.journal.file_bytes,
         "journal_sequence": sources.journal.sequence,
         "journal_synced": sources.journal.synced,
-        "entries_proposed": sum(replica.leader_role.proposed for replica in sources.replicas),
+        "entries_proposed": sum(replica.leader_role.proposer.proposed for replica in sources.replicas),
         **shortage_fields(sources),
         "replication_factor": min(len(shard.replicas) for shard in topology.owning_shards),
         "members_refounded": "+".join(sources.peers.vetter.refounders if sources.peers.vetter else ()),

@@ -108,7 +108,7 @@ class ExclusiveRound:
         else:
             result.changes.after.append(partial(self._on_applied, job))
             job.is_proposed = True
-            role.propose_records(now_ms, [], columns, result)
+            role.proposer.propose_records(now_ms, [], columns, result)
 
     def _on_applied(self, job: _Job) -> None:
         job.is_applied = True  # `done` waits for `review`, because the state machine has yet to process the entry

@@ -47,7 +47,8 @@ from respkv.shard.cross_shard.messages import (
 from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.cross_shard.steps import metered, names_many_keys, note_use
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.leader import LeaderRole, served_origins
+from respkv.shard.pipeline.leader import LeaderRole
+from respkv.shard.pipeline.proposer import served_origins
 from respkv.shard.protocol.cross_shard import OUTCOME_OP, PARTICIPATE_OP, Intent, encode_intent, shard_unavailable
 from respkv.shard.protocol.entry import Written, columns_of, written
 from respkv.shard.protocol.operations import growth_of
@@ -142,7 +143,7 @@ class Participant:
         self._tunables = handle.tunables
         self._part: _Part | None = None  # the round that holds the shard
         self._next: _Part | None = None  # the round that waits for it
-        self._proposed_before = -1  # `LeaderRole.proposed` at the end of the last round
+        self._proposed_before = -1  # `Proposer.proposed` at the end of the last round
         self._turned_away = ""  # the coordinator that was declined because a slow command was executing
         self._offer_ticks = 0  # the remaining time for which the shard waits for that coordinator's next round
 
@@ -219,7 +220,7 @@ class Participant:
     def _is_next_due(self) -> bool:
         """Whether a round waits, and the writes that waited for the previous one have been proposed."""
         role = self._role
-        return self._next is not None and (role.proposed > self._proposed_before or not role.has_ready_writes)
+        return self._next is not None and (role.proposer.proposed > self._proposed_before or not role.has_ready_writes)
 
     def _continue(self, part: _Part) -> None:
         if part.phase is Phase.PREPARING:
@@ -237,7 +238,7 @@ class Participant:
 
     def _end(self, part: _Part) -> None:
         if self._part is part:
-            self._part, self._proposed_before = None, self._role.proposed
+            self._part, self._proposed_before = None, self._role.proposer.proposed
             self._stats.locked_s += self._now() - part.began_at
             self._handle.wake()
 
@@ -281,7 +282,7 @@ class Participant:
         else:
             batch = Batch(machine.engine)
             batch.put(INTENT_KEY, encode_intent(intent), TYPE)
-            self._role.propose_records(now_ms, [], batch.columns(), None)
+            self._role.proposer.propose_records(now_ms, [], batch.columns(), None)
             part.phase = Phase.PREPARING
             log.debug("prepare_proposed", shard=self._shard)
 
@@ -372,10 +373,10 @@ class Participant:
         intent, now_ms = machine.locks.intent, machine.next_timestamp_ms()
         if part.is_committed:
             columns = _committing(machine.engine, intent.writes)
-            self._role.propose_records(now_ms, intent.origins, columns, part.result)
+            self._role.proposer.propose_records(now_ms, intent.origins, columns, part.result)
         else:
             machine.discard_execution()
-            self._role.propose_records(now_ms, [], _removal(machine.engine).columns(), None)
+            self._role.proposer.propose_records(now_ms, [], _removal(machine.engine).columns(), None)
         part.phase = Phase.SETTLING
         queued = sum(count_commands(batch.runs) for batch in handle.inflight.queue)
         self._stats.lock_waits += queued + handle.batched + len(handle.reads.waiting)

@@ -217,13 +217,13 @@ def test_a_node_holds_the_batches_of_all_shards_until_an_iteration_adds_nothing(
     with Sim(nodes=1, shards=3) as sim:
         node, caller = sim["a"].core, RecordingCaller()
         del node.pace.poll  # the simulation disables pacing
-        first = [handle.leader_role.proposed for handle in node.handles]
+        first = [handle.leader_role.proposer.proposed for handle in node.handles]
         for commands_per_iteration, proposed in (1, [0, 0, 0]), (2, [0, 0, 0]), (0, [1, 1, 0]):
             for shard in [0, 1] * commands_per_iteration:
                 incr = [b"INCR", sim.keys_of_shard(shard)[0].encode()]
                 sim.act("a", partial(node.handles[shard].write, caller, 0, incr))
             run_iteration(sim)
-            assert [each.leader_role.proposed - first[each.shard] for each in node.handles] == proposed
+            assert [each.leader_role.proposer.proposed - first[each.shard] for each in node.handles] == proposed
         sim.run_until(lambda: caller.is_done)
         assert caller.replies == [1, 2, 3] * 2
 

@@ -1,0 +1,146 @@
+"""Passes the commands of an execution's batches to the state machine, and gives each batch its replies.
+
+Commands that were not reached, or whose execution was discarded, go back to the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from respkv import errors
+from respkv.reply import RespError
+from respkv.resp.encoder import free_gradually
+from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
+from respkv.shard.pipeline.batcher import Batcher, ClientBatch, replace_command
+from respkv.shard.pipeline.callers import Sink
+from respkv.shard.pipeline.execution import Execution
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.pipeline.inflight import InFlightBatches
+from respkv.shard.protocol.operations import REFUSED_OP
+from respkv.shard.protocol.runs import Ops, Run
+from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
+from respkv.shard.state.machine import Machine
+from respkv.storage.errors import Damaged
+
+
+def _may_stop(batches: list[ClientBatch], count: int) -> bool:
+    """Whether an execution of `batches` may stop early, after the first `count` commands.
+
+    It may stop inside a batch that can be split, or after a batch that does not end with plain SETs. False after the
+    last command.
+    """
+    if count == sum(len(batch.sinks) for batch in batches):
+        return False
+    for batch in batches:
+        if count <= len(batch.sinks):
+            return batch.is_divisible or (count == len(batch.sinks) and type(batch.runs[-1]) is Ops)
+        count -= len(batch.sinks)
+    return False
+
+
+class BatchRunner:
+    """Executes the batches of one shard. `has_intact_copy` is that of `ShardHandle`."""
+
+    def __init__(
+        self,
+        batcher: Batcher,
+        inflight: InFlightBatches,
+        execution: Execution,
+        hooks: ServerHooks,
+        backlog: Backlog,
+        wake: Callable[[], None],
+        has_intact_copy: Callable[[Damaged], bool],
+    ) -> None:
+        self.needs_corrupt_record = False
+        """Whether the next commands need a record that is corrupt here. Clear it to try them again."""
+        self._batcher = batcher
+        self._inflight = inflight
+        self._execution = execution
+        self._hooks = hooks
+        self._backlog = backlog
+        self._wake = wake
+        self._has_intact_copy = has_intact_copy
+
+    def run(self, machine: Machine, now_ms: int, batches: list[ClientBatch]) -> Result | None:
+        """Executes `batches` at the Unix time `now_ms`, and stores the replies in each batch.
+
+        If a command is aborted or hits corruption, requeues the batches and returns None.
+        """
+        runs: list[Run] = []
+        body: list[memoryview] = []
+        sinks: list[Sink] = []
+        for batch in batches:
+            runs += batch.runs
+            body += map(memoryview, batch.body)
+            sinks += batch.sinks
+        try:
+            admit = ReplyBudget(batches, self._backlog).admit
+            result = machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
+        except CommandHitCorruption as hit:
+            self._on_corruption(batches, hit)
+            return None
+        except CommandAborted as ended:
+            self._refuse(batches, ended.position, ended.reply)
+            return None
+        finally:
+            machine.db.patches = True
+        for position, args, seconds in result.slow:
+            caller, token = sinks[position]
+            self._hooks.on_slow(caller.client_of(token), args, seconds)
+        for flush in result.script_flushes:
+            batch, (caller, token) = [(batch, sink) for batch in batches for sink in batch.sinks][flush.position]
+            if (origin := batch.origin) is None:
+                self._hooks.on_script_flush(caller.client_of(token), flush)
+            else:
+                self._hooks.on_forwarded_flush(origin.node, origin.request, flush._replace(position=token))
+        if len(result.replies) < len(sinks):
+            self._requeue_rest(batches, len(result.replies))
+            del sinks[len(result.replies) :]
+        execution = self._execution
+        if execution.is_suspended and (execution.is_slow or execution.is_delayed):  # its replies may be large
+            check = machine.suspender.check
+            for position, (caller, token) in enumerate(sinks):
+                original = [result.replies[position]]
+                result.replies[position] = caller.prepared(token, original[0], check)
+                if result.replies[position] is not original[0]:
+                    free_gradually(original, check)
+        first = 0
+        for batch in batches:
+            batch.replies = result.replies[first : first + len(batch.sinks)]
+            first += len(batch.sinks)
+        return result
+
+    def _requeue_rest(self, batches: list[ClientBatch], count: int) -> None:
+        """Requeues all commands of `batches` after the first `count`, which were the only ones executed."""
+        at = 0
+        while len(batches[at].sinks) < count:
+            count -= len(batches[at].sinks)
+            at += 1
+        rest = batches[at + 1 :]
+        del batches[at + 1 :]
+        if count < len(batches[at].sinks):
+            rest.insert(0, batches[at].cut(count, self._batcher.now() + self._batcher.timeout_s))
+        self._inflight.put_back(rest)
+        self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)  # the shard is making progress
+        self._wake()
+
+    def _on_corruption(self, batches: list[ClientBatch], hit: CommandHitCorruption) -> None:
+        """Handles a command that has read a corrupt record from the disk.
+
+        The batches are requeued until the record is repaired from the log, or leadership has moved to a replica that
+        has it intact. If neither can happen, the command fails, and the other commands run again.
+        """
+        if self._has_intact_copy(hit.corruption):
+            self.needs_corrupt_record = True
+            self._inflight.put_back(batches)
+        else:
+            self._refuse(batches, hit.position, errors.corrupt_value(str(hit.corruption)))
+
+    def _refuse(self, batches: list[ClientBatch], position: int, error: RespError) -> None:
+        """Requeues the batches with an error in place of the command at `position`, and restarts their timeouts."""
+        for batch in batches:
+            batch.deadline = max(batch.deadline, self._batcher.now() + self._batcher.timeout_s)
+        replace_command(batches, position, [REFUSED_OP, error.text.encode("utf-8", "surrogateescape")])
+        self._inflight.put_back(batches)
+        self._wake()

@@ -1,0 +1,151 @@
+"""Builds the leader's log entries, and proposes them. The caller decides when that is safe.
+
+An entry holds records, not commands, and the replies that other nodes may have to find in the log. An execution that
+changes nothing needs no entry (`respkv.shard.pipeline.unlogged`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from respkv.keyspace.changes import Changes
+from respkv.raft.chunking import Body
+from respkv.raft.group import Group
+from respkv.shard.pipeline.batch_runner import BatchRunner
+from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch
+from respkv.shard.pipeline.execution import Execution
+from respkv.shard.pipeline.hooks import ServerHooks
+from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
+from respkv.shard.pipeline.unlogged import UnloggedReplies
+from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
+from respkv.shard.protocol.large_values import in_chunks
+from respkv.shard.state.executor import Result
+from respkv.shard.state.machine import Machine
+from respkv.storage.batch import Columns
+from respkv.storage.errors import Damaged
+from respkv.tunables import Tunables
+
+
+def served_origins(result: Result, tunables: Tunables) -> list[Origin]:
+    """Returns the replies that an execution produced for blocked clients, encoded for its log entry."""
+    return [Origin(node, -number, encode_replies([reply], tunables)) for (node, number), reply in result.served]
+
+
+class Proposer:
+    """Proposes the entries of one shard.
+
+    Attributes:
+        proposed: counts the entries of batches and executions.
+        unlogged: the batches that the caller must take and answer as soon as their execution has ended.
+    """
+
+    def __init__(
+        self,
+        group: Group,
+        batcher: Batcher,
+        inflight: InFlightBatches,
+        execution: Execution,
+        runner: BatchRunner,
+        hooks: ServerHooks,
+        wake: Callable[[], None],
+    ) -> None:
+        self.proposed = 0
+        self.unlogged: list[ClientBatch] = []
+        self.unlogged_replies = UnloggedReplies()
+        self._group = group
+        self._batcher = batcher
+        self._tunables = batcher.tunables
+        self._inflight = inflight
+        self._execution = execution
+        self._runner = runner
+        self._hooks = hooks
+        self._wake = wake
+
+    def propose_plain(self, now_ms: int, batches: list[ClientBatch]) -> None:
+        """Proposes batches of plain SETs, which are already encoded as records."""
+        writes = [run for batch in batches for run in batch.runs]
+        columns = columns_of(writes)
+        origins = self.unlogged_replies.take_with(self._origins(batches))
+        index = self._group.propose(encode_entry(now_ms, origins, writes))
+        self._proposed(index, now_ms, batches, columns, None)
+
+    def propose_records(self, now_ms: int, origins: list[Origin], columns: Columns, result: Result | None) -> None:
+        """Proposes the storage records `columns` as an entry that belongs to no batch, for a cross-shard commit.
+
+        `origins` has the replies that the entry carries to blocked clients. `result` is that of the execution which
+        wrote `columns`, if any.
+        """
+        is_large = len(columns.records) > self._tunables.large_value_bytes
+        if is_large:  # replicas write it to their data files on another thread
+            head = self._encode(now_ms, origins, columns._replace(records=b""))[1:]
+            index = self._group.propose_large(Body([len(columns.records)], [columns.records]), head)
+        else:
+            index = self._group.propose(self._encode(now_ms, origins, columns))
+        if result is not None:
+            self._proposed(index, now_ms, [], None if is_large else columns, result)
+
+    def run_and_propose(self, machine: Machine, now_ms: int, batches: list[ClientBatch]) -> None:
+        """Executes `batches` on `machine`, and proposes their records. Call it through `Execution.begin`."""
+        result = self._runner.run(machine, now_ms, batches)
+        if result is None:
+            return
+        origins, changes = self._origins(batches), result.changes
+        if not changes.batch.changes and self._skip_entry(machine, batches, origins, result):
+            return
+        if result.served:
+            origins += served_origins(result, self._tunables)
+        try:
+            index, columns = self._propose_changes(now_ms, origins, changes)
+        except Damaged:  # a patched string had to be read whole; without patches the next execution finds the command
+            machine.discard_execution()
+            machine.db.patches = False
+            self._inflight.put_back(batches)
+            self._wake()
+            return
+        self._proposed(index, now_ms, batches, columns, result)
+        if changes.after:
+            self._hooks.on_proposed(batches, changes.after)
+        if columns is None:  # a chunked entry needs more time to replicate
+            seconds = self._batcher.timeout_s + changes.value_bytes / TRANSFER_BYTES_PER_S
+            self._inflight.postpone(self._batcher.now() + seconds)
+
+    def _skip_entry(self, machine: Machine, batches: list[ClientBatch], origins: list[Origin], result: Result) -> bool:
+        """Completes the execution of `batches` as a read, if it needs no entry. Returns whether it did."""
+        if self._hooks.participant.is_active:  # a round that waits for its turn begins after the next entry
+            return False
+        if not all(map(self.unlogged_replies.may_be_unlogged, batches)) or machine.needs_entry(result):
+            return False
+        self._execution.confirm_leadership()
+        machine.keep_effects(result)
+        self.unlogged_replies.add(origins)
+        self.unlogged = batches
+        return True
+
+    def _propose_changes(self, now_ms: int, origins: list[Origin], changes: Changes) -> tuple[int, Columns | None]:
+        """Proposes the records of an execution. Returns the entry's index, and the records unless it is chunked."""
+        if changes.value_bytes <= self._tunables.large_value_bytes:
+            columns = changes.batch.columns()
+            return self._group.propose(self._encode(now_ms, origins, columns)), columns
+        columns, body = in_chunks(*changes.batch.in_parts())
+        return self._group.propose_large(body, self._encode(now_ms, origins, columns)[1:]), None
+
+    def _encode(self, now_ms: int, origins: list[Origin], columns: Columns) -> bytes:
+        return encode_entry(now_ms, self.unlogged_replies.take_with(origins), [written(columns)])
+
+    def _proposed(
+        self, index: int, now_ms: int, batches: list[ClientBatch], columns: Columns | None, result: Result | None
+    ) -> None:
+        self._inflight.proposed(index, Proposal(self._group.term, now_ms, batches, columns, result))
+        self.proposed += 1
+
+    def _origins(self, batches: list[ClientBatch]) -> list[Origin]:
+        """Returns the forwarding node, request id and encoded replies of each forwarded batch.
+
+        They are stored in the log entry, where the forwarding node finds them in its own replica or by an outcome
+        query. Replies that are too large are omitted; that node then waits for the leader's response.
+        """
+        return [
+            Origin(batch.origin.node, batch.origin.request, encode_replies(batch.replies, self._tunables))
+            for batch in batches
+            if batch.origin is not None
+        ]
