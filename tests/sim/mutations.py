@@ -56,7 +56,7 @@ from respkv.shard.state.machine import Machine
 from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Patch
-from respkv.storage.bitcask import reading
+from respkv.storage.bitcask import record_reading
 from respkv.storage.bitcask.bitcask import Bitcask
 from respkv.storage.bitcask.recovery import Recovery
 from respkv.storage.cache import ReadCache
@@ -404,7 +404,7 @@ def tail_not_written_again(replace: Replace) -> None:
 
 @mutation("a record is returned without verifying its checksum")
 def checksum_not_verified(replace: Replace) -> None:
-    replace(reading, "crc32", lambda data: reading._CRC_RESIDUE)
+    replace(record_reading, "crc32", lambda data: record_reading._CRC_RESIDUE)
 
 
 # --- execution on the leader and replication of its writes ---
