@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 from respkv.keyspace.suspension import Check
+from respkv.system.thread_call import ThreadCall
 
 T = TypeVar("T")
 
@@ -22,29 +23,12 @@ def compute_inline(_thread: str, job: Callable[[], None]) -> Callable[[float], o
     return lambda _timeout_s: None
 
 
-class Job(Generic[T]):
+class Job(ThreadCall[T]):
     """One call of `work` in the thread with the name `thread`."""
 
-    _result: T
-
     def __init__(self, compute: Compute, thread: str, work: Callable[[], T]) -> None:
-        self.is_done = False
-        self._work: Callable[[], T] | None = work
-        self._error: Exception | None = None
-        self._wait = compute(thread, self._run)
-
-    def _run(self) -> None:
-        try:
-            if (work := self._work) is not None:
-                self._result = work()
-        except Exception as error:  # noqa: BLE001 - raised by `result`
-            self._error = error
-        work = self._work = None  # an idle thread still refers to its last job
-        self.is_done = True
-
-    def cancel(self) -> None:
-        """Skips the work unless it has begun. Do not call `result` afterwards."""
-        self._work = None
+        super().__init__(work)
+        self._wait = compute(thread, self.run)
 
     def poll(self) -> bool:
         """Waits for up to `POLL_S`, and returns `is_done`."""
@@ -58,6 +42,4 @@ class Job(Generic[T]):
                 check()
         finally:
             self.cancel()
-        if self._error is not None:
-            raise self._error
-        return self._result
+        return super().result()

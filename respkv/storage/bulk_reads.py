@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from respkv.storage.fetching import Fetch, Pool
+from respkv.system.thread_call import ThreadCall
 
 BULK_BYTES: Final = 512 << 10
 """What a bulk job reads at a time. A sync of the journal may wait behind it, for 4 ms on a volume of 125 MB/s."""
@@ -21,29 +22,24 @@ T = TypeVar("T")
 class BulkRead(Fetch, Generic[T]):
     """Calls `read` in a thread of `pool`, or at once without a pool. Ignore the result if its file has been closed."""
 
-    __slots__ = ("_error", "_value")
+    __slots__ = ("_call",)
 
     def __init__(self, pool: Pool | None, read: Callable[[], T]) -> None:
         super().__init__()
-        self._error: Exception | None = None
+        self._call = ThreadCall(read)
         if pool is None:
-            next(self._job(read))
+            self._call.run()
             self.finish()
         else:
-            pool.submit(self._job(read), lambda _has_failed, _has_read_disk: self.finish())
+            pool.submit(self._job(), lambda _has_failed, _has_read_disk: self.finish())
 
-    def _job(self, read: Callable[[], T]) -> Iterator[None]:
-        try:
-            self._value = read()
-        except Exception as error:  # noqa: BLE001 - `result` raises it
-            self._error = error
+    def _job(self) -> Iterator[None]:
+        self._call.run()
         yield
 
     def result(self) -> T:
         """Returns or raises what `read` did. The read must be done."""
-        if self._error is not None:
-            raise self._error
-        return self._value
+        return self._call.result()
 
 
 class ChunkReader:

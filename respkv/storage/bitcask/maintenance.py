@@ -97,7 +97,7 @@ class BitcaskMaintenance:
         if not self._closed:
             self._postpone_sweep()
         while not (self._closed or self._cask.failed):
-            if self._task is not None and not self._task.done:  # the previous caller did not run it
+            if self._task is not None and not self._task.is_done:  # the previous caller did not run it
                 yield self._task
                 continue
             task_error = None if self._task is None else self._task.error

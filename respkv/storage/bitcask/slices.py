@@ -12,38 +12,32 @@ from respkv.fileio.reader import BLOCK_BYTES, Contents, read_once
 from respkv.storage import record
 from respkv.storage.bitcask.datafile import DataFile
 from respkv.storage.bitcask.frame import FILE_HEAD_BYTES, FRAME_HEAD_BYTES, frames
-from respkv.storage.bulk_reads import BULK_BYTES, BulkRead
+from respkv.storage.bulk_reads import BULK_BYTES
 from respkv.storage.columns import LARGE_BYTES, Records, read_records
 from respkv.storage.errors import Damaged
+from respkv.system.thread_call import ThreadCall
 
 SLICE_BYTES = 256 << 10
 
 T = TypeVar("T")
 
 
-class Task:
-    """A blocking job, to be called once, in any thread. It sets `done` and `error` for the generator that yielded it.
+class Task(ThreadCall[object]):
+    """A blocking job, to be called once, in any thread. Its `error` is for the generator that yielded it.
 
     If an `optional` task finds the disk full, it records the error without raising it.
     """
 
-    __slots__ = ("_optional", "_work", "done", "error")
+    __slots__ = ("_optional",)
 
     def __init__(self, work: Callable[[], object], *, optional: bool = False) -> None:
-        self._work = work
+        super().__init__(work)
         self._optional = optional
-        self.done = False
-        self.error: BaseException | None = None
 
     def __call__(self) -> None:
-        try:
-            self._work()
-        except BaseException as error:
-            self.error = error
-            if not (self._optional and is_out_of_space(error)):
-                raise
-        finally:
-            self.done = True
+        self.run()
+        if self.error is not None and not (self._optional and is_out_of_space(self.error)):
+            raise self.error
 
 
 Steps = Generator[Task | None, None, None]
@@ -51,9 +45,9 @@ Steps = Generator[Task | None, None, None]
 
 def in_task(read: Callable[[], T]) -> Generator[Task, None, T]:
     """Yields a task that calls `read`, and then returns or raises what that did."""
-    reads: list[BulkRead[T]] = []
-    yield Task(lambda: reads.append(BulkRead(None, read)))
-    return reads.pop().result() if reads else read()
+    call = ThreadCall(read)
+    yield Task(call.run)
+    return call.result() if call.is_done else read()
 
 
 class FileScan:
