@@ -33,8 +33,6 @@ EXTEND_TIMEOUT: Final = 14
 INVITATION: Final = 15  # from cluster version 2
 DISMISSAL: Final = 16  # from cluster version 2
 
-REPLICA_KIND_MAX: Final = DISMISSAL  # higher kinds belong to other components
-
 _Command = Annotated[bytes, msgspec.Meta(min_length=1)]
 _FileName = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z][0-9A-Za-z._-]{0,99}\Z")]
 _CountOrMinusOne = Annotated[int, msgspec.Meta(ge=-1, lt=1 << 62)]

@@ -20,7 +20,7 @@ _KINDS = {
     for module in (raft, shard)
     for name, value in vars(module).items()
     if name.isupper() and isinstance(value, int) and not name.startswith("_") and value <= 60
-    if (module is raft and name != "REPLICA_KIND_MAX") or name in {"FORWARD", "FORWARDED", "READ", "READ_DONE"}
+    if module is raft or name in {"FORWARD", "FORWARDED", "READ", "READ_DONE"}
 }
 
 

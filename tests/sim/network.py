@@ -20,7 +20,7 @@ from respkv.peers.codec import decode, encode
 from respkv.peers.frames import is_large, shard_of
 from respkv.peers.link import URGENT_KIND_MAX
 from respkv.peers.messages import CONTROL_KINDS
-from respkv.raft.messages import REPLICA_KIND_MAX
+from respkv.raft.messages import DISMISSAL
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S
 from respkv.shard.protocol.messages import FORWARDED, LATER, READ_DONE
 
@@ -34,7 +34,7 @@ REPLAY_MAX = 100  # how many past messages of a link can be replayed
 
 def raft(message: Any) -> bool:
     """Selects Raft's messages. Only these may be lost on a link that stays up."""
-    return message[0] <= REPLICA_KIND_MAX
+    return message[0] <= DISMISSAL  # higher kinds belong to other components
 
 
 def _is_large_response(message: Any) -> bool:
