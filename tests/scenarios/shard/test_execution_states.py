@@ -36,4 +36,4 @@ def test_an_execution_is_suspended_in_the_state_of_its_reason(command, shards, s
         assert (execution.is_suspended, execution.defers_raft_changes, execution.is_slow) == (True, defers, is_slow)
         assert wire.reply() == reply
         assert execution.state is State.IDLE
-        assert not (execution.is_suspended or execution.defers_raft_changes or execution.is_slow or execution.batches)
+        assert not any([execution.is_suspended, execution.defers_raft_changes, execution.is_slow, execution.batches])
