@@ -6,7 +6,7 @@ client, for CLIENT TRACKING's NOLOOP.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 GENERIC: Final = 1 << 2
@@ -57,10 +57,6 @@ class Observer:
 
     def committed(self, term: int) -> None:
         """Publishes and clears the collected effects, after a log entry of the Raft term `term` was applied."""
-        raise NotImplementedError
-
-    def split(self) -> Callable[[], None]:
-        """Removes the effects collected so far, and returns a function that publishes them ahead of the later ones."""
         raise NotImplementedError
 
     def missed(self, events: list[Event]) -> None:

@@ -140,6 +140,11 @@ class WriteTxn(ReadView):
         return self._begin_write().batch
 
     @property
+    def calls_when_applied(self) -> list[Callable[[], None]]:
+        """The calls that `when_applied` has collected for the open write transaction, in order."""
+        return self._begin_write().after
+
+    @property
     def watch_versions(self) -> dict[bytes, tuple[int, float]]:
         """The version number and WATCH time of each key that was watched after the open write transaction wrote it.
 

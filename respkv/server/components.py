@@ -61,6 +61,7 @@ from respkv.server.events.notify import Notifier
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.peer_messages import PeerMessages
 from respkv.server.events.pubsub import Messaging
+from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.endpoints import Endpoints
@@ -183,6 +184,7 @@ class ServerComponents:
             self.migrations,
             self.feed,
             self.notifier,
+            self.sequences,
             self.script_flushes,
             self.held_replies,
             self.pause,
@@ -273,7 +275,6 @@ class ServerComponents:
             topology, self.node, handles, self.peers.links, self.endpoints.moved, self.capabilities.expects_transactions
         )
         self.cluster_view = ViewRouter(router)
-        self.cross_shard = CrossShard(handles, lambda: router.ownership, messenger, router.is_reachable)
         self.acks = Acks(handles, messenger, self._tunables)
         self.stale_reads = StaleReads(handles, self.clock)
         self.waiter_nodes = WaiterNodes(handles, messenger)
@@ -323,6 +324,9 @@ class ServerComponents:
         self.notifier = Notifier(
             handles, self.channels, self.messenger, messages, self.feed, misses, self.cluster_view.is_replica_of
         )
+        self.sequences = PushSequences(
+            handles, self.messenger, messages, self.messaging, self.notifier, self.channels, self.tracking
+        )
         self.monitors = Monitors(self.outbox, partial(clients.set_slow_path, slow_path.MONITORED), self.clock)
         self.script_flushes = ScriptFlushLog(handles, self.messenger)
         self.held_replies = HeldReplies(handles, self.messenger)
@@ -332,7 +336,10 @@ class ServerComponents:
         return self.notifier.sources()
 
     def _build_dispatch(self, wake: Callable[[], None]) -> None:
-        config = self.config.config
+        config, router = self.config.config, self.router
+        self.cross_shard = CrossShard(
+            self.handles, lambda: router.ownership, self.messenger, router.is_reachable, self.sequences
+        )
         self.renamed = RenamedCommands(renamed(config.rename_command))
         if not config.enable_scripts:
             self.renamed.update(without("scripting"))

@@ -118,7 +118,7 @@ class Server(ServerComponents):
             renamed=self.renamed,
             timekeeper=self.timekeeper,
             monitors=self.monitors,
-            messages=ScriptMessages(self.channels, self.messaging, self.notifier.reports_writes),
+            messages=ScriptMessages(self.channels, self.messaging, self.sequences, self.cross_shard.coordinator),
             debug_flags=self.debug_flags,
             handlers=self.handlers,
         )

@@ -40,6 +40,7 @@ from respkv.server.events.changes import Feed
 from respkv.server.events.channels import Channels
 from respkv.server.events.notify import Notifier
 from respkv.server.events.pubsub import UPDATE, Messaging
+from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracker, Tracking
 from respkv.server.host.acks import ACKS_NOT_LEADER, ACKS_REQUEST, ACKS_RESPONSE, Acks
 from respkv.server.host.endpoints import ANNOUNCE, Endpoints
@@ -407,7 +408,16 @@ class EventComponents:
         self.notifier.configure("KEAmn")
         self.pause = Pause(self.peer_messages, lambda _: None, clock)
         self.feed.begin()
-        peers.add(self.peer_messages, self.messaging, self.feed, self.notifier, self.pause)
+        sequences = PushSequences(
+            [replica.handle],
+            peers.messenger,
+            self.peer_messages,
+            self.messaging,
+            self.notifier,
+            channels,
+            self.tracking,
+        )
+        peers.add(self.peer_messages, self.messaging, self.feed, self.notifier, sequences, self.pause)
 
     def _subscribe(self) -> None:
         self.notifier.update_subscription()
@@ -431,6 +441,10 @@ def event_message(rng: Random) -> list[Any]:
             [peer_messages.EVENT_SUBSCRIPTION, 0, rng.randrange(1 << 16), bool(rng.randrange(2))],
             [peer_messages.EVENTS, 0, [[1 << rng.randrange(16), b"set", key]]],
             [peer_messages.CHANGED, 0, rng.randrange(9), rng.randrange(2), bool(rng.randrange(2)), [[key, mark]]],
+            [peer_messages.DRAIN_LINKS, 0, 1],
+            [peer_messages.SEQUENCE_PART, 0, rng.randrange(2), 0, [[8, b"set", key]], [[key, mark]], False, None],
+            [peer_messages.SEQUENCE_PART, 0, rng.randrange(2), 1, [], [], False, [False, b"c", key]],
+            [peer_messages.DELIVER_SEQUENCE, 0, rng.randrange(2)],
             [peer_messages.PAUSE, 0, 1, rng.randrange(2), bool(rng.randrange(2))],
         )
     )

@@ -196,7 +196,7 @@ class ExecPlan:
         if self.fanned_out and len(self.work) == 1:
             [shard] = self.work
             assigned = sorted(assigned + [(at, shard, index) for at, _, _, own in self.fanned_out for index in own])
-        any_write = self.cross_shard.orders_messages_with_writes()
+        any_write = self.cross_shard.reports_writes()
         pushing = [at for at, _, _ in assigned if specs[at].is_write and (any_write or specs[at].routing.uses_scripts)]
         for position in self.local:
             if not pushing or position > pushing[-1]:

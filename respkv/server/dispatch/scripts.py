@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
@@ -111,10 +111,8 @@ class ScriptBridge:
 
         db.when_applied(FollowUp(self._position(), load))
 
-    def publish(self, args: list[bytes], db: Db, used: Collection[int] | None) -> Reply:
-        handles = None if used is None else [self._router.handles[shard] for shard in sorted(used)]
-        sharded = args[0] == b"SPUBLISH"
-        return self._messages.publish(db, args[1], args[2], sharded=sharded, position=self._position(), used=handles)
+    def publish(self, args: list[bytes], db: Db) -> Reply:
+        return self._messages.publish(self._shard, db, args, self._position())
 
     def _position(self) -> int:
         """Returns the index of the running script's command among those of the execution."""

@@ -1,1 +1,4 @@
-"""Messages pushed to clients: pub/sub, keyspace notifications, cache invalidations and MONITOR output."""
+"""Messages pushed to clients: pub/sub, keyspace notifications, cache invalidations and MONITOR output.
+
+The *effects* of a write are its invalidations and keyspace events.
+"""

@@ -55,10 +55,10 @@ class FollowUp:
     def __init__(self, position: int, start: Callable[[Done], None]) -> None:
         self.position = position
         self.on_done: Done = lambda: None
-        self._start = start
+        self.start = start
 
     def __call__(self) -> None:
-        self._start(self.on_done)
+        self.start(self.on_done)
 
 
 class _Command(NamedTuple):

@@ -13,6 +13,7 @@ attached only while some node wants events or has clients that use client-side c
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -31,6 +32,18 @@ _CLASSES: Final = ~(KEYSPACE | KEYEVENT)
 _WRITE_CLASSES: Final = _CLASSES & ~(EXPIRED | EVICTED | MISS)  # the events that a client's write causes
 
 
+@dataclass(slots=True)
+class Effects:
+    """The effects that precede the message with `rank` in an execution, for `Db.when_applied`."""
+
+    rank: int
+    observed: Observed
+    publish: Callable[[Observed], None]
+
+    def __call__(self) -> None:
+        self.publish(self.observed)
+
+
 class ShardObserver(Observer):
     """Passes a shard's keyspace events to `notifier` and its changed keys to `feed`, while this node leads it.
 
@@ -46,11 +59,12 @@ class ShardObserver(Observer):
     def committed(self, term: int) -> None:
         self._publish(term, self.take())
 
-    def split(self) -> Callable[[], None]:
+    def split(self, rank: int) -> Effects:
+        """Removes and returns the effects collected so far."""
         assert self._handle.group is not None
         writer, observed = self.writer, self.take()
         self.writer = writer
-        return partial(self._publish, self._handle.group.term, observed)
+        return Effects(rank, observed, partial(self._publish, self._handle.group.term))
 
     def _publish(self, term: int, observed: Observed) -> None:
         """Sends the invalidations first, so that a client that reacts to an event does not read its old copy."""
@@ -121,7 +135,7 @@ class Notifier(Service):
 
     def receive(self, peer: str, message: EventSubscription | Events) -> None:
         if isinstance(message, Events):
-            self._deliver(message.events, standalone_only=not self._is_replica_of(message.shard))
+            self.deliver(message.shard, message.events)
         else:
             self._peer_masks[peer] = message.classes
             self._feed.watched_by(peer, message.changed_keys)
@@ -148,8 +162,9 @@ class Notifier(Service):
 
     def sources(self) -> set[str]:
         """Returns the leaders that send this node the events or the invalidations that a client's write causes."""
-        if not (self._feed.caches or self._mask & _WRITE_CLASSES):
-            return set()
+        return self.leaders() if self._feed.caches or self._mask & _WRITE_CLASSES else set()
+
+    def leaders(self) -> set[str]:
         return {leader[0] for handle in self._handles if (leader := handle.leadership.leader())}
 
     # -- events
@@ -162,7 +177,11 @@ class Notifier(Service):
             if matching:
                 self._peer_messages.send(peer, Events(shard, matching))
 
-    def _deliver(self, events: list[Event], *, standalone_only: bool) -> None:
+    def deliver(self, shard: int, events: Sequence[Event]) -> None:
+        """Delivers events that a shard's leader has sent, to local clients."""
+        self._deliver(events, standalone_only=not (self._handles[shard].leads or self._is_replica_of(shard)))
+
+    def _deliver(self, events: Sequence[Event], *, standalone_only: bool) -> None:
         mask, deliver = self._mask, self._channels.deliver
         for kind, name, stored in events:
             database, key = client_key(stored)

@@ -33,6 +33,9 @@ EVENT_SUBSCRIPTION: Final = 53
 EVENTS: Final = 54
 CHANGED: Final = 55
 PAUSE: Final = 56
+DRAIN_LINKS: Final = 59
+SEQUENCE_PART: Final = 62
+DELIVER_SEQUENCE: Final = 63
 
 PEER_BYTES_MAX = 64 << 20
 _LOG_INTERVAL_S = 1.0
@@ -116,6 +119,36 @@ class Changed(Message, tag=CHANGED):
     generation: Count
     flushed: bool
     keys: list[tuple[bytes, bytes]]
+
+
+class DrainLinks(Request, tag=DRAIN_LINKS):
+    """Asks for an empty response, once the receiver has drained its links (`respkv.server.events.pubsub`)."""
+
+    since_protocol = 1
+
+
+class SequencePart(Message, tag=SEQUENCE_PART):
+    """A part of the push sequence with the id `sequence` (`respkv.server.events.sequences`).
+
+    It has either a `message`, with the fields of `Publish`, or effects, as in `Events` and `Changed`.
+    """
+
+    since_protocol = 1
+
+    sequence: Count
+    rank: Count
+    events: Sequence[tuple[_EventMask, bytes, bytes]] = ()
+    keys: Sequence[tuple[bytes, bytes]] = ()
+    flushed: bool = False
+    message: tuple[bool, bytes, bytes] | None = None
+
+
+class DeliverSequence(Message, tag=DELIVER_SEQUENCE):
+    """Says that the execution of a push sequence has committed."""
+
+    since_protocol = 1
+
+    sequence: Count
 
 
 class _PendingRequest:

@@ -20,6 +20,11 @@ class PeerSubscribers:
         self._matchers: dict[bytes, Matcher] = {}
         self._uncompiled: set[bytes] = set()  # compiling is slow, and only a script that publishes needs it
 
+    @property
+    def peers(self) -> list[str]:
+        """The peers that have any subscriber."""
+        return list(self._by_peer)
+
     def update(self, peer: str, changes: Counts) -> None:
         counts = self._by_peer.setdefault(peer, ({}, {}, {}))
         for known, changed in zip(counts, changes, strict=True):

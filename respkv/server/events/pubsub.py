@@ -27,7 +27,7 @@ import msgspec
 from respkv.net.schema import Count, decode_field
 from respkv.peers.service import Service
 from respkv.server.events.channels import Channels
-from respkv.server.events.peer_messages import PeerMessages, Publish, PubsubQuery, Response
+from respkv.server.events.peer_messages import DrainLinks, PeerMessages, Publish, PubsubQuery, Response
 from respkv.server.events.peer_subscribers import Counts, PeerSubscribers
 from respkv.server.session.subscriptions import CHANNEL, KINDS, SHARD_CHANNEL
 
@@ -53,7 +53,7 @@ class Messaging(Service):
     `sources` returns the leaders that send this node invalidations or keyspace events.
     """
 
-    messages = (Publish, PubsubQuery)
+    messages = (Publish, PubsubQuery, DrainLinks)
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Messaging(Service):
         self._before_copying = before_copying
         self._channels = channels
         self._sources = sources
-        self._undelivered: list[tuple[str, Publish]] = []  # with their senders; not empty while links are drained
+        self._after_drain: list[tuple[str, Callable[[], object]]] = []  # with the peer that waits, or ""
         self._peer_messages = peer_messages
 
     @property
@@ -81,11 +81,28 @@ class Messaging(Service):
             lambda responses: done(sum(sum(response.numbers) for response in responses)),
         )
 
-    def send_to_peers(self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[], None] | None) -> None:
-        """Publishes a script's message on all peers, and calls `done` when the responsive ones have delivered it."""
+    def publish_everywhere(
+        self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[], None] | None
+    ) -> None:
+        """Publishes a script's message on all nodes, and calls `done` when the responsive ones have delivered it."""
+        self._channels.deliver(channel, message, sharded=sharded)
         self._peer_messages.send_and_confirm(
             self._peer_messages.peers, lambda request: Publish(0, request, sharded, channel, message), done
         )
+
+    def when_received(self, done: Callable[[], None]) -> None:
+        """Calls `done` when the responsive peers have handled all that this node has sent them."""
+        self._peer_messages.send_and_confirm(self._peer_messages.peers, _empty_query, done)
+
+    def drain_everywhere(self, done: Callable[[], None]) -> None:
+        """Calls `done` when the responsive nodes that have subscribers have drained their links."""
+        ask_peers = partial(
+            self._peer_messages.send_and_confirm, self.peer_subscribers.peers, partial(DrainLinks, 0), done
+        )
+        if any(map(self._channels.active_count, KINDS)):
+            self._when_drained("", ask_peers)
+        else:
+            ask_peers()
 
     def remote_names(self, kind: int, pattern: bytes | None, done: Callable[[set[bytes]], None]) -> None:
         """Calls `done` with the channels or patterns (`kind`) that match `pattern` and have subscribers on a peer."""
@@ -119,30 +136,39 @@ class Messaging(Service):
     def link_down(self, peer: str) -> None:
         self.peer_subscribers.forget(peer)
 
-    def receive(self, peer: str, message: Publish | PubsubQuery) -> None:
-        if not isinstance(message, Publish):
+    def receive(self, peer: str, message: Publish | PubsubQuery | DrainLinks) -> None:
+        if isinstance(message, PubsubQuery):
             self._peer_messages.send(peer, self._on_query(peer, message))
-        elif not (self._undelivered or self._sources()):
+        elif isinstance(message, DrainLinks):
+            self._when_drained(peer, partial(self._peer_messages.send, peer, message.response()))
+        elif not (self._after_drain or self._sources()):
             self._deliver(peer, message)
         elif not self._channels.audience(message.channel, sharded=message.sharded):
             self._peer_messages.send(peer, message.response(numbers=[0]))
         else:
-            self._undelivered.append((peer, message))
-            if len(self._undelivered) == 1:
-                self._drain()
+            self._when_drained(peer, partial(self._deliver, peer, message))
+
+    def _when_drained(self, sender: str, call: Callable[[], object]) -> None:
+        """The only leader's message does not wait behind those of others, or its later effects would pass it."""
+        if self._sources() <= {sender} and all(peer != sender for peer, _ in self._after_drain):
+            call()
+            return
+        self._after_drain.append((sender, call))
+        if len(self._after_drain) == 1:
+            self._drain()
 
     def _drain(self) -> None:
-        """Drains the links for the messages that have arrived so far. A sender's own link is in order already."""
-        senders = {peer for peer, _ in self._undelivered}
+        """Drains the links for the calls that wait so far. A sender's own link is in order already."""
+        senders = {peer for peer, _ in self._after_drain}
         leaders = [peer for peer in self._peer_messages.peers if peer in self._sources() and senders != {peer}]
-        on_drained = partial(self._on_drained, len(self._undelivered))
+        on_drained = partial(self._on_drained, len(self._after_drain))
         self._peer_messages.send_and_confirm(leaders, _empty_query, on_drained, DRAIN_TIMEOUT_S)
 
     def _on_drained(self, count: int) -> None:
-        due, self._undelivered = self._undelivered[:count], self._undelivered[count:]
-        for peer, message in due:
-            self._deliver(peer, message)
-        if self._undelivered:
+        due, self._after_drain = self._after_drain[:count], self._after_drain[count:]
+        for _, call in due:
+            call()
+        if self._after_drain:
             self._drain()
 
     def _deliver(self, peer: str, message: Publish) -> None:

@@ -135,6 +135,12 @@ class TransactionCoordinator:
             branch = self._round.branches[shard] = Branch(shard, node, self._slot_epoch_for(shard, args))
         return self._round.submit(branch, args, position)
 
+    def submit_to_participants(self, args: list[bytes]) -> None:
+        """Buffers a step without a reply for each shard that the round has used so far, if there is a round."""
+        if self._round is not None:
+            for branch in self._round.branches.values():
+                self._round.submit(branch, args, branch.positions[-1])
+
     def check_memory(self, shard: int, args: list[bytes]) -> None:
         """Raises `Ended` if `args` may add data and `shard` is out of memory while shard 0 is not.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import structlog
 
@@ -23,7 +23,15 @@ from respkv.shard.cross_shard.ownership import Ownership
 from respkv.shard.cross_shard.participant import Participant
 from respkv.shard.cross_shard.round import Deferred
 from respkv.shard.cross_shard.stats import CrossShardStats
-from respkv.shard.cross_shard.steps import note_use, run_step
+from respkv.shard.cross_shard.steps import (
+    NodeStep,
+    SendEffects,
+    SplitEffects,
+    TakeSnapshot,
+    note_use,
+    run_step,
+    step_args,
+)
 from respkv.shard.cross_shard.transaction import CrossShardTransaction
 from respkv.shard.handle import ShardHandle, announce_stall
 from respkv.shard.pipeline.hooks import RoundParticipant
@@ -33,6 +41,22 @@ from respkv.shard.state.cross_shard_hooks import CrossShardHooks, EarlierCommand
 from respkv.shard.state.reply_budget import Admit, bounded
 
 log = structlog.get_logger()
+
+
+class SequenceHooks(Protocol):
+    """Builds the push sequence of the execution that is open in `db` (`respkv.server.events.sequences`)."""
+
+    def split(self, db: Db, rank: int) -> None:
+        """Sets aside the invalidations and keyspace events so far, which precede the message with `rank`."""
+
+    def begin(self, db: Db) -> int | None:
+        """Returns the id of a new sequence, or None if the execution needs none."""
+
+    def send(self, shard: int, db: Db, sequence: int) -> None:
+        """Sends this shard's parts to all nodes."""
+
+    def wait(self, shard: int, db: Db) -> None:
+        """Suspends the execution, for a bounded time, until the parts that any shard has sent have arrived."""
 
 
 class CrossShard(Service):
@@ -51,7 +75,9 @@ class CrossShard(Service):
         ownership: Callable[[], Ownership],
         messenger: Messenger,
         is_reachable: Callable[[str], bool],
+        sequences: SequenceHooks,
     ) -> None:
+        self.sequences = sequences
         self.ownership = ownership
         self.stats = CrossShardStats()
         self.cuts = Cuts(messenger.node)
@@ -144,7 +170,17 @@ class _ShardHooks:
         return None
 
     def run_step(self, local: LocalShard, args: list[bytes], db: Db) -> Reply:
-        return run_step(local, db, args, lambda: self._take_snapshot(db))
+        return run_step(local, db, args, partial(self._run_on_node, db))
+
+    def _run_on_node(self, db: Db, step: NodeStep) -> Reply:
+        match step:
+            case TakeSnapshot():
+                return self._take_snapshot(db)
+            case SplitEffects():
+                self._service.sequences.split(db, step.rank)
+            case SendEffects():
+                self._service.sequences.send(self._shard, db, step.sequence)
+        return None
 
     def _take_snapshot(self, db: Db) -> Reply:
         cuts = self._service.cuts
@@ -160,6 +196,8 @@ class _ShardHooks:
         return None
 
     def finish_execution(self, local: LocalShard, replies: list[Any], admit: Admit | None) -> None:
+        if local.db.observer is not None:
+            self._send_sequence(local.db)
         if self._coordinator is None or not self._unanswered:
             return
         unanswered, self._unanswered = self._unanswered, []
@@ -173,6 +211,17 @@ class _ShardHooks:
                 log.exception("command_failed", command="exec")
                 raise EarlierCommandFailed(position, errors.internal()) from fault
         self._coordinator.decide(local.db)
+
+    def _send_sequence(self, db: Db) -> None:
+        """Must precede `prepare`, which is the last step to notice that the round was aborted during a wait."""
+        sequences = self._service.sequences
+        if (sequence := sequences.begin(db)) is None:
+            return
+        sequences.send(self._shard, db, sequence)
+        if self._coordinator is not None:
+            self._coordinator.submit_to_participants(step_args(SendEffects(sequence)))
+            self._coordinator.wait()
+        sequences.wait(self._shard, db)
 
     def discard_execution(self) -> None:
         if self._coordinator is not None:

@@ -110,6 +110,20 @@ class TakeSnapshot(_Step):
     """Takes a snapshot of the shard for `respkv export`. Replies with this node's id and a token for fetching it."""
 
 
+class SplitEffects(_Step):
+    """Calls `SequenceHooks.split`. It needs protocol revision 1."""
+
+    rank: int
+
+
+class SendEffects(_Step):
+    """Calls `SequenceHooks.send`. It needs protocol revision 1."""
+
+    sequence: int
+
+
+NodeStep = TakeSnapshot | SplitEffects | SendEffects
+"""The steps that need more of the node than the shard's data."""
 Step = (
     Types
     | CopyOut
@@ -120,7 +134,7 @@ Step = (
     | CheckGroupRead
     | CheckJsonMset
     | StreamStart
-    | TakeSnapshot
+    | NodeStep
 )
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -174,11 +188,10 @@ def note_use(db: Db, args: list[bytes]) -> None:
         db.when_applied(partial(db.usage.note_all, keys_of(sent_by(number, b"", command), accessed=True)))
 
 
-def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callable[[], Reply]) -> Reply:
+def run_step(local: LocalShard, db: Db, args: list[bytes], run_on_node: Callable[[NodeStep], Reply]) -> Reply:
     """Executes the step in the operation `args`, in the database `db`, and returns its reply.
 
-    `local` executes ordinary commands on this shard, and `take_snapshot` implements `TakeSnapshot`. Raises `Ended` to
-    abort the transaction.
+    `local` executes ordinary commands on this shard. Raises `Ended` to abort the transaction.
     """
     try:
         match step := step_of(args):
@@ -203,8 +216,8 @@ def run_step(local: LocalShard, db: Db, args: list[bytes], take_snapshot: Callab
                 return None
             case StreamStart():
                 return format_id(read_from(db, step.key, step.entry_id))
-            case TakeSnapshot():
-                return take_snapshot()
+            case _:
+                return run_on_node(step)
     except RespError as error:
         return error.with_traceback(None)
 

@@ -84,12 +84,9 @@ class CrossShardTransaction:
         queued: Iterable[list[bytes]] = transaction.commands
         counts: list[Reply] = []
         if transaction.messages:
-            queued = with_messages(queued, transaction.messages, self._publish, counts)
+            queued = with_messages(queued, transaction.messages, self._local.publish, counts)
         started = list(map(self._start_pipelined if transaction.is_pipeline else self._start, queued))
         return lambda: [*map(_reply_of, started), *counts]
-
-    def _publish(self, args: list[bytes]) -> Reply:
-        return self._local.publish(args, self.used)
 
     def _others(self, transaction: Transaction) -> list[int]:
         """Returns the shards other than shard 0 that the transaction is known to use."""
@@ -194,10 +191,6 @@ class _ClientShards:
     @property
     def owning(self) -> tuple[int, ...]:
         return self.transaction.ownership.owning
-
-    @property
-    def used(self) -> set[int]:
-        return self.transaction.used
 
     @property
     def copied_bytes_max(self) -> int:

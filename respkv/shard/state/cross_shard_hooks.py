@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from respkv.keyspace.db import Db
@@ -19,13 +19,13 @@ class LocalShard(NamedTuple):
         db: the shard's keyspace, with database 0 selected.
         script_host: gives Lua scripts access to this shard and to others.
         run: executes a command or internal operation, and returns its reply.
-        publish: executes PUBLISH or SPUBLISH as a script does, given the shards that have been used before it.
+        publish: executes PUBLISH or SPUBLISH as a script does.
     """
 
     db: Db
     script_host: ScriptHost
     run: Callable[[list[bytes]], Reply]
-    publish: Callable[[list[bytes], Collection[int]], Reply]
+    publish: Callable[[list[bytes]], Reply]
 
 
 class EarlierCommandFailed(Ended):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import filterfalse
@@ -507,8 +507,8 @@ class Executor:
             self._wait_queues.serve(self._db, self.run_bounded)
         return replies + counts if counts else replies
 
-    def _publish(self, args: list[bytes], used: Collection[int] | None = None) -> Reply:
-        return self._settings.script_server.publish(args, self._db, used)
+    def _publish(self, args: list[bytes]) -> Reply:
+        return self._settings.script_server.publish(args, self._db)
 
     @property
     def _cross_shard(self) -> CrossShardHooks:

@@ -6,7 +6,7 @@ if it needs another shard, it is aborted, and the client's node resubmits it to 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -62,11 +62,8 @@ class ScriptServer(Protocol):
         `on_loaded` is called when the wait ends. An unavailable shard gets the script later.
         """
 
-    def publish(self, args: list[bytes], db: Db, used: Collection[int] | None) -> Reply:
-        """Executes PUBLISH or SPUBLISH, whose message is sent when the writes of `db` are applied. Raises RespError.
-
-        `used` is that of `OtherShards`, or None for a script that is restricted to its own shard.
-        """
+    def publish(self, args: list[bytes], db: Db) -> Reply:
+        """Executes PUBLISH or SPUBLISH, whose message is sent when the writes of `db` are applied. Raises RespError."""
 
     def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
         """Executes a command that the server handles and not a shard, such as INFO. Raises RespError.
@@ -113,7 +110,7 @@ class NoServer:
     def load_on_other_shards(self, body: bytes, db: Db, on_loaded: Callable[[], None]) -> None:
         """Does nothing, because there are no other shards."""
 
-    def publish(self, args: list[bytes], db: Db, used: Collection[int] | None) -> Reply:
+    def publish(self, args: list[bytes], db: Db) -> Reply:
         raise _not_allowed()
 
     def run(self, spec: Spec, args: list[bytes], db: Db, *, clustered: bool) -> Reply:
@@ -176,10 +173,6 @@ class Running(msgspec.Struct, eq=False):
 
 class OtherShards(Protocol):
     """Executes the calls of a script that need more than the shard on which it runs."""
-
-    @property
-    def used(self) -> Collection[int]:
-        """The shards that the script's transaction has used so far."""
 
     def are_needed(self, args: list[bytes]) -> bool:
         """Whether the data command `args` may use another shard."""
@@ -328,8 +321,7 @@ class Script(msgspec.Struct, eq=False):
             if self.host.db.is_full:
                 raise errors.batch_too_large(self.db.tunables.entry_written_bytes_max)
             self.host.db.retain(None, sum(map(len, words)))
-            other_shards = self.host.other_shards
-            return self.server.publish(words, self.db, None if other_shards is None else other_shards.used)
+            return self.server.publish(words, self.db)
         built_in = _BUILT_IN.get(spec.name)
         if built_in is not None:
             return built_in(words)

@@ -244,7 +244,7 @@ class Planner:
                 return False
             if command.is_script and (self._router.only_handle is None or connection.publishing or messages):
                 return False
-            if messages and command.spec.is_write and self._cross_shard.orders_messages_with_writes():
+            if messages and command.spec.is_write and self._cross_shard.reports_writes():
                 return False
             handle, args[0] = owner, command.name
             keyed.append(command)

@@ -186,15 +186,6 @@ class CrossShardRoute:
         commands = [sent_by(call.session.database, b"", args)]
         return only_reply((yield from self.transact(call, commands, is_exec=False, on_overdue=on_overdue)))
 
-    def orders_messages_with_writes(self) -> bool:
-        """Whether a transaction's shard sends the messages that precede its writes, ahead of their keyspace events.
-
-        Not if several nodes lead shards: the message could then pass the events of its client's earlier writes.
-        """
-        if not self.reports_writes():
-            return False
-        return len({leader[0] for handle in self.router.owning_handles if (leader := handle.leadership.leader())}) <= 1
-
     def transact(
         self,
         call: MultiStepCall,

@@ -1,0 +1,168 @@
+"""Keeps the messages of an execution in order with its effects, when there are several shards.
+
+Each shard sends its effects when it applies its own entry, and each leader has its own link to a subscriber's node. So
+the shards of an execution that publishes send them ahead instead, as the parts of a push sequence:
+
+1. At each message, those shards set aside their effects so far, under the message's *rank*.
+2. Before they propose their entries, they send these parts to all nodes, which keep them.
+3. The execution waits until the subscribers' nodes have drained their links. These then have all parts, and the effects
+   of the client's earlier writes.
+4. Each shard sends `DeliverSequence` when it applies its entry, ahead of its remaining effects. The first to arrive
+   proves the commit, so the node delivers all parts by rank.
+
+If the wait times out, a late part is delivered with its own shard's `DeliverSequence`, so a shard's events always keep
+their log order. The feed still reports every changed key, so no cache depends on a sequence. The parts of an execution
+that does not commit remain until their shard sends others, or their link closes.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from respkv.keyspace.db import Db
+from respkv.peers.messenger import Messenger
+from respkv.peers.service import Service
+from respkv.server.events.channels import Channels
+from respkv.server.events.follow_ups import Done, FollowUp
+from respkv.server.events.notify import Effects, Notifier, ShardObserver
+from respkv.server.events.peer_messages import DeliverSequence, PeerMessages, SequencePart
+from respkv.server.events.pubsub import Messaging
+from respkv.server.events.tracking import Tracking
+from respkv.shard.handle import ShardHandle
+
+
+@dataclass(slots=True)
+class Publication:
+    """A message of an execution, for `Db.when_applied`. `audience` is its number of subscribers on all nodes."""
+
+    messaging: Messaging
+    rank: int
+    sharded: bool
+    channel: bytes
+    payload: bytes
+    audience: int
+    is_in_sequence: bool = False
+
+    def __call__(self, done: Done | None = None) -> None:
+        """Publishes the message, and calls `done` when the responsive nodes have delivered it."""
+        if not self.is_in_sequence:
+            self.messaging.publish_everywhere(self.channel, self.payload, sharded=self.sharded, done=done)
+        elif done is not None:
+            self.messaging.when_received(done)
+
+
+def _publications(db: Db) -> list[Publication]:
+    calls = (call.start if isinstance(call, FollowUp) else call for call in db.calls_when_applied)
+    return [call for call in calls if isinstance(call, Publication)]
+
+
+class PushSequences(Service):
+    """Sends the push sequences of the shards that this node leads, and delivers all to this node's clients.
+
+    It implements `SequenceHooks`.
+    """
+
+    messages = (SequencePart, DeliverSequence)
+
+    def __init__(
+        self,
+        handles: Sequence[ShardHandle],
+        messenger: Messenger,
+        peer_messages: PeerMessages,
+        messaging: Messaging,
+        notifier: Notifier,
+        channels: Channels,
+        tracking: Tracking,
+    ) -> None:
+        self._handles = handles
+        self._messenger = messenger
+        self._peer_messages = peer_messages
+        self._messaging = messaging
+        self._notifier = notifier
+        self._channels = channels
+        self._tracking = tracking
+        self._parts: dict[tuple[str, int], list[SequencePart]] = {}  # of one sequence, by sender and shard
+
+    # -- as a leader
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether writes have effects, and no connected node is of a release without push sequences."""
+        messenger = self._messenger
+        return self._notifier.reports_writes() and all(
+            messenger.can_send(each, SequencePart) for each in messenger.peers
+        )
+
+    def split(self, db: Db, rank: int) -> None:
+        if isinstance(db.observer, ShardObserver):
+            db.when_applied(db.observer.split(rank))
+
+    def begin(self, db: Db) -> int | None:
+        if db.calls_when_applied and self.is_enabled and any(each.audience for each in _publications(db)):
+            return random.getrandbits(61)
+        return None
+
+    def send(self, shard: int, db: Db, sequence: int) -> None:
+        for effects in db.calls_when_applied:
+            if isinstance(effects, Effects) and any(effects.observed):
+                events, writers, flushed = effects.observed
+                effects.observed = [], writers, flushed
+                self._broadcast(SequencePart(shard, sequence, effects.rank, events, list(writers.items()), flushed))
+                db.suspender.check()
+        for each in _publications(db):
+            each.is_in_sequence = True
+            self._broadcast(
+                SequencePart(shard, sequence, each.rank, message=(each.sharded, each.channel, each.payload))
+            )
+            db.suspender.check()
+        db.calls_when_applied.insert(0, partial(self._commit, DeliverSequence(shard, sequence)))
+
+    def wait(self, shard: int, db: Db) -> None:
+        if self._notifier.leaders() <= {self._messenger.node}:  # everything has taken one link
+            return
+        is_drained = False
+
+        def on_drained() -> None:
+            nonlocal is_drained
+            is_drained = True
+            self._handles[shard].wake()
+
+        self._messaging.drain_everywhere(on_drained)
+        while not is_drained:
+            db.suspender.wait()
+
+    def _broadcast(self, part: SequencePart) -> None:
+        self.receive(self._messenger.node, part)
+        for peer in self._messenger.peers:
+            self._peer_messages.send(peer, part)
+
+    def _commit(self, message: DeliverSequence) -> None:
+        self.receive(self._messenger.node, message)
+        self._messenger.broadcast(message)
+
+    # -- as a subscriber's node
+
+    def receive(self, peer: str, message: SequencePart | DeliverSequence) -> None:
+        if isinstance(message, DeliverSequence):
+            self._deliver(message.sequence)
+        elif (parts := self._parts.get((peer, message.shard))) and parts[0].sequence == message.sequence:
+            parts.append(message)
+        else:
+            self._parts[peer, message.shard] = [message]
+
+    def _deliver(self, sequence: int) -> None:
+        sources = [source for source, parts in self._parts.items() if parts[0].sequence == sequence]
+        due = [part for source in sources for part in self._parts.pop(source)]
+        for part in sorted(due, key=lambda part: (part.rank, part.message is not None)):
+            if part.message is None:
+                self._tracking.changed(part.shard, part.keys, whole=part.flushed)
+                self._notifier.deliver(part.shard, part.events)
+            else:
+                sharded, channel, payload = part.message
+                self._channels.deliver(channel, payload, sharded=sharded)
+
+    def link_down(self, peer: str) -> None:
+        self._parts = {source: parts for source, parts in self._parts.items() if source[0] != peer}
