@@ -62,7 +62,7 @@ class ClientActivity:
         for connection, held in zip(self._active, self._measure(self._active), strict=True):
             blocked = int(connection.blocked is not None)
             figures = Totals(held.total, held.query + held.arguments, held.replies + held.output, blocked)
-            has_commands = connection.chunk or (connection.flow.backlog and not blocked)
+            has_commands = connection.chunk or connection.is_parked or (connection.flow.backlog and not blocked)
             if has_commands or figures.largest_output_bytes or len(connection.reply_queue) > blocked:
                 active[connection] = figures
             else:

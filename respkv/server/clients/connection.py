@@ -44,7 +44,7 @@ class Executor(Protocol):
         """Parses and executes the input of every connection in `arrived`."""
 
     def run_input_of(self, connection: Connection) -> None:
-        """Works like `run_arrived`, and leaves no `chunk` of `connection` waiting for the disk."""
+        """Works like `run_arrived`, and also runs a parked read of `connection`."""
 
     def execute(self, connection: Connection, commands: list[list[bytes]], size: int) -> list[list[bytes]]:
         """Executes commands that took `size` bytes on the wire. Returns those that have to wait."""
@@ -121,6 +121,7 @@ class Connection(asyncio.Protocol):
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
         half_closed: the client has closed its side but is still owed replies.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
+        is_parked: a read waits for the disk, and must run before any further event of this connection.
         is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).
         publishing: the number of its messages that wait in `after_writes`, or for the other nodes.
     """
@@ -158,7 +159,7 @@ class Connection(asyncio.Protocol):
         self.chunk = b""
         self._has_large_request = False
         self._blocked: BlockedCommand | None = None
-        self.is_quiet = False
+        self.is_parked = self.is_quiet = False
         self.protocol_error: str | None = None
         self.closing = self.half_closed = self.flush_scheduled = self.batchable = self.has_defaults = False
         self.slow_path_reasons = registry.slow_path_reasons
@@ -184,7 +185,7 @@ class Connection(asyncio.Protocol):
         self._registry.admit(self, transport, protected=access.is_protected)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self.chunk:
+        if self.chunk or self.is_parked:
             self.executor.run_input_of(self)
         self.closing = True
         self.flow.backlog.clear()
@@ -197,7 +198,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         executor = self.executor
-        if self.chunk:
+        if self.chunk or self.is_parked:
             executor.run_input_of(self)
         if self.is_quiet:
             self._registry.activate(self)
@@ -211,7 +212,7 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """Keeps the connection open until a client that has closed its side has received its replies."""
-        if self.chunk:
+        if self.chunk or self.is_parked:
             self.executor.run_input_of(self)
             self.writer.send_queued()
         if self.blocked is not None:  # the client is probably gone and must not be given an element

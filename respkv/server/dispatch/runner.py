@@ -95,7 +95,7 @@ class CommandRunner:
     def run_input_of(self, connection: Connection) -> None:
         """Works like `run_arrived`, and also runs a parked read of `connection`."""
         self.run_arrived()
-        if connection.chunk:
+        if connection.is_parked:
             self._batched.parked.due.append(connection)
             self._writer.wake()
             self._run_parked()

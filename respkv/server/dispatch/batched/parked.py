@@ -15,7 +15,6 @@ from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.routing import SlotRouter
 
 _PREFIXES: Final = tuple(map(prefix_of, range(DATABASES_MAX)))
-_PARKED: Final = b"parked"  # as `Connection.chunk`, it makes the connection run the read before any further event
 
 UnpipelinedRead = tuple[Connection, KeyedCommand, list[bytes]]
 
@@ -40,7 +39,7 @@ class ParkedReads:
             return False
         if (fetch := machine.engine.begin_fetch(key)) is None:
             return False
-        self._reads[connection], connection.chunk, self._has_parked = (connection, command, args), _PARKED, True
+        self._reads[connection], connection.is_parked, self._has_parked = (connection, command, args), True, True
         fetch.then(partial(self.due.append, connection))
         return True
 
@@ -48,7 +47,7 @@ class ParkedReads:
         reads = [self._reads.pop(connection) for connection in self.due if connection in self._reads]
         self.due.clear()
         for connection, _, _ in reads:
-            connection.chunk = b""
+            connection.is_parked = False
         return reads
 
     def tick(self) -> None:
