@@ -1,8 +1,8 @@
 """Places an invalidation among the replies that its client has in flight.
 
 Redis sends it directly after the reply to the client's own write. Behind all replies in flight, it could come a commit
-later, and the client would meanwhile read its old copy. It therefore follows only the last command that may have
-written the key, or may have read the value that it invalidates.
+later, and the client would meanwhile read its old copy. It therefore follows the last command that may have read the
+value that it invalidates, and then only the first one that writes the key.
 
 A read of a key that the client's own commands in flight may write starts after them (`count_ready`). It then follows
 their invalidation, and the key is tracked again.
@@ -10,10 +10,10 @@ their invalidation, and the key is tracked again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import chain
+from typing import cast
 
-from respkv.commands.core.table import Spec, find, resolve, spec_keys
+from respkv.commands.core.table import Spec, resolve, spec_keys
 from respkv.reply import RespError
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
@@ -60,54 +60,117 @@ class _Interleaved(QueuedReplies):
         return b"".join(chunks) if sum(map(len, chunks)) <= DIRECT_BYTES else chunks
 
 
+class _KeyUses:
+    """Which of a batch's commands use a key. The key None stands for any key in a read, and for all in a write.
+
+    A position is the number of replies up to that of a command, or in a transaction up to that of its EXEC.
+
+    Attributes:
+        first_write: by key, the first write that no read follows.
+        last_undeclared: the last command that may write keys without naming them.
+    """
+
+    def __init__(self, commands: list[list[bytes]]) -> None:
+        self.first_write: dict[bytes | None, int] = {}
+        self.last_undeclared = 0
+        self._last_read: dict[bytes | None, int] = {}
+        self._last_opaque = 0  # a command that may read any key, or change the protocol
+        queued: list[list[bytes]] | None = None
+        for position, args in enumerate(commands, 1):
+            name = args[0].lower()
+            if name == b"multi":
+                queued = queued or []
+            elif queued is None:
+                self._add(position, args)
+            elif name in (b"exec", b"discard", b"reset"):
+                for each in queued if name == b"exec" else [args]:
+                    self._add(position, each)
+                queued = None
+            else:
+                queued.append(args)
+        for each in queued or ():  # the MULTI may have been refused
+            self._add(len(commands), each)
+
+    def last_read(self, key: bytes | None) -> int:
+        return max(self._last_opaque, self._last_read.get(key, 0))
+
+    def read_of(self, keys: set[bytes]) -> set[bytes]:
+        return keys if self._last_opaque else cast("set[bytes]", self._last_read.keys() & keys)
+
+    def _add(self, position: int, args: list[bytes]) -> None:
+        try:
+            spec = resolve(args)
+            keys = spec_keys(spec, args) if spec.kind == "data" else ()
+        except RespError:  # it may have been renamed
+            spec = None
+        if spec is None or spec.name in ("exec", "hello", "reset"):
+            self._last_opaque = position
+            self.first_write.clear()
+            return
+        if keys and _may_read(spec):
+            for key in (*keys, None):
+                self._last_read[key] = position
+                if self.first_write.get(key, position) < position:
+                    del self.first_write[key]
+        if spec.is_write:
+            for key in [None] if spec.routing.flushes else keys:
+                self.first_write.setdefault(key, position)
+            if spec.routing.uses_scripts or not keys:
+                self.last_undeclared = position
+
+
 class Placement:
     """Places invalidations. It indexes the commands of a batch once, and keeps that index until `clear`."""
 
     def __init__(self) -> None:
-        self._indexes: dict[PipelineBatch, tuple[dict[bytes | None, int], int]] = {}
+        self._uses: dict[tuple[Connection, QueuedReplies], _KeyUses] = {}
 
     def clear(self) -> None:
-        self._indexes.clear()
+        self._uses.clear()
+
+    def reading(self, connection: Connection, keys: set[bytes]) -> list[bytes]:
+        """Returns those of `keys` that the client's unanswered commands may read."""
+        return sorted(
+            {key for entry in connection.reply_queue for key in self._uses_of(connection, entry).read_of(keys)}
+        )
 
     def place(self, connection: Connection, key: bytes | None, data: bytes) -> bool:
         """Queues `data` ahead of some replies, or returns False. It invalidates `key`, or with None all keys."""
-        queue = connection.reply_queue
-        for index in reversed(range(len(queue))):
-            entry = queue[index]
-            if isinstance(entry, PushedMessages | _Interleaved):
-                continue
-            if isinstance(entry, PipelineBatch):
-                if not (count := self._replies_before(entry, key)):
-                    continue
-                if count < len(entry.replies):
-                    before = queue[index - 1] if index else None
-                    if not isinstance(before, _Interleaved):
-                        queue.insert(index, before := _Interleaved(entry))
-                    before.messages.setdefault(count, []).append(data)
-                    return True
-            if index == len(queue) - 1:
-                return False
-            if not isinstance(after := queue[index + 1], PushedMessages):
-                queue.insert(index + 1, after := PushedMessages())
-            after.add(data)
+        if (found := self._find(connection, key)) is None:
+            return False
+        (index, count), queue = found, connection.reply_queue
+        entry = queue[index]
+        if isinstance(entry, PipelineBatch) and count < len(entry.replies):
+            before = queue[index - 1] if index else None
+            if not isinstance(before, _Interleaved):
+                queue.insert(index, before := _Interleaved(entry))
+            before.messages.setdefault(count, []).append(data)
             return True
-        return False
+        if index == len(queue) - 1:
+            return False
+        if not isinstance(after := queue[index + 1], PushedMessages):
+            queue.insert(index + 1, after := PushedMessages())
+        after.add(data)
+        return True
 
-    def _replies_before(self, batch: PipelineBatch, key: bytes | None) -> int:
-        """Returns the number of replies of `batch` up to that of its last command that may use `key`."""
-        if batch not in self._indexes:
-            by_argument: dict[bytes | None, int] = {}
-            least = 0
-            for count, args in enumerate(batch.commands[: len(batch.replies)], 1):
-                if (spec := find(args[0])) is None or not _may_be_passed(spec):
-                    least = count
-                    continue
-                by_argument.update(dict.fromkeys(args, count))
-                if spec.kind == "data" and not spec.is_write:
-                    by_argument[None] = count
-            self._indexes[batch] = by_argument, least
-        by_argument, least = self._indexes[batch]
-        return max(least, by_argument.get(key, 0))
+    def _find(self, connection: Connection, key: bytes | None) -> tuple[int, int] | None:
+        """Returns the reply that the invalidation follows, as an index of the reply queue and a position."""
+        found = None
+        for index in reversed(range(len(connection.reply_queue))):
+            uses = self._uses_of(connection, connection.reply_queue[index])
+            read = uses.last_read(key)
+            if key in uses.first_write:
+                found = index, uses.first_write[key]
+            elif found is None and (read or uses.last_undeclared):
+                found = index, max(read, uses.last_undeclared)
+            if read:
+                break
+        return found
+
+    def _uses_of(self, connection: Connection, entry: QueuedReplies) -> _KeyUses:
+        if (uses := self._uses.get((connection, entry))) is None:
+            uses = self._uses[connection, entry] = _KeyUses(_commands_of(connection, entry))
+        return uses
 
 
 def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flushes: bool) -> int:
@@ -115,7 +178,7 @@ def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flu
 
     A transaction with such a read waits from its MULTI on. With `only_flushes`, other writes do not count.
     """
-    in_flight = list(_in_flight(connection))
+    in_flight = [args for entry in connection.reply_queue if entry.pending for args in _commands_of(connection, entry)]
     if len(in_flight) + len(commands) == 1:
         return 1
     written: set[bytes | None] = set()  # None stands for any key
@@ -127,8 +190,7 @@ def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flu
             keys = spec_keys(spec, args) if spec.kind == "data" else ()
         except RespError:
             continue
-        is_read = spec.is_readonly or spec.routing.uses_scripts
-        if is_read and keys and index >= 0 and (None in written or not written.isdisjoint(keys)):
+        if _may_read(spec) and keys and index >= 0 and (None in written or not written.isdisjoint(keys)):
             return index if multi_at < 0 else multi_at
         if spec.routing.flushes:
             writes.add(None)
@@ -142,16 +204,12 @@ def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flu
     return len(commands)
 
 
-def _in_flight(connection: Connection) -> Iterator[list[bytes]]:
-    for entry in connection.reply_queue:
-        if isinstance(entry, PipelineBatch) and entry.pending:
-            yield from entry.commands[: len(entry.replies)]
-        elif isinstance(entry, CrossClientBatch) and entry.pending:
-            yield entry.commands[entry.connections.index(connection)]
+def _commands_of(connection: Connection, entry: QueuedReplies) -> list[list[bytes]]:
+    if isinstance(entry, PipelineBatch):
+        return entry.commands[: len(entry.replies)]
+    return [entry.commands[entry.connections.index(connection)]] if isinstance(entry, CrossClientBatch) else []
 
 
-def _may_be_passed(spec: Spec) -> bool:
-    """Whether the invalidation of a key that the command does not name may pass it. Not so for EXEC or HELLO."""
-    if spec.kind == "server":
-        return spec.name in ("echo", "ping", "publish", "spublish")
-    return bool(spec.key_specs) and not (spec.routing.uses_scripts or spec.routing.may_block)
+def _may_read(spec: Spec) -> bool:
+    """Whether the client may cache the command's reply."""
+    return spec.is_readonly or spec.routing.uses_scripts

@@ -11,6 +11,8 @@ keys are tracked; beyond that the oldest are invalidated.
 
 For NOLOOP, a client's writes carry a *client mark*, which identifies the client and which the shard's leader reports
 with the changed key. The writer gets no invalidation, and the key stays tracked.
+
+With REDIRECT, an invalidation can overtake the reply to a read of the new value. The key then stays tracked too.
 """
 
 from __future__ import annotations
@@ -242,12 +244,17 @@ class Tracking:
             tracker = self.trackers.get(client)
             if tracker is None or tracker.bcast:
                 continue
-            if tracker.noloop and tracker.mark == mark:
-                self._tables[shard].setdefault(key, set()).add(client)
-                self._keys_of[shard][client].add(key)
-                self.items += 1
-            elif not self._place(tracker, key):
+            is_own = tracker.noloop and tracker.mark == mark
+            if is_own or (tracker.redirect and self._placement.reading(tracker.connection, {key})):
+                self._track_again(shard, key, client)
+            if not (is_own or self._place(tracker, key)):
                 self._invalidate(client, [key])
+
+    def _track_again(self, shard: int, key: bytes, client: int) -> None:
+        self._tables[shard].setdefault(key, set()).add(client)
+        self._keys_of[shard][client].add(key)
+        self.items += 1
+        self.trackers[client].holds.add(shard)
 
     def _broadcast(self, key: bytes, mark: bytes) -> None:
         for length in self._prefix_lengths:
@@ -265,7 +272,7 @@ class Tracking:
         table = self._tables[shard]
         self.items -= sum(map(len, table.values()))
         table.clear()
-        self._keys_of[shard].clear()
+        keys_of, self._keys_of[shard] = self._keys_of[shard], defaultdict(set)
         for client, tracker in list(self.trackers.items()):
             if tracker.is_starting or not (tracker.bcast or shard in tracker.holds or (everybody and tracker.fresh)):
                 continue
@@ -275,8 +282,11 @@ class Tracking:
             tracker.fresh = False
             if tracker.redirect:  # a value may still be in flight on the client's other connection
                 tracker.holds.discard(shard)
+                for key in self._placement.reading(tracker.connection, keys_of[client]):
+                    self._track_again(shard, key, client)
             else:
                 tracker.holds.clear()
+        self._placement.clear()
 
     # -- sending invalidations
 

@@ -431,6 +431,39 @@ def test_an_invalidation_does_not_wait_for_a_later_write_to_a_slow_shard(before)
         assert not client.socket.wait(0.05)
 
 
+@pytest.mark.parametrize("pause_s", [0, 0.01], ids=["one batch", "two batches"])
+@pytest.mark.parametrize(
+    ("later", "replies"),
+    [
+        (["INCR key"], [2]),
+        (["MULTI", "INCR key", "EXEC"], [b"OK", b"QUEUED", [2]]),
+        (["EVAL return(7) 1 other"], [7]),
+        (["DBSIZE", "ECHO key", "SELECT 0"], [1, b"key", b"OK"]),
+    ],
+)
+def test_an_invalidation_precedes_whatever_follows_the_first_write(later, replies, pause_s):
+    with Sim() as sim:
+        client, commits = tracking(sim, "a", "key"), sim.hold(ACK)
+        for burst in [["INCR key"], later] if pause_s else [["INCR key", *later]]:
+            client.send(*burst)
+            sim.run(pause_s)
+        commits.release()
+        assert client.replies(len(replies) + 2) == [1, invalidation("key"), *replies]
+
+
+@pytest.mark.parametrize(("write", "keys"), [("SET key 1", [b"key"]), ("FLUSHALL", None)])
+def test_with_redirect_a_key_that_a_transaction_writes_and_then_reads_stays_tracked(write, keys):
+    with Sim(nodes=1) as sim:
+        target = sim.connect("a")
+        client = tracking(sim, "a", "key", mode=f"ON REDIRECT {target.pipeline('HELLO 3', 'CLIENT ID')[1]}")
+        client.pipeline("MULTI", write, "GET key", "EXEC")
+        assert target.reply() == [b"invalidate", keys]
+        client("SET key 2")
+        assert target.reply() == invalidation("key")
+        client("SET key 3")
+        assert not target.socket.wait(0.05)
+
+
 READS = {
     "GET": (["GET key"], [b"1"]),
     "MULTI": (["MULTI", "GET key", "EXEC"], [b"OK", b"QUEUED", [b"1"]]),
