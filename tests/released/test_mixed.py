@@ -82,6 +82,7 @@ def test_a_mixed_cluster_behaves_like_a_single_node(version: Version, released: 
         else:
             for node in (current, old):  # the coordinator is current, and the participants are not
                 check_cross_shard_transactions(nodes, node)
+                check_cross_shard_messages(nodes, node)
                 check_export(node, None)
             for leader in (current, old):
                 nodes.transfer_leadership(leader)
@@ -248,6 +249,21 @@ def check_publish(publisher: NodeProcess, subscriber: NodeProcess) -> None:
         script = f"return redis.call('PUBLISH', '{channel}', 'script')"
         publisher.call("EVAL", script, "1", channel, timeout_s=START_S)
         assert subscription.get_message(timeout=START_S)["data"] == b"script"
+
+
+def check_cross_shard_messages(nodes: TestCluster, node: NodeProcess) -> None:
+    """A release gets no push sequence, so the messages and events all arrive, in some order."""
+    keys = [f"{{{nodes.keys_of_shard(shard, 1)[0]}}}:notified".encode() for shard in range(nodes.shard_count)]
+    script = "for _, key in ipairs(KEYS) do redis.call('SET', key, 1) redis.call('PUBLISH', 'news', key) end"
+    with node.client() as client, client.pubsub() as subscriber:
+        client.config_set("notify-keyspace-events", "E$")
+        subscriber.subscribe("news", "__keyevent@0__:set")
+        assert [subscriber.get_message(timeout=START_S)["data"] for _ in range(2)] == [1, 2]
+        client.exists(*keys)  # it follows the subscription to each leader
+        client.eval(script, len(keys), *keys)
+        assert sorted(subscriber.get_message(timeout=START_S)["data"] for _ in keys * 2) == sorted(keys * 2)
+        client.config_set("notify-keyspace-events", "")
+        client.delete(*keys)
 
 
 def is_trimmed(node: NodeProcess) -> bool:
