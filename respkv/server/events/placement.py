@@ -102,7 +102,7 @@ class _KeyUses:
             spec = resolve(args)
             keys = spec_keys(spec, args) if spec.kind == "data" else ()
         except RespError:  # it may have been renamed
-            spec = None
+            spec, keys = None, ()
         if spec is None or spec.name in ("exec", "hello", "reset"):
             self._last_opaque = position
             self.first_write.clear()
