@@ -108,3 +108,12 @@ def test_every_planted_bug_has_a_recorded_seed_or_a_scenario():
     sources = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
     arguments = "".join(re.findall(r"^@finds\(([^)]*)\)", sources, re.MULTILINE))
     assert MUTATIONS.keys() - seeded() == set(re.findall(r'"(\w+)"', arguments))
+
+
+def test_the_trace_does_not_depend_on_the_inode_of_an_unnamed_file():
+    def trace(inode):
+        with Sim(nodes=1) as sim:
+            sim.world.logged("log_spool_dropped", "warning", {"reason": f"'/a/#{inode} (deleted)'"})
+            return sim.world.event_log.trace
+
+    assert trace(1) == trace(2)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import random
+import re
 import shutil
 import string
 from collections.abc import Callable
@@ -294,6 +295,7 @@ class World:
         if event == "peer_history_differs" and is_random and not self.parameters.mistakes:
             raise Broken(f"{self.current.name if self.current else ''} refuses a peer's own directory: {values}")
         detail = " ".join(f"{key}={value}" for key, value in sorted(values.items()))
+        detail = re.sub(r"/#\d+", "/#", detail)  # the path of an unnamed file has its inode, which differs in a replay
         self.event_log.record(self.current.name if self.current else "", event, detail.replace(str(self.root), ""))
         self.corruption.on_event(event)
         if event == "keys_rewritten":
