@@ -12,6 +12,7 @@ from typing import Final
 from respkv.commands.containers import lists
 from respkv.commands.containers.lists import is_left
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import BOTH_ENDS, FIRST_ITEM, LAST_ITEM
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.waiting import seconds
 from respkv.commands.zsets import sorted_sets
@@ -48,13 +49,21 @@ _blocking_pop = partial(
 
 
 @_blocking_pop(
-    "BLPOP", arity=-3, summary="Pop the first element of the first non-empty list, blocking if all are empty"
+    "BLPOP",
+    arity=-3,
+    reads=FIRST_ITEM,
+    summary="Pop the first element of the first non-empty list, blocking if all are empty",
 )
 def blpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=True)
 
 
-@_blocking_pop("BRPOP", arity=-3, summary="Pop the last element of the first non-empty list, blocking if all are empty")
+@_blocking_pop(
+    "BRPOP",
+    arity=-3,
+    reads=LAST_ITEM,
+    summary="Pop the last element of the first non-empty list, blocking if all are empty",
+)
 def brpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop_item(db, args, left=False)
 
@@ -63,6 +72,7 @@ def brpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "BLMPOP",
     arity=-5,
     flags="write blocking movablekeys",
+    reads=BOTH_ENDS,
     group="list",
     since="7.0.0",
     key_specs=(KeySpec(2, 0, 1, ("RW", "access", "delete"), counted=True),),
@@ -81,6 +91,7 @@ def blmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom noscript blocking",
     keys=(1, 2, 1),
     key_specs=_MOVE_KEYS,
+    reads=BOTH_ENDS,
     group="list",
     since="6.2.0",
     routing="moves_element",
@@ -99,6 +110,7 @@ def blmove(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom noscript blocking",
     keys=(1, 2, 1),
     key_specs=_MOVE_KEYS,
+    reads=BOTH_ENDS,
     group="list",
     since="2.2.0",
     routing="moves_element",
@@ -139,6 +151,7 @@ _blocking_zpop = partial(
 @_blocking_zpop(
     "BZPOPMIN",
     arity=-3,
+    reads=FIRST_ITEM,
     summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty",
 )
 def bzpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
@@ -148,6 +161,7 @@ def bzpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_blocking_zpop(
     "BZPOPMAX",
     arity=-3,
+    reads=LAST_ITEM,
     summary="Pop the highest-scoring member of the first non-empty sorted set, blocking if all are empty",
 )
 def bzpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:

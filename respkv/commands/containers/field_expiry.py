@@ -12,6 +12,7 @@ from typing import Final
 from respkv import errors
 from respkv.commands.core.args import at_least, integer
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import Members
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import command
 from respkv.keyspace.collections.hashes import HashValue
@@ -151,7 +152,14 @@ def _expire_field(db: Db, value: HashValue, name: bytes, at_ms: int, condition: 
 
 
 _expiry_write = partial(
-    command, flags="write fast", keys=(1, 1, 1), access="RW update", group="hash", since="7.4.0", complexity=_COMPLEXITY
+    command,
+    flags="write fast",
+    keys=(1, 1, 1),
+    access="RW update",
+    reads=Members(slice(5, None)),
+    group="hash",
+    since="7.4.0",
+    complexity=_COMPLEXITY,
 )
 
 
@@ -195,7 +203,13 @@ def hpexpireat(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _expire(db, args, "hpexpireat", 1, db.ahead_ms)
 
 
-@_expiry_write("HPERSIST", arity=-5, summary="Remove the expiry of hash fields", syntax="key" + _FIELDS)
+@_expiry_write(
+    "HPERSIST",
+    arity=-5,
+    reads=Members(slice(4, None)),
+    summary="Remove the expiry of hash fields",
+    syntax="key" + _FIELDS,
+)
 def hpersist(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     names = _fields(args)
@@ -241,6 +255,7 @@ _expiry_read = partial(
     flags="readonly fast",
     keys=(1, 1, 1),
     access="RO access",
+    reads=Members(slice(4, None)),
     group="hash",
     since="7.4.0",
     complexity=_COMPLEXITY,
@@ -407,6 +422,7 @@ def hsetex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HGETDEL",
     arity=-5,
     access="RW access delete",
+    reads=Members(slice(4, None)),
     summary="Read fields of a hash and delete them",
     syntax="key" + _FIELDS,
 )

@@ -11,6 +11,7 @@ from respkv.commands.core import longdouble
 from respkv.commands.core.args import INT_MAX, INT_MIN, integer, integer_or_error
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import random_members, scan_members
+from respkv.commands.core.reads import ALL_ITEMS, NAMED_MEMBERS, ONE_MEMBER, Members
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import command
 from respkv.keyspace.collections.hashes import HashValue
@@ -36,6 +37,7 @@ def _set_all(db: Db, args: list[bytes], name: str) -> int:
     "HSET",
     arity=-4,
     access="RW update",
+    reads=Members(slice(2, None, 2)),
     summary="Set fields of a hash",
     complexity="O(1) per field",
     syntax="key (field_value: field value)...",
@@ -49,6 +51,7 @@ def hset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HMSET",
     arity=-4,
     access="RW update",
+    reads=Members(slice(2, None, 2)),
     summary="Set fields of a hash",
     complexity="O(N) for N fields",
     syntax="key (field_value: field value)...",
@@ -60,7 +63,12 @@ def hmset(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 @_hash_write(
-    "HSETNX", arity=4, access="RW insert", summary="Set a field of a hash unless it exists", syntax="key field value"
+    "HSETNX",
+    arity=4,
+    access="RW insert",
+    reads=ONE_MEMBER,
+    summary="Set a field of a hash unless it exists",
+    syntax="key field value",
 )
 def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.changing(HashValue, args[1], whole=False)
@@ -71,14 +79,19 @@ def hsetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 1
 
 
-@_hash_read("HGET", arity=3, summary="Read a field of a hash", syntax="key field")
+@_hash_read("HGET", arity=3, reads=ONE_MEMBER, summary="Read a field of a hash", syntax="key field")
 def hget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return None if value is None else value.get(args[2])
 
 
 @_hash_read(
-    "HMGET", arity=-3, summary="Read several fields of a hash", complexity="O(N) for N fields", syntax="key field..."
+    "HMGET",
+    arity=-3,
+    reads=NAMED_MEMBERS,
+    summary="Read several fields of a hash",
+    complexity="O(N) for N fields",
+    syntax="key field...",
 )
 def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
@@ -89,6 +102,7 @@ def hmget(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HGETALL",
     arity=2,
     flags="readonly",
+    reads=ALL_ITEMS,
     summary="Read a whole hash",
     complexity="O(N) for N fields",
     tips="nondeterministic_output_order",
@@ -103,6 +117,7 @@ def hgetall(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HKEYS",
     arity=2,
     flags="readonly",
+    reads=ALL_ITEMS,
     summary="List the fields of a hash",
     complexity="O(N) for N fields",
     tips="nondeterministic_output_order",
@@ -117,6 +132,7 @@ def hkeys(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HVALS",
     arity=2,
     flags="readonly",
+    reads=ALL_ITEMS,
     summary="List the values in a hash",
     complexity="O(N) for N fields",
     tips="nondeterministic_output_order",
@@ -137,6 +153,7 @@ def hlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HSTRLEN",
     arity=3,
     access="RO",
+    reads=ONE_MEMBER,
     since="3.2.0",
     summary="Return the length of a hash field's value",
     syntax="key field",
@@ -146,7 +163,9 @@ def hstrlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return 0 if value is None else len(value.get(args[2]) or b"")
 
 
-@_hash_read("HEXISTS", arity=3, access="RO", summary="Check whether a hash has a field", syntax="key field")
+@_hash_read(
+    "HEXISTS", arity=3, access="RO", reads=ONE_MEMBER, summary="Check whether a hash has a field", syntax="key field"
+)
 def hexists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(HashValue, args[1], whole=False)
     return int(value is not None and args[2] in value)
@@ -157,6 +176,7 @@ def hexists(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=-3,
     flags="write fast",
     access="RW delete",
+    reads=NAMED_MEMBERS,
     summary="Delete fields of a hash",
     complexity="O(N) for N fields",
     syntax="key field...",
@@ -176,6 +196,7 @@ def hdel(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HINCRBY",
     arity=4,
     access="RW access update",
+    reads=ONE_MEMBER,
     summary="Increment an integer in a hash",
     syntax="key field increment:integer",
 )
@@ -195,6 +216,7 @@ def hincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "HINCRBYFLOAT",
     arity=4,
     access="RW access update",
+    reads=ONE_MEMBER,
     since="2.6.0",
     summary="Increment a floating-point number in a hash",
     syntax="key field increment:double",

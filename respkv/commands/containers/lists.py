@@ -13,6 +13,7 @@ from typing import Final
 from respkv import errors
 from respkv.commands.core.args import at_least, integer, pop_count
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import BOTH_ENDS, FIRST_ITEM, LAST_ITEM, Items
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.lists import ListValue
@@ -102,14 +103,22 @@ _list_push = partial(
 
 
 @_list_push(
-    "LPUSH", arity=-3, summary="Push elements onto the head of a list", history=("2.4.0 Accepts several elements",)
+    "LPUSH",
+    arity=-3,
+    reads=FIRST_ITEM,
+    summary="Push elements onto the head of a list",
+    history=("2.4.0 Accepts several elements",),
 )
 def lpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=True)
 
 
 @_list_push(
-    "RPUSH", arity=-3, summary="Push elements onto the tail of a list", history=("2.4.0 Accepts several elements",)
+    "RPUSH",
+    arity=-3,
+    reads=LAST_ITEM,
+    summary="Push elements onto the tail of a list",
+    history=("2.4.0 Accepts several elements",),
 )
 def rpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return push(db, args[1], args[2:], left=False)
@@ -118,6 +127,7 @@ def rpush(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_list_push(
     "LPUSHX",
     arity=-3,
+    reads=FIRST_ITEM,
     since="2.2.0",
     summary="Push elements onto the head of an existing list",
     history=("4.0.0 Accepts several elements",),
@@ -129,6 +139,7 @@ def lpushx(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_list_push(
     "RPUSHX",
     arity=-3,
+    reads=LAST_ITEM,
     since="2.2.0",
     summary="Push elements onto the tail of an existing list",
     history=("4.0.0 Accepts several elements",),
@@ -163,12 +174,12 @@ _list_pop = partial(
 )
 
 
-@_list_pop("LPOP", arity=-2, summary="Pop elements from the head of a list")
+@_list_pop("LPOP", arity=-2, reads=FIRST_ITEM, summary="Pop elements from the head of a list")
 def lpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "lpop", left=True)
 
 
-@_list_pop("RPOP", arity=-2, summary="Pop elements from the tail of a list")
+@_list_pop("RPOP", arity=-2, reads=LAST_ITEM, summary="Pop elements from the tail of a list")
 def rpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, "rpop", left=False)
 
@@ -191,6 +202,7 @@ def pop_first(db: Db, args: Sequence[bytes]) -> Reply:
     "LMPOP",
     arity=-4,
     flags="write movablekeys",
+    reads=BOTH_ENDS,
     group="list",
     since="7.0.0",
     key_specs=(counted_keys(1, "RW access delete"),),
@@ -202,7 +214,9 @@ def lmpop(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return pop_first(db, args[1:])
 
 
-_list_move = partial(command, flags="write denyoom", keys=(1, 2, 1), key_specs=(_SOURCE, _TARGET), group="list")
+_list_move = partial(
+    command, flags="write denyoom", keys=(1, 2, 1), key_specs=(_SOURCE, _TARGET), reads=BOTH_ENDS, group="list"
+)
 
 
 @_list_move(
@@ -247,6 +261,7 @@ def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_list_read(
     "LRANGE",
     arity=4,
+    reads=Items(lambda args, length: [_range(integer(args[2]), integer(args[3]), length)]),
     summary="Read a range of a list",
     complexity="O(S+N) for N elements returned, where S is the logarithm of the length",
     syntax="key start:integer stop:integer",

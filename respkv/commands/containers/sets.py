@@ -10,6 +10,7 @@ from respkv import errors
 from respkv.commands.core.args import at_least
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import random_members, scan_members
+from respkv.commands.core.reads import ALL_ITEMS, NAMED_MEMBERS, ONE_MEMBER, Members
 from respkv.commands.core.results import notify_removal, store
 from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
@@ -30,6 +31,7 @@ _set_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access
     arity=-3,
     flags="write denyoom fast",
     access="RW insert",
+    reads=NAMED_MEMBERS,
     summary="Add members to a set",
     complexity="O(1) per member",
     syntax="key member...",
@@ -46,6 +48,7 @@ def sadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "SREM",
     arity=-3,
     access="RW delete",
+    reads=NAMED_MEMBERS,
     summary="Remove members from a set",
     complexity="O(N) for N members",
     syntax="key member...",
@@ -62,6 +65,7 @@ def srem(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_set_read(
     "SMEMBERS",
     arity=2,
+    reads=ALL_ITEMS,
     summary="List the members of a set",
     complexity="O(N) for N members",
     tips="nondeterministic_output_order",
@@ -77,6 +81,7 @@ def smembers(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=3,
     flags="readonly fast",
     access="RO",
+    reads=ONE_MEMBER,
     summary="Check whether a value is a member of a set",
     syntax="key member",
 )
@@ -89,6 +94,7 @@ def sismember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "SMISMEMBER",
     arity=-3,
     flags="readonly fast",
+    reads=NAMED_MEMBERS,
     since="6.2.0",
     summary="Check which of several values are members of a set",
     complexity="O(N) for N members",
@@ -167,6 +173,7 @@ def sscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=4,
     flags="write fast",
     keys=(1, 2, 1),
+    reads=Members(slice(3, 4)),
     group="set",
     since="1.0.0",
     key_specs=(KeySpec(1, 0, 1, ("RW", "access", "delete")), KeySpec(2, 0, 1, ("RW", "insert"))),
@@ -301,13 +308,18 @@ def sintercard(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return sum(1 for _ in islice(_intersection(db, args[2 : 2 + count]), limit or None))
 
 
-@_combination_read("SUNION", arity=-2, summary="Return the union of sets", complexity=_ALL_COMPLEXITY)
+@_combination_read("SUNION", arity=-2, reads=ALL_ITEMS, summary="Return the union of sets", complexity=_ALL_COMPLEXITY)
 def sunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _set_reply(db, _union(db, args[1:]))
 
 
 @_combination_store(
-    "SUNIONSTORE", arity=-3, key_specs=_OVERWRITES, summary="Store the union of sets", complexity=_ALL_COMPLEXITY
+    "SUNIONSTORE",
+    arity=-3,
+    key_specs=_OVERWRITES,
+    reads=ALL_ITEMS,
+    summary="Store the union of sets",
+    complexity=_ALL_COMPLEXITY,
 )
 def sunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _store(db, args, _union, b"sunionstore")

@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from respkv import errors
 from respkv.commands.core.fanout import FanOut
+from respkv.commands.core.reads import DeclaredReads
 from respkv.commands.core.routing import Routing
 from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.values import JSON
@@ -172,6 +173,7 @@ class Spec:
     tips: tuple[str, ...]
     keys_of: Callable[[Sequence[bytes]], list[bytes]] | None
     fan_out: FanOut | None
+    reads: DeclaredReads | None
     routing: Routing
     is_write: bool
     is_readonly: bool
@@ -212,6 +214,7 @@ def command(
     group_category: bool = True,
     tips: str = "",
     fan_out: FanOut | None = None,
+    reads: DeclaredReads | None = None,
     routing: str = "",
     syntax: str = "",
     history: tuple[str, ...] = (),
@@ -227,6 +230,7 @@ def command(
       key specs passes `key_specs`.
     - ACL categories are derived from the group and flags, as in Redis. `categories` adds more, and
       `group_category=False` omits the group's category.
+    - `reads` declares what to prefetch of each key (`respkv.commands.core.reads`).
     - `syntax` declares the arguments in the notation of `respkv.commands.core.syntax`.
     - Each `history` entry, and `deprecated` (which names the replacement), starts with a version: `"6.2.0 Added ..."`.
     - `rewrites` declares that the command adds no data but writes an existing value again (`Growth.REWRITES`).
@@ -234,6 +238,8 @@ def command(
 
     A container such as CLIENT must be declared before its subcommands. Raises ValueError for a duplicate name.
     """
+    if reads is not None and "|" in name:
+        raise ValueError(f"subcommand {name} cannot declare reads; declare them on its container")
     full_name = name.lower()
     words = frozenset(flags.split())
     is_about_scripts = kind == "data" and group == "scripting"
@@ -266,6 +272,7 @@ def command(
             tips=tuple(tips.split()),
             keys_of=keys_of,
             fan_out=fan_out,
+            reads=reads,
             routing=Routing(**dict.fromkeys(routed.split(), True)),
             is_write="write" in words or (is_about_scripts and not words & {"readonly", "allow_busy"}),
             is_readonly="readonly" in words or (is_about_scripts and "allow_busy" in words),

@@ -10,6 +10,7 @@ from respkv.commands.core.args import INT_MAX, scan_cursor, to_milliseconds
 from respkv.commands.core.context import Context
 from respkv.commands.core.glob import key_matcher
 from respkv.commands.core.members import scan_options
+from respkv.commands.core.reads import NO_VALUE, STRING_LENGTH
 from respkv.commands.core.table import command
 from respkv.keyspace.collections import timers
 from respkv.keyspace.collections.data_types import type_name
@@ -53,6 +54,7 @@ _keys_delete = partial(
     command,
     keys=(1, -1, 1),
     access="RM delete",
+    reads=NO_VALUE,
     group="generic",
     tips="request_policy:multi_shard response_policy:agg_sum",
     fan_out=fanout.COUNT_WRITE,
@@ -78,6 +80,7 @@ _keys_count = partial(
     flags="readonly fast",
     keys=(1, -1, 1),
     access="RO",
+    reads=NO_VALUE,
     group="generic",
     complexity="O(N) for N keys",
     tips="request_policy:multi_shard response_policy:agg_sum",
@@ -111,6 +114,7 @@ def touch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="readonly fast",
     keys=(1, 1, 1),
     access="RO",
+    reads=STRING_LENGTH,
     group="generic",
     since="1.0.0",
     summary="Return the type of a key's value",
@@ -164,7 +168,9 @@ def _expire_conditions(options: list[bytes]) -> set[bytes]:
     return found
 
 
-_expiry_write = partial(command, flags="write fast", keys=(1, 1, 1), access="RW update", group="generic")
+_expiry_write = partial(
+    command, flags="write fast", keys=(1, 1, 1), access="RW update", reads=NO_VALUE, group="generic"
+)
 
 
 @_expiry_write(
@@ -236,7 +242,7 @@ def _time(db: Db, key: bytes, base_ms: int, unit_ms: int) -> int:
 
 
 _expiry_read = partial(
-    command, flags="readonly fast", keys=(1, 1, 1), access="RO access", group="generic", syntax="key"
+    command, flags="readonly fast", keys=(1, 1, 1), access="RO access", reads=NO_VALUE, group="generic", syntax="key"
 )
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 from respkv import errors
 from respkv.commands.core.args import double, integer
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import ALL_ITEMS
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, Spec, command
 from respkv.keyspace.collections.hashes import HashValue
@@ -264,6 +265,7 @@ def _sort_keys(args: Sequence[bytes]) -> list[bytes]:
     arity=-2,
     flags="write denyoom movablekeys",
     keys=(1, 1, 1),
+    reads=ALL_ITEMS,
     group="generic",
     group_category=False,
     key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS, _STORE_KEY),
@@ -289,6 +291,7 @@ def sort(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=-2,
     flags="readonly movablekeys",
     keys=(1, 1, 1),
+    reads=ALL_ITEMS,
     group="generic",
     group_category=False,
     key_specs=(KeySpec(1, 0, 1, _FLAGS), _PATTERN_KEYS),

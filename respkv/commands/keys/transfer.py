@@ -12,6 +12,7 @@ from respkv import errors, reply_limit
 from respkv.commands.core.args import database, integer, wrap64
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import FLUSH
+from respkv.commands.core.reads import ALL_ITEMS, NO_VALUE
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.data_types import DATA_TYPES, VALUES
@@ -144,6 +145,7 @@ def swapdb(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=-3,
     flags="write denyoom",
     keys=(1, 2, 1),
+    reads=ALL_ITEMS,
     group="generic",
     since="6.2.0",
     routing="names_database",
@@ -179,6 +181,7 @@ def copy(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="readonly",
     keys=(1, 1, 1),
     access="RO access",
+    reads=ALL_ITEMS,
     group="generic",
     since="2.6.0",
     summary="Serialize a value for RESTORE",
@@ -286,6 +289,7 @@ _RESTORE_HISTORY = (
     flags="write denyoom",
     keys=(1, 1, 1),
     access="OW update",
+    reads=NO_VALUE,
     group="generic",
     since="2.6.0",
     categories="dangerous",

@@ -15,6 +15,7 @@ from typing import Final
 from respkv import errors
 from respkv.commands.core.args import INT_MAX, integer
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import LAST_ITEM
 from respkv.commands.core.table import KeySpec, command, run_subcommand
 from respkv.commands.streams.stream_ids import after, format_id, parse_bound, parse_end, parse_id, parse_start
 from respkv.commands.streams.streams import Reading, entry_reply, first_id, metered, read_reply, reading_of
@@ -125,6 +126,7 @@ def note_poll(db: Db, stream: StreamValue, group: Group, name: bytes, key: bytes
     "XREADGROUP",
     arity=-7,
     flags="write blocking movablekeys",
+    reads=LAST_ITEM,
     group="stream",
     since="5.0.0",
     key_specs=(KeySpec(4, -1, 1, ("RO", "access"), keyword="STREAMS"),),

@@ -12,6 +12,7 @@ import msgspec
 from respkv import errors
 from respkv.commands.core.args import integer, integer_or_error, parse_timeout_ms
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import LAST_ITEM, Items
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.streams.stream_deletes import REFERENCES, REFERENCES_SYNTAX
 from respkv.commands.streams.stream_ids import (
@@ -154,6 +155,7 @@ def _options(args: Sequence[bytes], *, adds: bool) -> tuple[int, _Trim | None, b
     "XADD",
     arity=-5,
     access="RW update",
+    reads=LAST_ITEM,
     summary="Add an entry to a stream",
     tips="nondeterministic_output",
     key_notes="UPDATE rather than INSERT, because it can also trim",
@@ -282,6 +284,7 @@ _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
 @_stream_read(
     "XRANGE",
     arity=-4,
+    reads=Items(lambda args, length: [(0, length)] if args[2:] == [b"-", b"+"] else []),
     summary="Read the entries between two IDs",
     complexity=_RANGE_COMPLEXITY,
     syntax="key start end [COUNT count:integer]",

@@ -10,7 +10,8 @@ from typing import Final, Literal, NamedTuple
 
 from respkv import errors
 from respkv.commands.core.args import integer, integer_or_error, wrap64
-from respkv.commands.core.context import Context
+from respkv.commands.core.context import VALUE_BYTES_MAX, Context
+from respkv.commands.core.reads import StringParts
 from respkv.commands.core.table import command
 from respkv.commands.strings.bits import bit_offset
 from respkv.keyspace.db import Db
@@ -81,7 +82,7 @@ class _Operation(NamedTuple):
     overflow: Overflow
 
 
-def _parse(args: list[bytes], ctx: Context) -> list[_Operation]:
+def _parse(args: list[bytes], value_bytes_max: int) -> list[_Operation]:
     """Parses the operations of BITFIELD. Raises RespError."""
     found: list[_Operation] = []
     overflow: Overflow = b"WRAP"
@@ -95,10 +96,14 @@ def _parse(args: list[bytes], ctx: Context) -> list[_Operation]:
             overflow = _overflow(args[at + 1])
         else:
             signed, width = _type(args[at + 1])
-            field = _Field(bit_offset(args[at + 2], ctx, width), width, signed)
+            field = _Field(bit_offset(args[at + 2], value_bytes_max, width), width, signed)
             found.append(_Operation(name, field, 0 if name == b"GET" else integer(args[at + 3]), overflow))
         at += 1 + count
     return found
+
+
+def _byte_offsets(args: list[bytes]) -> list[int]:
+    return [operation.field.offset >> 3 for operation in _parse(args, VALUE_BYTES_MAX)]
 
 
 def _overflow(word: bytes) -> Overflow:
@@ -146,6 +151,7 @@ def _change(operation: _Operation, data: bytearray) -> int | None:
     keys=(1, 1, 1),
     access="RW access update variable_flags",
     key_notes="`GET` only reads, `SET` and `INCRBY` write",
+    reads=StringParts(_byte_offsets),
     group="bitmap",
     since="3.2.0",
     summary="Read and change integers of any width within a string",
@@ -157,7 +163,7 @@ def _change(operation: _Operation, data: bytearray) -> int | None:
     "INCRBY (encoding_offset_increment: encoding offset:integer increment:integer)))]...",
 )
 def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    key, operations = args[1], _parse(args, ctx)
+    key, operations = args[1], _parse(args, ctx.value_bytes_max)
     db.string_length(key)  # checks the type
     replies: list[int | None] = []
     is_written = has_changed = False
@@ -183,6 +189,7 @@ def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="readonly fast",
     keys=(1, 1, 1),
     access="RO access",
+    reads=StringParts(_byte_offsets),
     group="bitmap",
     since="6.0.0",
     complexity="O(1) for each operation",
@@ -190,7 +197,7 @@ def bitfield(db: Db, args: list[bytes], ctx: Context) -> Reply:
     syntax="key [GET (encoding_offset: encoding offset:integer)]...",
 )
 def bitfield_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    operations = _parse(args, ctx)
+    operations = _parse(args, ctx.value_bytes_max)
     if any(operation.name != b"GET" for operation in operations):
         raise RespError("ERR BITFIELD_RO only supports the GET subcommand")
     return bitfield(db, args, ctx)

@@ -13,7 +13,8 @@ from typing import Final
 
 from respkv import errors
 from respkv.commands.core.args import integer, integer_or_error, wrap64
-from respkv.commands.core.context import Context
+from respkv.commands.core.context import VALUE_BYTES_MAX, Context
+from respkv.commands.core.reads import STRING_LENGTH, StringParts
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
@@ -36,11 +37,12 @@ _AGAINST_OTHERS: Final[dict[bytes, Callable[[int, int], int]]] = {
 }
 _BAD_OFFSET: Final = "bit offset is not an integer or out of range"
 _BAD_BIT: Final = "bit is not an integer or out of range"
+_ONE_BIT: Final = StringParts(lambda args: [bit_offset(args[2], VALUE_BYTES_MAX) >> 3])
 
 _bitmap_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="bitmap")
 
 
-def bit_offset(text: bytes, ctx: Context, width: int = 0) -> int:
+def bit_offset(text: bytes, value_bytes_max: int, width: int = 0) -> int:
     """Parses a bit offset, which must lie within the maximum string size. Raises RespError.
 
     If the `width` of a BITFIELD field is given, `#n` means n times `width`.
@@ -49,7 +51,7 @@ def bit_offset(text: bytes, ctx: Context, width: int = 0) -> int:
     offset = integer_or_error(text[1:] if counts_fields else text, _BAD_OFFSET)
     if counts_fields:
         offset = wrap64(offset * width)
-    if offset < 0 or offset >> 3 >= ctx.value_bytes_max:
+    if offset < 0 or offset >> 3 >= value_bytes_max:
         raise errors.generic(_BAD_OFFSET)
     return offset
 
@@ -65,6 +67,7 @@ def _bit(db: Db, key: bytes, offset: int) -> int:
     flags="write denyoom",
     keys=(1, 1, 1),
     access="RW access update",
+    reads=_ONE_BIT,
     group="bitmap",
     since="2.2.0",
     summary="Set one bit of a string",
@@ -72,7 +75,7 @@ def _bit(db: Db, key: bytes, offset: int) -> int:
 )
 def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
-    offset = bit_offset(args[2], ctx)
+    offset = bit_offset(args[2], ctx.value_bytes_max)
     target_bit = integer_or_error(args[3], _BAD_BIT)
     if target_bit not in (0, 1):
         raise errors.generic(_BAD_BIT)
@@ -90,12 +93,13 @@ def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "GETBIT",
     arity=3,
     flags="readonly fast",
+    reads=_ONE_BIT,
     since="2.2.0",
     summary="Read one bit of a string",
     syntax="key offset:integer",
 )
 def getbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    offset = bit_offset(args[2], ctx)
+    offset = bit_offset(args[2], ctx.value_bytes_max)
     return _bit(db, args[1], offset)
 
 
@@ -130,6 +134,7 @@ def _clamp(start: int, end: int, total: int) -> tuple[int, int]:
 @_bitmap_read(
     "BITCOUNT",
     arity=-2,
+    reads=STRING_LENGTH,
     since="2.6.0",
     summary="Count the set bits of a string",
     complexity="O(N) for N bytes",
@@ -163,6 +168,7 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_bitmap_read(
     "BITPOS",
     arity=-3,
+    reads=STRING_LENGTH,
     since="2.8.7",
     summary="Find the first set or clear bit of a string",
     complexity="O(N) for N bytes",

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from respkv import errors
 from respkv.commands.core.args import integer
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import STRING_LENGTH, StringParts
 from respkv.commands.core.table import command
 from respkv.commands.strings.lcs import Match, length, matches
 from respkv.keyspace.db import Db
@@ -21,6 +22,7 @@ _range_read = partial(
     flags="readonly",
     keys=(1, 1, 1),
     access="RO access",
+    reads=StringParts(lambda args: [integer(args[2])]),
     group="string",
     complexity="O(N) for N bytes returned",
     syntax="key start:integer end:integer",
@@ -46,6 +48,7 @@ def getrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom",
     keys=(1, 1, 1),
     access="RW update",
+    reads=STRING_LENGTH,
     group="string",
     since="2.2.0",
     summary="Overwrite bytes of a string at an offset",

@@ -17,6 +17,7 @@ from respkv.commands.core import longdouble
 from respkv.commands.core.args import INT32_MAX, INT_MAX, INT_MIN, at_least, expire_at, integer
 from respkv.commands.core.context import Context
 from respkv.commands.core.fanout import MGET, MSET
+from respkv.commands.core.reads import NO_VALUE, STRING_LENGTH, NoValue
 from respkv.commands.core.table import command, counted_keys
 from respkv.commands.strings.conditional import CONDITIONS, Condition
 from respkv.commands.strings.conditional import SYNTAX as COMPARED
@@ -104,6 +105,7 @@ _parse_cached: Final = lru_cache(1024)(Options.parse)
     arity=-3,
     access="RW access update variable_flags",
     key_notes="Reads only if `GET` is given",
+    reads=NoValue(unless=lambda args: b"GET" in map(bytes.upper, args[3:])),
     since="1.0.0",
     summary="Set a string",
     syntax=f"key value [condition: NX | XX | {COMPARED}]@2.6.12 [GET@6.2.0] "
@@ -150,6 +152,7 @@ def _notify_set(db: Db, key: bytes, *, expires: bool) -> None:
     arity=3,
     flags="write denyoom fast",
     access="OW insert",
+    reads=NO_VALUE,
     since="1.0.0",
     summary="Set a string unless the key exists",
     syntax="key value",
@@ -166,6 +169,7 @@ def setnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "SETEX",
     arity=4,
     access="OW update",
+    reads=NO_VALUE,
     since="2.0.0",
     summary="Set a string with a time to live in seconds",
     syntax="key seconds:integer value",
@@ -180,6 +184,7 @@ def setex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "PSETEX",
     arity=4,
     access="OW update",
+    reads=NO_VALUE,
     since="2.6.0",
     summary="Set a string with a time to live in milliseconds",
     syntax="key milliseconds:integer value",
@@ -261,6 +266,7 @@ def getex(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=3,
     flags="write denyoom fast",
     access="RW insert",
+    reads=STRING_LENGTH,
     since="2.0.0",
     summary="Append bytes to a string",
     complexity="O(1) for a short suffix",
@@ -273,7 +279,13 @@ def append(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 
 @_string_read(
-    "STRLEN", arity=2, access="RO", since="2.2.0", summary="Return the length of a string in bytes", syntax="key"
+    "STRLEN",
+    arity=2,
+    access="RO",
+    reads=STRING_LENGTH,
+    since="2.2.0",
+    summary="Return the length of a string in bytes",
+    syntax="key",
 )
 def strlen(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return db.string_length(args[1]) or 0
@@ -378,6 +390,7 @@ def _set_all(db: Db, keys: list[bytes], values: list[bytes]) -> None:
     flags="write denyoom",
     keys=(1, -1, 2),
     access="OW update",
+    reads=NO_VALUE,
     group="string",
     since="1.0.1",
     summary="Set several strings",
@@ -399,6 +412,7 @@ def mset(db: Db, args: list[bytes], ctx: Context) -> Reply:
     flags="write denyoom",
     keys=(1, -1, 2),
     access="OW insert",
+    reads=NO_VALUE,
     group="string",
     since="1.0.1",
     summary="Set several strings unless one of the keys exists",
@@ -419,6 +433,7 @@ def msetnx(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "MSETEX",
     arity=-4,
     flags="write denyoom movablekeys",
+    reads=NO_VALUE,
     group="string",
     since="8.4.0",
     key_specs=(counted_keys(1, "OW update", step=2),),

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.args import double, integer, integer_or_error
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import NAMED_MEMBERS
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.zsets.sorted_sets import zadd
@@ -129,6 +130,7 @@ def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
 @_geo_read(
     "GEOPOS",
     arity=-2,
+    reads=NAMED_MEMBERS,
     since="3.2.0",
     summary="Read the coordinates of members",
     complexity="O(N) for N members",
@@ -142,6 +144,7 @@ def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_geo_read(
     "GEOHASH",
     arity=-2,
+    reads=NAMED_MEMBERS,
     since="3.2.0",
     summary="Read the positions of members as standard geohash strings",
     complexity="O(log(N)) per member",

@@ -7,7 +7,7 @@ its score.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from functools import lru_cache, partial
 from math import inf, isnan, nextafter
 from typing import Final
@@ -17,6 +17,7 @@ import msgspec
 from respkv import errors
 from respkv.commands.core.args import integer, strtod
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import Items
 from respkv.commands.core.results import notify_removal, store
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
@@ -40,7 +41,7 @@ class _ByIndex(msgspec.Struct, frozen=True, gc=False):
     start: int
     stop: int
 
-    def ranks(self, value: SortedSetValue) -> tuple[int, int]:
+    def ranks(self, value: Sized) -> tuple[int, int]:
         length, start, end = len(value), self.start, self.stop + 1
         if start < 0:
             start = max(0, start + length)
@@ -154,6 +155,14 @@ class _Options:
 _cached_options: Final = lru_cache(256)(_Options)  # clients repeat a few option lists, and valid words are short
 
 
+def _ranks_read(args: list[bytes], length: int, *, reverse: bool = False) -> list[tuple[int, int]]:
+    """Predicts the ranks that ZRANGE or ZREVRANGE reads, unless it has an option other than WITHSCORES."""
+    if b"".join(args[4:]).upper() not in (b"", b"WITHSCORES"):
+        return []
+    start, end = _ByIndex(integer(args[2]), integer(args[3])).ranks(range(length))
+    return [(length - end, length - start) if reverse else (start, end)]
+
+
 def _select(db: Db, key: bytes, low: bytes, high: bytes, options: _Options) -> tuple[SortedSetValue | None, int, int]:
     """Returns the sorted set and the half-open range of ranks that ZRANGE selects. Raises RespError.
 
@@ -206,6 +215,7 @@ _range_read = partial(
 @_range_read(
     "ZRANGE",
     arity=-4,
+    reads=Items(_ranks_read),
     since="1.2.0",
     summary="Read a range of a sorted set by rank, score or name",
     syntax=f"key start stop {_SORT_BY}@6.2.0 [REV@6.2.0] {_LIMIT}@6.2.0 [WITHSCORES]",
@@ -218,6 +228,7 @@ def zrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_range_read(
     "ZREVRANGE",
     arity=-4,
+    reads=Items(partial(_ranks_read, reverse=True)),
     since="1.2.0",
     summary="Read a range of members by rank, highest score first",
     syntax="key start:integer stop:integer [WITHSCORES]",

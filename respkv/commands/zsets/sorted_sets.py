@@ -15,6 +15,7 @@ from respkv import errors
 from respkv.commands.core.args import at_least, double, pop_count
 from respkv.commands.core.context import Context
 from respkv.commands.core.members import random_members, scan_members
+from respkv.commands.core.reads import FIRST_ITEM, LAST_ITEM, NAMED_MEMBERS, ONE_MEMBER, Members
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import command, counted_keys
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
@@ -106,6 +107,7 @@ def _increase(db: Db, key: bytes, options: set[bytes], text: bytes, member: byte
     "ZADD",
     arity=-4,
     access="RW update",
+    reads=Members(slice(None, 2, -2), lambda score, _old: double(score)),  # from the end, as options come first
     summary="Add members to a sorted set, or change their scores",
     complexity="O(log(N)) per member",
     syntax="key [condition: NX | XX]@3.0.2 [comparison: GT | LT]@6.2.0 [change=CH@3.0.2] [increment=INCR@3.0.2] "
@@ -125,6 +127,7 @@ def zadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     "ZINCRBY",
     arity=4,
     access="RW access update",
+    reads=Members(slice(3, 4), lambda increment, old: old + double(increment)),
     summary="Increment a member's score",
     complexity="O(log(N))",
     syntax="key increment:integer member",
@@ -138,6 +141,7 @@ def zincrby(db: Db, args: list[bytes], ctx: Context) -> Reply:
     arity=-3,
     flags="write fast",
     access="RW delete",
+    reads=NAMED_MEMBERS,
     summary="Remove members from a sorted set",
     complexity="O(M*log(N)) for M members",
     syntax="key member...",
@@ -153,7 +157,9 @@ def zrem(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return removed
 
 
-@_zset_read("ZSCORE", arity=3, since="1.2.0", summary="Read the score of a member", syntax="key member")
+@_zset_read(
+    "ZSCORE", arity=3, reads=ONE_MEMBER, since="1.2.0", summary="Read the score of a member", syntax="key member"
+)
 def zscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     value = db.collection(SortedSetValue, args[1])
     score: float | None = None if value is None else value.get(args[2])
@@ -163,6 +169,7 @@ def zscore(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_zset_read(
     "ZMSCORE",
     arity=-3,
+    reads=NAMED_MEMBERS,
     since="6.2.0",
     summary="Read the scores of members",
     complexity="O(N) for N members",
@@ -201,6 +208,7 @@ def _rank(db: Db, args: list[bytes], name: str, *, from_highest: bool) -> Reply:
 @_zset_read(
     "ZRANK",
     arity=-3,
+    reads=ONE_MEMBER,
     since="2.0.0",
     summary="Return the rank of a member, counting from the lowest score",
     complexity="O(log(N))",
@@ -214,6 +222,7 @@ def zrank(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_zset_read(
     "ZREVRANK",
     arity=-3,
+    reads=ONE_MEMBER,
     since="2.0.0",
     summary="Return the rank of a member, counting from the highest score",
     complexity="O(log(N))",
@@ -265,12 +274,12 @@ _zset_pop = partial(
 )
 
 
-@_zset_pop("ZPOPMIN", arity=-2, summary="Pop the members with the lowest scores")
+@_zset_pop("ZPOPMIN", arity=-2, reads=FIRST_ITEM, summary="Pop the members with the lowest scores")
 def zpopmin(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, highest=False)
 
 
-@_zset_pop("ZPOPMAX", arity=-2, summary="Pop the members with the highest scores")
+@_zset_pop("ZPOPMAX", arity=-2, reads=LAST_ITEM, summary="Pop the members with the highest scores")
 def zpopmax(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return _pop(db, args, highest=True)
 

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from respkv import errors
 from respkv.commands.core.args import at_least, double, integer
 from respkv.commands.core.context import Context
+from respkv.commands.core.reads import ALL_ITEMS
 from respkv.commands.core.results import store
 from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.sets import SetValue
@@ -182,7 +183,9 @@ _combination_read = partial(
 )
 
 
-@_combination_read("ZUNION", arity=-3, summary="Read the union of sorted sets", complexity=_UNION, syntax=_SYNTAX)
+@_combination_read(
+    "ZUNION", arity=-3, reads=ALL_ITEMS, summary="Read the union of sorted sets", complexity=_UNION, syntax=_SYNTAX
+)
 def zunion(db: Db, args: list[bytes], ctx: Context) -> Reply:
     operands = _operands(db, args, 1, "zunion")
     return _reply(operands, _union(db, operands))
@@ -199,7 +202,12 @@ _combination_store = partial(
 
 
 @_combination_store(
-    "ZUNIONSTORE", arity=-4, summary="Store the union of sorted sets", complexity=_UNION, syntax=_STORE_SYNTAX
+    "ZUNIONSTORE",
+    arity=-4,
+    reads=ALL_ITEMS,
+    summary="Store the union of sorted sets",
+    complexity=_UNION,
+    syntax=_STORE_SYNTAX,
 )
 def zunionstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return store(db, SortedSetValue, b"zunionstore", args[1], _union(db, _operands(db, args, 2, "zunionstore")))

@@ -1,4 +1,4 @@
-"""Predicts what commands will read, as lookups for `respkv.keyspace.prefetch`.
+"""Predicts from their declarations what commands will read, as lookups for `respkv.keyspace.prefetch`.
 
 A wrong prediction costs only time. What is not predicted, such as a script's undeclared keys, is fetched when the
 command reads it. The lookups fill the read cache and the page cache, which keep the data until the command executes.
@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final
 
+from respkv.commands.core.reads import ALL_ITEMS, Items, Members, NoValue, StringParts
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.read_ahead import range_lookups
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
@@ -25,7 +26,7 @@ from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP, SWEEP_OP, TRAN
 from respkv.shard.protocol.runs import AS_OP, BY_OP, LargePut, Ops, Run, database_of
 from respkv.shard.protocol.transaction import WATCH_OP, transaction_of
 from respkv.shard.state.local import LocalState
-from respkv.shard.state.string_lookups import PARTIAL_COMMANDS, part_lookups
+from respkv.shard.state.string_lookups import part_lookups
 from respkv.storage.engine import Reader
 from respkv.storage.fetching import Fetch
 
@@ -34,36 +35,6 @@ _WRAPPED_AT: Final = {BY_OP: 2, AS_OP: 2, STEP_OP: 2, PEEK_OP: 1, BLOCK_OP: 5}
 _KEYS_AT: Final = {EXPIRE_OP: 1, EVICT_OP: 1, SWEEP_OP: 1, VALIDATE_OP: 3}
 _STRING_GROUPS: Final = ("string", "bitmap", "hyperloglog")
 _UNTYPED_GROUPS: Final = ("generic", "scripting", "server")
-
-
-def _names(text: str) -> frozenset[str]:
-    return frozenset(text.split())
-
-
-_WITHOUT_VALUE: Final = _names(
-    "expire pexpire expireat pexpireat persist "
-    "del unlink exists touch ttl pttl expiretime pexpiretime restore set setex psetex setnx mset msetex msetnx"
-)
-# What a command reads of a large collection:
-_WHOLE: Final = _names(
-    "hgetall hkeys hvals smembers sunion sunionstore zunion zunionstore dump copy sort sort_ro"
-)  # fmt: skip
-_FIRST: Final = _names("lpush lpushx lpop blpop lmove blmove lmpop blmpop rpoplpush brpoplpush zpopmin bzpopmin")
-_LAST: Final = _names(
-    "rpush rpushx rpop brpop lmove blmove lmpop blmpop rpoplpush brpoplpush zpopmax bzpopmax xadd xreadgroup"
-)
-_FIELDS: Final = {
-    name: fields
-    for names, fields in (
-        ("hget hexists hstrlen hsetnx hincrby hincrbyfloat sismember zscore zrank zrevrank", slice(2, 3)),
-        ("hmget hdel sadd srem smismember zmscore zrem geopos geohash", slice(2, None)),
-        ("httl hpttl hexpiretime hpexpiretime hpersist hgetdel", slice(4, None)),
-        ("hexpire hpexpire hexpireat hpexpireat", slice(5, None)),
-        ("hset hmset", slice(2, None, 2)),
-        ("zadd zincrby smove", slice(None, 2, -2)),
-    )
-    for name in names.split()
-}
 
 
 class Prefetcher:
@@ -101,8 +72,9 @@ class Prefetcher:
     def _command(self, args: list[bytes], prefix: bytes = b"") -> Iterable[Lookup] | Fetch | None:
         name, engine = args[0], self._db.engine
         if (spec := COMMANDS.get(name)) is not None:
-            keys = keys_of(args)
-            if spec.name in _WITHOUT_VALUE and not (spec.name == "set" and b"GET" in map(bytes.upper, args[3:])):
+            if not (keys := keys_of(args)):  # also if the arity is wrong
+                return None
+            if type(reads := spec.reads) is NoValue and not (reads.unless and reads.unless(args)):
                 return write_lookups(engine, map(prefix.__add__, keys))
             if len(keys) == 1:
                 return self._value(prefix + keys[0], spec, args)
@@ -136,45 +108,35 @@ class Prefetcher:
             if (fetch := engine.begin_fetch(key)) is not None:
                 return fetch
             if not engine.is_short(key):
-                if spec.name in PARTIAL_COMMANDS:
-                    return part_lookups(engine, key, spec.name, args)
+                if type(spec.reads) is StringParts:
+                    return part_lookups(engine, key, spec.reads, args)
                 engine.fetch(key)
                 if engine.stored_bytes(key) > _DECODED_BYTES_MAX:
                     return None
             if spec.group in _STRING_GROUPS or (spec.group in _UNTYPED_GROUPS and engine.type_of(key) == STRING):
                 engine.find(key)
                 return None
-        root = db.pages.applied(key)
+        root, reads = db.pages.applied(key), spec.reads
         if not isinstance(root, Root):
             return None
-        if spec.name in _FIELDS:
-            return (partial(self._field, key, spec, args, at) for at in range(len(args))[_FIELDS[spec.name]])
-        top = root.tops[spec.group == "sorted-set" and spec.name not in _WHOLE]
-        return [each for span in _spans(spec.name, args, len(root)) for each in range_lookups(engine, root, top, *span)]
+        if type(reads) is Members:
+            return (partial(self._member, key, spec, reads, args, at) for at in range(len(args))[reads.positions])
+        tree = int(spec.group == "sorted-set" and reads is not ALL_ITEMS)
+        if type(reads) is not Items or tree >= len(root.tops):  # the key may have the wrong type
+            return None
+        top = root.tops[tree]
+        return [each for span in reads.ranges(args, len(root)) for each in range_lookups(engine, root, top, *span)]
 
-    def _field(self, key: bytes, spec: Spec, args: list[bytes], at: int) -> None:
-        value, field = self._db.any_collection(key, whole=False), args[at]
-        found = value.get(field) if isinstance(value, Mapping) else None
+    def _member(self, key: bytes, spec: Spec, reads: Members, args: list[bytes], at: int) -> None:
+        value, member = self._db.any_collection(key, whole=False), args[at]
+        found = value.get(member) if isinstance(value, Mapping) else None
         if isinstance(value, SortedSetValue) and spec.is_write:  # it also changes the tree that is ordered by score
             if found is not None:
-                value.position((found, field))
-            if spec.name != "zrem":
-                value.position((float(args[at - 1]) + ((found or 0) if spec.name == "zincrby" else 0), field))
+                value.position((found, member))
+            if reads.new_score is not None:
+                value.position((reads.new_score(args[at - 1], found or 0), member))
 
 
 def write_lookups(engine: Reader, keys: Iterable[bytes]) -> Iterable[Lookup]:
     """The lookups for applying an entry that writes `keys`."""
     return (partial(engine.fetch_for_write, key) for key in keys) if engine.reads_when_writing else ()
-
-
-def _spans(name: str, args: list[bytes], count: int) -> Iterator[tuple[int, int]]:
-    """Yields the start and stop of each range of items that a command reads, in a collection of `count` items."""
-    if name in _WHOLE or (name == "xrange" and args[2:] == [b"-", b"+"]):
-        yield 0, count
-    if name in _FIRST:
-        yield 0, 1
-    if name in _LAST:
-        yield count - 1, count
-    if name in ("lrange", "zrange", "zrevrange") and b"".join(args[4:]).upper() in (b"", b"WITHSCORES"):
-        start, stop, _ = slice(int(args[2]), int(args[3]) + 1 or None).indices(count)
-        yield (count - stop, count - start) if name == "zrevrange" else (start, stop)
