@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from respkv.cluster.reports import Report, ReportView
+from respkv.commands.core.table import COMMANDS
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
 from respkv.raft.timing import NEVER
 from respkv.reply import Reply
@@ -88,7 +89,8 @@ def read_when_fetched(call: MultiStepCall, key: bytes) -> Steps[Reply]:
     """Repeats a cold read of `key`, after a prefetch for it and the rest of its pipeline."""
     handle, batch = call.router.handle_of(key), call.batch
     commands = batch.commands[call.token :] if isinstance(batch, PipelineBatch) else [call.args]
-    fetch = handle.prefetcher.commands([for_shard(call.session, args) for args in commands])
+    # The later commands are not validated yet, and an unknown one may have the name of an internal operation.
+    fetch = handle.prefetcher.commands([for_shard(call.session, args) for args in commands if args[0] in COMMANDS])
     return (yield from _read(call, key, fetch))
 
 
