@@ -12,16 +12,22 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, TypeVar
 
+import structlog
+
 from respkv.keyspace.suspension import SLICE_S
-from respkv.keyspace.values import ColdRead, raise_cold_read
+from respkv.keyspace.values import ColdRead, ReadNeedsLog, raise_cold_read
+from respkv.reply import RespError
 from respkv.storage.engine import Reader
-from respkv.storage.errors import Damaged
+from respkv.storage.errors import Damaged, StorageError
 from respkv.storage.fetching import Fetch, Fetcher
+
+log = structlog.get_logger(__name__)
 
 WINDOW: Final = 64
 """The number of fetches that one prefetch has in progress. It bounds the wait of those that start later."""
 SLICE_LOOKUPS: Final = 256
 FETCHES_MAX: Final = 16  # per lookup
+_EXPECTED_ERRORS: Final = (ReadNeedsLog, RespError, StorageError, OSError)
 
 Lookup = Callable[[], "Iterable[Lookup] | Fetch | None"]
 T = TypeVar("T")
@@ -39,8 +45,11 @@ def without_waiting(fetcher: Fetcher, read: Callable[..., T], *args: object) -> 
 class Prefetch(Fetch):
     """Calls `lookups`, in time slices. It is done at once if there are few and none is cold.
 
-    Their errors are ignored, because the code that needs the data meets them again. A slice has `SLICE_LOOKUPS`, and
-    ends after `SLICE_S` by the clock `now`. Pass a clock if the lookups decode pages, which takes far longer.
+    A slice has `SLICE_LOOKUPS`, and ends after `SLICE_S` by the clock `now`. Pass a clock if the lookups decode pages,
+    which takes far longer.
+
+    A lookup that fails is skipped. `_EXPECTED_ERRORS` are ignored, because the code that needs the data meets them
+    again. Any other error is a bug, and is logged as `prefetch_failed`.
     """
 
     __slots__ = ("_fetched", "_fetcher", "_is_deferred", "_now", "_sources", "_waiting")
@@ -68,7 +77,13 @@ class Prefetch(Fetch):
             budget -= 1
             if fetched:
                 self._call(*fetched.pop(0))
-            elif (lookup := next(sources[0], None)) is None:
+                continue
+            try:
+                lookup = next(sources[0], None)
+            except Exception as error:  # noqa: BLE001 - see the class
+                self._on_error(error)
+                lookup = None
+            if lookup is None:
                 sources.popleft()
             else:
                 self._call(lookup, FETCHES_MAX)
@@ -83,18 +98,25 @@ class Prefetch(Fetch):
     def _call(self, lookup: Lookup, fetches_left: int) -> None:
         try:
             further = without_waiting(self._fetcher, lookup)
+            if not isinstance(further, Fetch):
+                if further:
+                    self._sources.appendleft(iter(further))
+                return
         except ColdRead as cold:
             further = cold.fetch
-        except Exception:  # noqa: BLE001 - see the class
+        except Exception as error:  # noqa: BLE001 - see the class
+            self._on_error(error)
             return
-        if not isinstance(further, Fetch):
-            if further:
-                self._sources.appendleft(iter(further))
-        elif not further.is_done:
+        if not further.is_done:
             self._waiting += 1
             further.then(partial(self._repeat, lookup, fetches_left - 1))
         elif fetches_left > 1:
             self._fetched.append((lookup, fetches_left - 1))
+
+    def _on_error(self, error: Exception) -> None:
+        if not (isinstance(error, _EXPECTED_ERRORS) or self._fetcher.has_logged_bug):
+            self._fetcher.has_logged_bug = True  # a traceback for each command would overload the node
+            log.error("prefetch_failed", error=repr(error), exc_info=error)
 
     def _repeat(self, lookup: Lookup, fetches_left: int) -> None:
         self._waiting -= 1

@@ -114,6 +114,7 @@ class Fetcher:
     Attributes:
         on_cold: called with the fetch that a cold read needs. It raises, or returns when that fetch is done.
         is_cold: whether a fetch is in progress, or a read has gone to the disk within `COLD_S`.
+        has_logged_bug: whether a prefetch has logged a bug, which happens once per engine.
     """
 
     _pool: Pool
@@ -123,6 +124,7 @@ class Fetcher:
         self.on_cold: Callable[[Fetch], None] | None = None
         self.is_started = self.is_cold = False
         self.can_probe = False
+        self.has_logged_bug = False
         self._wake: Callable[[], None] = lambda: None
         self._thread: int | None = None
         self._running: dict[Hashable, Fetch] = {}

@@ -109,6 +109,7 @@ class Sim:
             self._exit.close()
         failures = [repr(logged) for logged in self.events("command_failed")]
         assert self.expects_internal_errors or not failures, failures
+        assert not self.world.event_log.counts["prefetch_failed"], self.events("prefetch_failed")
 
     # -- inspection
 

@@ -134,6 +134,8 @@ def _check_history(world: World, last_reads: list[Operation]) -> None:
     parameters = world.parameters
     if world.event_log.counts["command_failed"]:
         raise Broken("a command ended in an internal error")
+    if world.event_log.counts["prefetch_failed"]:
+        raise Broken(f"a lookup has a bug: {[each for each in world.logs if each['event'] == 'prefetch_failed']}")
     operations = world.history.operations
     for violation in watch_check.violations(world.watched_execs, operations):
         raise Broken(violation)
