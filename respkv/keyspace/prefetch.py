@@ -116,7 +116,7 @@ class Prefetch(Fetch):
     def _on_error(self, error: Exception) -> None:
         if not (isinstance(error, _EXPECTED_ERRORS) or self._fetcher.has_logged_bug):
             self._fetcher.has_logged_bug = True  # a traceback for each command would overload the node
-            log.error("prefetch_failed", error=repr(error), exc_info=error)
+            log.error("prefetch_failed", exc_info=error)
 
     def _repeat(self, lookup: Lookup, fetches_left: int) -> None:
         self._waiting -= 1

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from traceback import format_exception
+
 from respkv.keyspace.hash_slot import slot_of
 from tests.sim import cut_link, degraded, full_disk, list_check, model, operator_mistakes, spools, watch_check
 from tests.sim.capacity import remove_limit
@@ -134,8 +136,9 @@ def _check_history(world: World, last_reads: list[Operation]) -> None:
     parameters = world.parameters
     if world.event_log.counts["command_failed"]:
         raise Broken("a command ended in an internal error")
-    if world.event_log.counts["prefetch_failed"]:
-        raise Broken(f"a lookup has a bug: {[each for each in world.logs if each['event'] == 'prefetch_failed']}")
+    for logged in world.logs:
+        if logged["event"] == "prefetch_failed":
+            raise Broken("a lookup has a bug:\n" + "".join(format_exception(logged["exc_info"])))
     operations = world.history.operations
     for violation in watch_check.violations(world.watched_execs, operations):
         raise Broken(violation)

@@ -80,9 +80,9 @@ class Prefetcher:
                 return self._value(prefix + keys[0], spec, args)
             return (partial(self._value, prefix + key, spec, args) for key in keys)
         if name in _WRAPPED_AT:
-            return self._command(
-                args[_WRAPPED_AT[name] :], prefix_of(database_of(args[1])) if name == BY_OP else prefix
-            )
+            if not (wrapped := args[_WRAPPED_AT[name] :]):  # a `STEP_OP` need not have a command
+                return None
+            return self._command(wrapped, prefix_of(database_of(args[1])) if name == BY_OP else prefix)
         if name in TRANSACTIONS:
             return self._of_commands(transaction_of(args).commands)
         if name in _KEYS_AT:

@@ -8,6 +8,7 @@ import pytest
 from respkv.commands.core.reads import ALL_ITEMS, NO_VALUE, Items, NoValue
 from respkv.commands.core.table import COMMANDS, all_specs, command, resolve
 from respkv.keyspace.prefetch import Prefetch
+from respkv.shard.protocol.cross_shard import STEP_OP
 from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
@@ -89,6 +90,9 @@ EXAMPLES = {
 }
 # These also read two pages of a second tree, which only the data identifies.
 PARTLY_PREDICTED = (b"ZRANK", b"ZREVRANK", b"ZPOPMIN", b"ZPOPMAX", b"BZPOPMIN", b"BZPOPMAX", b"XREADGROUP")
+each_key = pytest.mark.parametrize(
+    "key", [key if key == "stream" else pytest.param(key, marks=pytest.mark.slow) for key in EXAMPLES]
+)
 
 
 def examples(key):
@@ -125,7 +129,7 @@ def test_a_subcommand_cannot_declare_reads():
         command("OBJECT|NEW", arity=3, reads=NO_VALUE, group="generic", since="7.4.0", summary="")
 
 
-@pytest.mark.parametrize("key", EXAMPLES)
+@each_key
 def test_a_prefetch_fetches_what_the_command_reads_and_little_else(key):
     with filled(key) as sim:
         whole_bytes = prefetched_bytes(sim, [b"DUMP", key.encode()])
@@ -142,7 +146,7 @@ def test_a_prefetch_fetches_what_the_command_reads_and_little_else(key):
                 assert size_bytes < whole_bytes * 0.75, args
 
 
-@pytest.mark.parametrize("key", EXAMPLES)
+@each_key
 def test_wrong_types_and_invalid_arguments_are_not_reported_as_bugs(key):
     with filled(*FILL) as sim:
         for args in examples(key):
@@ -152,6 +156,12 @@ def test_wrong_types_and_invalid_arguments_are_not_reported_as_bugs(key):
                 commands += [[*args[:at], word, *args[at + 1 :]] for word in (b"", b"nan", b"-1", b"9" * 18)]
             prefetch(sim, *commands)
             assert not sim.events("prefetch_failed"), args
+
+
+def test_a_cross_shard_step_without_a_command_is_not_reported_as_a_bug():
+    with filled("short") as sim:
+        prefetch(sim, [STEP_OP, b"step"])
+        assert not sim.events("prefetch_failed")
 
 
 def test_a_follower_does_not_take_an_unknown_command_for_an_internal_operation():
