@@ -40,6 +40,7 @@ try:
             engine.synced_to(point)
             print(engine.synced, flush=True)
         if index == 100 and sys.argv[3] == "full":
+            sys.dont_write_bytecode = True  # the limit would truncate the files
             resource.setrlimit(resource.RLIMIT_FSIZE, (20_000, 20_000))
 except OSError as error:
     assert error.errno == 27, error

@@ -459,7 +459,7 @@ def test_a_full_temporary_directory_is_named_and_left_empty(source, url, target,
     words = ["restore", source.path, *(("--to", file) if is_file else ("--url", url))]
     limit = 100_000 if is_file else 3_000_000  # too small for a data file, or only for the RDB file
     result = subprocess.run(
-        [sys.executable, "-m", "respkv", *words],
+        [sys.executable, "-B", "-m", "respkv", *words],  # the limit would truncate bytecode files
         env=environment({}) | {"TMPDIR": str(tmp_path)},
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limit)),
         capture_output=True,
