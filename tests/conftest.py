@@ -1,4 +1,4 @@
-"""Shared test configuration: Hypothesis profiles, markers, garbage collection, the failure list and isolation."""
+"""Shared test configuration: Hypothesis profiles, selection, scheduling, garbage collection, reports, isolation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ import redis.asyncio
 import structlog
 from hypothesis import HealthCheck, settings
 from structlog._config import BoundLoggerLazyProxy
+from xdist.remote import Producer
 
+from tests.support.file_times import FileTimes
+from tests.support.scheduling import MixedScheduling
 from tests.support.variants import mark_variants
 
 settings.register_profile("default", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
@@ -33,6 +36,27 @@ LARGE_GC_THRESHOLD = (500_000, *DEFAULT_GC_THRESHOLD[1:])
 
 def _suite_of(item: pytest.Item) -> str:
     return item.path.parts[len(Path(__file__).parent.parts)]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--deselect-quick", action="append", default=[], metavar="PATH", help="keep only its slow tests")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if path := os.environ.get("TIMES_FILE"):
+        config.pluginmanager.register(FileTimes(path))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> MixedScheduling | None:
+    return MixedScheduling(config, log) if config.getoption("dist") == "loadfile" else None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    prefixes = tuple(path + separator for path in config.getoption("deselect_quick") for separator in ("/", "::"))
+    quick = {item for item in items if item.nodeid.startswith(prefixes) and not item.get_closest_marker("slow")}
+    config.hook.pytest_deselected(items=list(quick))
+    items[:] = [item for item in items if item not in quick]
 
 
 def pytest_sessionstart() -> None:
@@ -97,6 +121,7 @@ def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in os.environ:
         if name.startswith("RESPKV_"):
             monkeypatch.delenv(name)
+    monkeypatch.delenv("TIMES_FILE", raising=False)  # a nested pytest would be counted twice
 
 
 @pytest.fixture(autouse=True)
