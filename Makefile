@@ -2,9 +2,11 @@
 #
 #   make run        start a three-node cluster in ./data, for redis-cli -p 7001, with a dashboard on port 9121
 #   make lint       run ruff, the format check, mypy and the import contracts
-#   make test       lint, and the quick unit, contract, scenario and integration tests; installs only into .venv
-#   make test-ci    `make test`, then the slow tests, released versions, comparisons with Redis, the seeded simulation,
-#                   RocksDB, real crashes and `make lowest`; as root, installs Redis and systemd-analyze with apt
+#   make test       lint, and the smoke tests: unit and contract tests, a simulated cluster, and a real one whose leader
+#                   is killed; installs only into .venv
+#   make test-quick run all unit, contract, scenario and integration tests that are not marked slow
+#   make test-ci    `make test`, then all other tests except the campaigns, some again on RocksDB, and `make lowest`;
+#                   as root, installs Redis and systemd-analyze with apt
 #   make test-all   `make test-ci`, then further variants, the long campaigns and third-party tools; as root, installs
 #                   the tools with apt
 #   make retest     after a fix: lint, the tests that failed in the last run of each target, then the quick tests
@@ -26,7 +28,7 @@ SOURCES := respkv tests
 LOCK := tests/requirements.txt
 
 # A test with real nodes waits about half of the time, so three workers keep two cores busy. Each file runs on one
-# worker, in the order of the arguments: list the directories with slow files first.
+# worker, in the order of the arguments (see tests/support/scheduling.py): list those that wait, then the slow ones.
 WORKERS ?= 3
 PARALLEL = -q -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations=50
 
@@ -37,8 +39,14 @@ FAILED_TARGETS = $(shell grep -ls true .pytest_cache/*/v/cache/lastfailed | cut 
 
 # tests/conftest.py marks every test outside CORE as slow.
 CORE := tests/integration tests/scenarios tests/contract tests/unit
-EXTENDED := tests/sim tests/released tests/crash tests/compat tests/fuzz tests/property tests/models
-SUITES := $(patsubst tests/%,test-%,$(CORE) $(EXTENDED))
+ALL := $(addprefix tests/,released crash compat integration sim fuzz property models scenarios contract unit)
+SUITES := $(ALL:tests/%=test-%)
+
+# The smoke tests are the quick tests in these paths. `make test` must take under four minutes in a fresh clone.
+SMOKE := tests/integration/test_leader_kill.py tests/scenarios/test_sim.py tests/contract tests/unit
+
+# Each job of .github/workflows/ci.yml sets its own.
+CI_TARGETS := test test-rest test-rocksdb lowest
 
 # The tests start thousands of Python processes, which should not each compile what they import.
 unexport PYTHONDONTWRITEBYTECODE
@@ -68,25 +76,23 @@ SEED ?= 0
 SECONDS ?= 60
 ENGINE ?= seeds
 
-.PHONY: run test test-ci test-all test-quick test-slow test-campaigns test-rocksdb test-redis-8 tools lint libraries
-.PHONY: retest test-image-python $(SUITES) lowest lock sim bench crash fuzz clean
+.PHONY: run test test-ci test-all test-quick test-rest test-campaigns test-rocksdb test-redis-8 tools lint libraries
+.PHONY: retest test-smoke ci-tools test-image-python $(SUITES) lowest lock sim bench crash fuzz clean
 .DEFAULT_GOAL := run
 
 run: .venv/.stamp
 	$(BIN)/respkv cluster ./data $(CLUSTER_FLAGS)
 
 test: .venv/.stamp-dev
-	@$(MAKE) --no-print-directory -j2 -k lint test-quick
+	@$(MAKE) --no-print-directory -j2 -k lint test-smoke
 
 # The installations run first and not beside tests, which their disk writes would stall.
 test-ci:
-	@$(MAKE) --no-print-directory -j2 .venv/.stamp-dev .venv-lowest/.stamp
-	@.ci/redis
-	@.ci/systemd
-	@.ci/suites test test-slow test-rocksdb lowest
+	@$(MAKE) --no-print-directory -j3 ci-tools .venv/.stamp-dev $(if $(filter lowest,$(CI_TARGETS)),.venv-lowest/.stamp)
+	@.ci/suites $(CI_TARGETS)
 
 test-all: tools .venv-lowest/.stamp .venv-image/.stamp
-	@.ci/suites test test-slow test-rocksdb test-campaigns test-redis-8 test-image-python lowest
+	@.ci/suites $(CI_TARGETS) test-campaigns test-redis-8 test-image-python
 
 retest: lint
 	@$(if $(FAILED_TARGETS),$(MAKE) --no-print-directory -k SELECT=--last-failed $(FAILED_TARGETS))
@@ -95,9 +101,11 @@ retest: lint
 $(SUITES): test-%: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' tests/$*
 
-tools:
+ci-tools:
 	@.ci/redis
 	@.ci/systemd
+
+tools: ci-tools
 	@.ci/node
 	@.ci/browser
 	@.ci/go
@@ -108,11 +116,16 @@ tools:
 test-quick: .venv/.stamp-dev
 	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not slow and not campaign' $(CORE)
 
-test-slow: .venv/.stamp-dev
-	$(BIN)/$(PYTEST) $(PARALLEL) -m 'slow and not campaign' $(EXTENDED) $(CORE)
+# These tests rarely wait, and each further worker would collect them again.
+test-smoke: WORKERS = 2
+test-smoke: .venv/.stamp-dev
+	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not slow and not campaign' $(SMOKE)
+
+test-rest: .venv/.stamp-dev
+	$(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' $(SMOKE:%=--deselect-quick=%) $(ALL)
 
 test-campaigns: .venv/.stamp-dev
-	$(BIN)/$(PYTEST) $(PARALLEL) -m campaign $(EXTENDED) $(CORE)
+	$(BIN)/$(PYTEST) $(PARALLEL) -m campaign $(ALL)
 
 test-rocksdb: .venv/.stamp-dev
 	RESPKV_TEST_ENGINE=rocksdb $(BIN)/$(PYTEST) $(PARALLEL) -m 'not campaign' $(ROCKSDB)

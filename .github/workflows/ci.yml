@@ -13,8 +13,18 @@ env:
 
 jobs:
   ci:
+    name: ${{ matrix.targets }}
+    strategy:
+      fail-fast: false
+      matrix:
+        targets: # together, the tests that .ci/run runs without arguments
+          - lint test-unit test-contract lowest
+          - test-scenarios
+          - test-sim test-fuzz test-property test-models
+          - test-compat test-rocksdb
+          - test-crash test-released test-integration
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
         with:
@@ -30,7 +40,9 @@ jobs:
           sudo systemctl stop redis-server prometheus-redis-exporter
       - name: Allow the user namespaces in which the fault tests and the tests of the systemd units run
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.targets }}
+      - name: Show the CPU time of each test file
+        run: cat build/times.txt
 
   image-python:
     runs-on: ubuntu-24.04
@@ -40,4 +52,4 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13" # as in conf/Dockerfile
-      - run: make test
+      - run: make test test-quick

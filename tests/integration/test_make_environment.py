@@ -1,8 +1,9 @@
-"""Tests the Makefile and the scripts in `.ci`: the choice of the interpreter, `make retest` and a missing Redis."""
+"""Tests the Makefile and the scripts in `.ci`: the interpreter, `make retest`, the CI jobs and a missing Redis."""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -49,7 +50,7 @@ def test_the_python_variable_overrides_the_interpreter() -> None:
 def test_retest_repeats_the_failures_of_each_target_before_the_quick_tests(tmp_path: Path) -> None:
     for name in ("Makefile", "pyproject.toml", "tests", ".ci"):
         (tmp_path / name).symlink_to(ROOT / name)
-    for target, failures in {"test-rocksdb": '{"tests/test_a.py::test_a": true}', "test-slow": "{}"}.items():
+    for target, failures in {"test-rocksdb": '{"tests/test_a.py::test_a": true}', "test-rest": "{}"}.items():
         (cache := tmp_path / ".pytest_cache" / target / "v/cache").mkdir(parents=True)
         (cache / "lastfailed").write_text(failures)
     commands = output("make", "-nC", str(tmp_path), "PYTHON=mine", "retest")
@@ -57,6 +58,13 @@ def test_retest_repeats_the_failures_of_each_target_before_the_quick_tests(tmp_p
     assert failed.startswith("RESPKV_TEST_ENGINE=rocksdb")
     assert "test-rocksdb --last-failed" in failed
     assert "test-quick --cache-clear" in quick
+
+
+def test_the_jobs_of_the_workflow_together_run_what_ci_runs() -> None:
+    variables = output("make", "-s", "--eval=show: ; @echo $(CI_TARGETS); echo $(SUITES)", "show")
+    targets, suites = map(str.split, variables.splitlines())
+    jobs = re.findall(r"^ {10}- (.*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.M)
+    assert sorted(" ".join(jobs).split()) == sorted({"lint", *suites, *targets} - {"test", "test-rest"})
 
 
 @pytest.mark.parametrize(("ci", "status"), [("", 0), ("true", 1)])

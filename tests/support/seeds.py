@@ -1,4 +1,4 @@
-"""Divides the seeds of a randomized test between `make test`, `make test-ci` and `make test-all`."""
+"""Divides the seeds of a randomized test between `make test-quick`, `make test-ci` and `make test-all`."""
 
 from typing import Any
 
