@@ -72,6 +72,7 @@ def in_little_memory(shard: OneShard) -> Iterator[None]:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -154,6 +154,7 @@ def test_write_amplification_of_a_growing_hash_is_bounded(shard: OneShard, value
     assert shard.engine.written_bytes - before < 5 * count * (value_bytes + 40)
 
 
+@pytest.mark.slow
 def test_memory_accounting_stays_exact_under_random_operations(shard: OneShard) -> None:
     pages, rng = shard.db.pages, random.Random(5)
     fill(shard, 6, fields=3000)

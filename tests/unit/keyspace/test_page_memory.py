@@ -77,6 +77,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("kind", TYPES)
 def test_the_accounting_is_close_to_the_allocated_memory(shard: OneShard, kind: str, shape: str) -> None:

@@ -195,6 +195,7 @@ def test_the_fast_path_does_not_record_a_key_that_it_leaves_to_the_slow_path() -
     assert RecordingRecency.noted == [b"plain", b"absent"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_renewed", [False, True], ids=["SET EX", "SET and EXPIRE"])
 def test_the_estimate_for_packed_keys_is_close_to_their_memory(tmp_path: Path, is_renewed: bool) -> None:
     shard, count = OneShard(tmp_path), 10_000

@@ -65,6 +65,7 @@ def test_a_new_replica_receives_the_entries_after_its_snapshot_in_small_batches(
     assert max(sizes) <= BACKLOG // 15
 
 
+@pytest.mark.slow
 def test_a_new_replica_catches_up_in_time_however_fast_the_log_grows(world: ChangingWorld) -> None:
     write_backlog(world)
     world.retarget("abcd")

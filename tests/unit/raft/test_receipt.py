@@ -114,6 +114,7 @@ def random_step(journal, rng):
     rng.choice(steps)()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(quick=3, total=12))
 def test_crashes_and_a_full_disk_never_cause_a_false_alarm(tmp_path, seed):
     rng, path = Random(seed), tmp_path / "journal"

@@ -126,6 +126,7 @@ def test_the_last_write_before_a_graceful_stop_is_not_taken_for_a_torn_tail(tmp_
     assert (logs[0].last_index, logs[0].missing, torn) == (6, {6}, None)
 
 
+@pytest.mark.slow
 def test_the_only_segment_is_salvaged_if_its_header_has_one_wrong_byte(tmp_path):
     file = write_entries(tmp_path, segment_bytes=8000)[0].file
     (tmp_path / receipt.NAME).unlink()  # it has the salt too

@@ -152,6 +152,7 @@ field = VectorField(identifier=b"v", name=b"v", algorithm="HNSW", component="INT
     return subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
+@pytest.mark.slow
 def test_the_extra_is_imported_on_first_use_and_starts_no_threads() -> None:
     code = """
 print(has_usearch(), "usearch" in sys.modules)
@@ -166,6 +167,7 @@ print(len(os.listdir("/proc/self/task")), "OPENBLAS_NUM_THREADS" in os.environ)
     assert run_python(code) == "True False\n1 False\n"
 
 
+@pytest.mark.slow
 def test_growing_and_restored_graphs_keep_the_heap_intact() -> None:
     """With usearch 2.26.0, which `make lowest` installs, the process aborts unless the graphs enable key lookups."""
     code = """
