@@ -34,7 +34,7 @@ class State(Enum):
     IDLE = auto()  # there is none, or it is in its first time slice
     AWAITS_SLICE = auto()  # its time slice is over, or its next step is a stall
     AWAITS_DISK = auto()  # it needs a fetch
-    AWAITS_SHARD = auto()  # it needs a message from another shard of its round
+    AWAITS_SHARD = auto()  # it needs a message from another shard of its round, or about its push sequence
     CONFIRMING = auto()  # its batches are unlogged, and a majority has yet to confirm the leader
 
 
