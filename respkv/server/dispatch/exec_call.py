@@ -33,6 +33,8 @@ class ExecCall:
         self, call: MultiStepCall, plan: ExecPlan, size: int, timekeeper: Timekeeper, handlers: Handlers
     ) -> None:
         call.holds_client = bool(plan.local or plan.others or plan.is_cross_shard)
+        if call.session.subscriptions is not None:  # its next reply must follow the messages of its scripts
+            call.holds_client |= any(request.spec.routing.uses_scripts for request in plan.requests)
         self._call = call
         self._plan = plan
         self._size = size

@@ -164,8 +164,10 @@ class GeneralRoute:
             self._execute(batch, call, args)
             connection.update_slow_path()
             return False
-        tracker = session.tracker
+        tracker, subscriptions = session.tracker, session.subscriptions
         self._execute(batch, call, args)
+        if subscriptions is not session.subscriptions:
+            return False
         if connection.flow.reasons & HELD or batch.protocol != session.protocol or tracker is not session.tracker:
             return False
         return not session.reply_mode or batch.is_muted

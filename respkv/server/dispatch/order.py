@@ -8,7 +8,8 @@ A shard executes a connection's commands in order, so most need not wait. These 
   invalidations could overtake the message. Any later command that may send or subscribe to messages waits for it.
 - A blocking pop waits unless the earlier replies are certain to come first. Its element can be pushed back only until
   it is answered, so that answer must not wait in the reply queue while the client may disconnect.
-- A tracking client's read waits for its own write of that key (`respkv.server.events.placement`).
+- A tracking client's read waits for its own write of that key, and a subscriber's command for its own script
+  (`respkv.server.events.placement`).
 - With `ordered-pipelines`, a connection of the standalone view has commands in flight on one shard at a time.
 """
 

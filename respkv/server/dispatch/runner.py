@@ -24,6 +24,7 @@ from respkv.server.dispatch.batched.keyed import KeyedCommand
 from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import REPLY_BYTES_MAX, BatchedRoute, UnpipelinedWrite
 from respkv.server.dispatch.general import GeneralRoute
+from respkv.server.events.placement import count_through_script
 from respkv.server.events.tracking import Tracking
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
@@ -226,7 +227,11 @@ class CommandRunner:
                     break
                 burst_size = size * BURST_COMMANDS // max(len(commands), BURST_COMMANDS)
                 burst = commands[:BURST_COMMANDS]
-                if connection.session.tracker and not (burst := self._tracking.next_burst(connection, burst)):
+                if connection.session.subscriptions is not None:
+                    del burst[count_through_script(connection, burst) :]
+                if connection.session.tracker:
+                    burst = self._tracking.next_burst(connection, burst)
+                if not burst:
                     break
                 rest = self.execute_burst(connection, burst, burst_size, until)
                 commands = rest + commands[len(burst) :]

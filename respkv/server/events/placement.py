@@ -5,16 +5,19 @@ later, and the client would meanwhile read its old copy. It therefore follows th
 value that it invalidates, and then only the first one that writes the key.
 
 A read of a key that the client's own commands in flight may write starts after them (`count_ready`). It then follows
-their invalidation, and the key is tracked again.
+their invalidation, and the key is tracked again. Likewise, a subscriber's commands start after its own script, and
+so follow that script's messages (`count_through_script`).
 """
 
 from __future__ import annotations
 
+import asyncio
 from itertools import chain
 from typing import cast
 
-from respkv.commands.core.table import Spec, resolve, spec_keys
+from respkv.commands.core.table import Spec, find, resolve, spec_keys
 from respkv.reply import RespError
+from respkv.resp.encoder import OK
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import PushedMessages, QueuedReplies
@@ -70,25 +73,25 @@ class _KeyUses:
         last_undeclared: the last command that may write keys without naming them.
     """
 
-    def __init__(self, commands: list[list[bytes]]) -> None:
+    def __init__(self, commands: list[list[bytes]], replies: list[bytes]) -> None:
         self.first_write: dict[bytes | None, int] = {}
         self.last_undeclared = 0
         self._last_read: dict[bytes | None, int] = {}
         self._last_opaque = 0  # a command that may read any key, or change the protocol
         queued: list[list[bytes]] | None = None
-        for position, args in enumerate(commands, 1):
+        for position, (args, reply) in enumerate(zip(commands, replies, strict=True), 1):
             name = args[0].lower()
-            if name == b"multi":
-                queued = queued or []
+            if queued is None and name == b"multi" and reply == OK:
+                queued = []
             elif queued is None:
-                self._add(position, args)
+                self._add(position, args, has_failed=type(reply) is bytes and reply.startswith(b"-"))
             elif name in (b"exec", b"discard", b"reset"):
-                for each in queued if name == b"exec" else [args]:
+                for each in queued if name == b"exec" else [*queued, args]:
                     self._add(position, each)
                 queued = None
             else:
                 queued.append(args)
-        for each in queued or ():  # the MULTI may have been refused
+        for each in queued or ():  # EXEC may have been renamed
             self._add(len(commands), each)
 
     def last_read(self, key: bytes | None) -> int:
@@ -97,12 +100,14 @@ class _KeyUses:
     def read_of(self, keys: set[bytes]) -> set[bytes]:
         return keys if self._last_opaque else cast("set[bytes]", self._last_read.keys() & keys)
 
-    def _add(self, position: int, args: list[bytes]) -> None:
+    def _add(self, position: int, args: list[bytes], *, has_failed: bool = False) -> None:
         try:
             spec = resolve(args)
             keys = spec_keys(spec, args) if spec.kind == "data" else ()
-        except RespError:  # it may have been renamed
-            spec, keys = None, ()
+        except RespError:
+            if has_failed:
+                return
+            spec, keys = None, ()  # it may have been renamed
         if spec is None or spec.name in ("exec", "hello", "reset"):
             self._last_opaque = position
             self.first_write.clear()
@@ -120,13 +125,10 @@ class _KeyUses:
 
 
 class Placement:
-    """Places invalidations. It indexes the commands of a batch once, and keeps that index until `clear`."""
+    """Places invalidations. It indexes the commands of a batch once per loop iteration."""
 
     def __init__(self) -> None:
         self._uses: dict[tuple[Connection, QueuedReplies], _KeyUses] = {}
-
-    def clear(self) -> None:
-        self._uses.clear()
 
     def reading(self, connection: Connection, keys: set[bytes]) -> list[bytes]:
         """Returns those of `keys` that the client's unanswered commands may read."""
@@ -156,12 +158,13 @@ class Placement:
     def _find(self, connection: Connection, key: bytes | None) -> tuple[int, int] | None:
         """Returns the reply that the invalidation follows, as an index of the reply queue and a position."""
         found = None
+        is_subscriber = connection.session.subscriptions is not None  # the writer's earlier messages may be queued
         for index in reversed(range(len(connection.reply_queue))):
             uses = self._uses_of(connection, connection.reply_queue[index])
             read = uses.last_read(key)
             if key in uses.first_write:
                 found = index, uses.first_write[key]
-            elif found is None and (read or uses.last_undeclared):
+            elif found is None and (read or uses.last_undeclared) and not is_subscriber:
                 found = index, max(read, uses.last_undeclared)
             if read:
                 break
@@ -169,7 +172,11 @@ class Placement:
 
     def _uses_of(self, connection: Connection, entry: QueuedReplies) -> _KeyUses:
         if (uses := self._uses.get((connection, entry))) is None:
-            uses = self._uses[connection, entry] = _KeyUses(_commands_of(connection, entry))
+            if not self._uses:
+                asyncio.get_running_loop().call_soon(self._uses.clear)
+            commands = _commands_of(connection, entry)
+            replies = entry.replies if isinstance(entry, PipelineBatch) else [b""] * len(commands)
+            uses = self._uses[connection, entry] = _KeyUses(commands, replies)
         return uses
 
 
@@ -178,7 +185,7 @@ def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flu
 
     A transaction with such a read waits from its MULTI on. With `only_flushes`, other writes do not count.
     """
-    in_flight = [args for entry in connection.reply_queue if entry.pending for args in _commands_of(connection, entry)]
+    in_flight = _in_flight(connection)
     if len(in_flight) + len(commands) == 1:
         return 1
     written: set[bytes | None] = set()  # None stands for any key
@@ -202,6 +209,19 @@ def count_ready(connection: Connection, commands: list[list[bytes]], *, only_flu
             written.update([None] if writes is written else writes)  # its commands were queued in an earlier batch
             writes, multi_at = written, -1
     return len(commands)
+
+
+def count_through_script(connection: Connection, commands: list[list[bytes]]) -> int:
+    """Returns how many of a client's next `commands` follow none of its unfinished scripts."""
+    in_flight = _in_flight(connection)
+    for count, args in enumerate(chain(in_flight, commands), 1 - len(in_flight)):
+        if (spec := find(args[0])) is not None and spec.routing.uses_scripts:
+            return max(count, 0)
+    return len(commands)
+
+
+def _in_flight(connection: Connection) -> list[list[bytes]]:
+    return [args for entry in connection.reply_queue if entry.pending for args in _commands_of(connection, entry)]
 
 
 def _commands_of(connection: Connection, entry: QueuedReplies) -> list[list[bytes]]:

@@ -3,7 +3,7 @@
 Each shard sends its effects when it applies its own entry, and each leader has its own link to a subscriber's node. So
 the shards of an execution that publishes send them ahead instead, as the parts of a push sequence:
 
-1. At each message, those shards set aside their effects so far, under the message's *rank*.
+1. At each message, those shards set aside their effects so far, under its *rank*, which grows with each message.
 2. Before they propose their entries, they send these parts to all nodes, which keep them.
 3. The execution waits until the subscribers' nodes have drained their links. These then have all parts, and the effects
    of the client's earlier writes.
@@ -17,6 +17,7 @@ that does not commit remain until their shard sends others, or their link closes
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -123,15 +124,17 @@ class PushSequences(Service):
     def wait(self, shard: int, db: Db) -> None:
         if self._notifier.leaders() <= {self._messenger.node}:  # everything has taken one link
             return
-        is_drained = False
+        handle, is_over = self._handles[shard], False
 
-        def on_drained() -> None:
-            nonlocal is_drained
-            is_drained = True
-            self._handles[shard].wake()
+        def end() -> None:
+            nonlocal is_over
+            is_over = True
+            timer.cancel()
+            handle.wake()
 
-        self._messaging.drain_everywhere(on_drained)
-        while not is_drained:
+        timer = asyncio.get_running_loop().call_later(handle.timeout_s / 4, end)  # waiting rounds must not time out
+        self._messaging.drain_everywhere(end)
+        while not is_over:
             db.suspender.wait()
 
     def _broadcast(self, part: SequencePart) -> None:

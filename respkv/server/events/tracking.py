@@ -235,7 +235,6 @@ class Tracking:
                 self._invalidate_holders(shard, key, holders, mark)
             if self._prefix_lengths:
                 self._broadcast(key, mark)
-        self._placement.clear()
 
     def _invalidate_holders(self, shard: int, key: bytes, holders: set[int], mark: bytes) -> None:
         self.items -= len(holders)
@@ -286,7 +285,6 @@ class Tracking:
                     self._track_again(shard, key, client)
             else:
                 tracker.holds.clear()
-        self._placement.clear()
 
     # -- sending invalidations
 

@@ -464,6 +464,63 @@ def test_with_redirect_a_key_that_a_transaction_writes_and_then_reads_stays_trac
         assert not target.socket.wait(0.05)
 
 
+@pytest.mark.parametrize("refused", ["NOSUCH", "GET"])
+def test_an_invalidation_passes_a_refused_command(refused):
+    with Sim(nodes=1) as sim:
+        client = tracking(sim, "a", "key")
+        client.send("INCR key", "PING", refused)
+        assert client.replies(4)[:3] == [1, invalidation("key"), b"PONG"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [([], ["MULTI x", "GET {}", "DISCARD"]), (["MULTI", "GET {}"], ["MULTI", "EXEC"])]
+)
+def test_an_invalidation_follows_the_old_value_despite_a_refused_multi(first, second):
+    with Sim(shards=2) as sim:
+        (key,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        sim.call("a", f"SET {key} old")
+        client, commits = tracking(sim, "a"), sim.hold(ACK, targets="b")
+        for burst in ([f"INCR {slow}", "GET {}", *first], second):
+            client.send(*(command.format(key) for command in burst))
+            sim.run(0.01)
+        sim.call("c", f"SET {key} new")
+        commits.release()
+        received = client.replies(len(first + second) + 3)
+        assert "old" not in str(received[received.index(invalidation(key)) :])
+
+
+@pytest.mark.parametrize("kind", ["MULTI", "EVAL", "EVAL in MULTI"])
+@pytest.mark.parametrize(("nodes", "through"), [(1, "a"), (3, "b")])
+def test_a_subscriber_gets_its_own_message_and_invalidation_before_its_next_reply(kind, nodes, through):
+    with Sim(nodes=nodes) as sim:
+        client, commands = tracking(sim, through, "key"), atomically(kind, ["PUBLISH news 1", "SET key 1"])
+        if kind == "EVAL in MULTI":
+            commands = atomically("MULTI", commands)
+        client.send("SUBSCRIBE news", *commands, "PING")
+        assert client.replies(len(commands) + 4)[-3:] == [message("1"), invalidation("key"), b"PONG"]
+
+
+def test_an_invalidation_does_not_pass_a_message_that_waits_behind_the_subscribers_replies():
+    with Sim(shards=2) as sim:
+        (key,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        client, commits = listen(sim, "a"), sim.hold(ACK, targets="b")
+        client.send(f"GET {key}", f"INCR {slow}")
+        sim.run(0.01)
+        sim.send("a", *atomically("EVAL", ["PUBLISH news 1", f"SET {key} 1"]))
+        release_later(sim, commits)
+        assert client.replies(4) == [None, 1, message("1"), invalidation(key)]
+
+
+def test_a_silent_subscriber_node_fails_no_other_write_despite_a_short_cluster_timeout():
+    with Sim(shards=2, cluster_timeout_ms=300, notify_keyspace_events="E$") as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        subscribe(sim, "c")
+        sim["c"].pause()
+        sim.send("a", ["EVAL", SET_AND_PUBLISH, 1, key])
+        sim.run(0.15)
+        assert sim.send("a", f"MSET {key} 1 {other} 1").reply() == b"OK"
+
+
 READS = {
     "GET": (["GET key"], [b"1"]),
     "MULTI": (["MULTI", "GET key", "EXEC"], [b"OK", b"QUEUED", [b"1"]]),
