@@ -444,9 +444,9 @@ class Executor:
         db, observer = self._db.database(database_of(who)), self._db.observer
         if observer is None or len(who) == 1:
             return self.run_command(args, db)
-        observer.writer = who[1:]
+        outer, observer.writer = observer.writer, who[1:]  # a cross-shard script wraps some of its calls again
         reply = self.run_command(args, db)
-        observer.writer = b""
+        observer.writer = outer
         return reply
 
     def _run_as(self, args: list[bytes], db: Db) -> Reply:

@@ -126,6 +126,14 @@ def test_the_invalidations_events_and_messages_of_a_script_keep_its_order(listen
         ]
 
 
+def test_a_script_keeps_its_noloop_mark_after_a_call_across_shards():
+    with Sim(nodes=1, shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        client = tracking(sim, "a", key, mode="ON NOLOOP")
+        client(["EVAL", "redis.call('MSET', KEYS[1], 1, KEYS[2], 1) redis.call('SET', KEYS[1], 2)", 2, key, other])
+        assert client("PING") == b"PONG"
+
+
 def test_a_script_keeps_its_noloop_mark_after_a_message():
     with Sim(nodes=1) as sim:
         client = tracking(sim, "a", "key", mode="ON NOLOOP")
