@@ -20,7 +20,6 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -31,6 +30,7 @@ from urllib.parse import quote
 from respkv.admin.client import Address
 from respkv.config import ConfigError, load, options
 from respkv.system import launch
+from respkv.system.clock import SYSTEM_CLOCK, Clock
 from respkv.tunables import Tunables
 
 if TYPE_CHECKING:
@@ -226,21 +226,23 @@ def _flags_and_environment(given: dict[str, str]) -> tuple[list[str], dict[str, 
     return flags, inherited | {variables[name]: value for name, value in given.items() if name in variables}
 
 
-def _wait_until_listening(process: subprocess.Popen[bytes], channel: socket.socket, timeout_s: float) -> bool:
+def _wait_until_listening(
+    process: subprocess.Popen[bytes], channel: socket.socket, timeout_s: float, clock: Clock = SYSTEM_CLOCK
+) -> bool:
     """Waits until the node reports on `channel` that it is listening; returns False if it exits instead.
 
     Raises ServerError if it reports nothing for `timeout_s`.
     """
-    deadline = time.monotonic() + timeout_s
+    deadline = clock.now() + timeout_s
     channel.settimeout(_POLL_S)  # a fork of the program may hold the other end open after the node has exited
     while process.poll() is None:
-        if time.monotonic() > deadline:
+        if clock.now() > deadline:
             raise ServerError(f"the node did not start within {timeout_s:g} seconds")
         with suppress(TimeoutError, subprocess.TimeoutExpired):
             if (report := channel.recv(1)) == _LISTENING:
                 return True
             if report == _LOADING:
-                deadline = time.monotonic() + timeout_s
+                deadline = clock.now() + timeout_s
             else:
                 process.wait(_POLL_S)
     return False

@@ -6,12 +6,18 @@ import http.client
 import os
 from contextlib import closing
 from pathlib import Path
+from select import select
+from socket import socket
+from subprocess import Popen
+from unittest.mock import Mock
 
 import pytest
 
 import respkv
+from respkv import embedded
 from respkv.tunables import TUNABLES_VARIABLE, Tunables
-from tests.support.cluster import REPLY_S, ROOT, free_ports, running_cluster, wait_until
+from tests.support.clock import ManualTime
+from tests.support.cluster import REPLY_S, ROOT, START_S, free_ports, running_cluster, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -66,8 +72,24 @@ def test_a_node_logs_what_it_waits_for_after_loading(tmp_path: Path) -> None:
 def test_an_embedded_server_may_load_for_longer_than_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(TUNABLES_VARIABLE, '{"embedded_start_timeout_s": 10, "start_progress_s": 0.5}')
-    monkeypatch.setenv("PYTHONPATH", path_with_slow_store(tmp_path, "time.sleep(11)"))
-    with respkv.Server() as server, server.client() as client:
+    loaded, time, wait_until_listening = tmp_path / "loaded", ManualTime(), embedded._wait_until_listening
+
+    def wait_on_manual_time(process: Popen[bytes], channel: socket, timeout_s: float) -> bool:
+        """Lets each of the node's reports take most of the timeout, and ends the loading after several."""
+        began_at, log = time.now, tmp_path / "data" / embedded.LOG
+
+        def receive(size_bytes: int) -> bytes:
+            assert select([channel], [], [], START_S)[0], "the node reports nothing"
+            time.advance(0.6 * timeout_s)
+            if time.now > began_at + 2 * timeout_s and "loading shard 0 (1 of 1)" in log.read_text():
+                loaded.touch()
+            return channel.recv(size_bytes)
+
+        return wait_until_listening(process, Mock(recv=receive), timeout_s, time.clock)
+
+    wait = f"while not os.path.exists({str(loaded)!r}): time.sleep(0.02)"
+    monkeypatch.setattr(embedded, "_wait_until_listening", wait_on_manual_time)
+    monkeypatch.setenv(TUNABLES_VARIABLE, '{"start_progress_s": 0.05}')
+    monkeypatch.setenv("PYTHONPATH", path_with_slow_store(tmp_path, wait))
+    with respkv.Server(tmp_path / "data") as server, server.client() as client:
         assert client.ping()
-        assert "loading shard 0 (1 of 1)" in (server.directory / "respkv.log").read_text()
