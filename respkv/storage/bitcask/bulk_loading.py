@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from itertools import count, islice, pairwise
+from itertools import accumulate, chain, count, groupby, islice, pairwise
 from typing import Final, NamedTuple
 
 from respkv.storage.bitcask.hint_rows import SLICE_ROWS, HintRows
@@ -24,6 +24,7 @@ from respkv.system.numeric import Array, np
 _ROW: Final = np.dtype([("location", "u8"), ("field", "i8"), ("hash", "i8"), ("length", "u4")])
 _FIRST_CHECK_ROWS: Final = 256
 _SLICE_BUCKETS: Final = 128
+_JOINED_CHUNK_DIVISOR: Final = 16  # the parts that are joined have this fraction of a chunk's records
 
 
 class _Records(NamedTuple):
@@ -40,7 +41,8 @@ class _Records(NamedTuple):
         return np.concatenate(([0], self.rows["length"].cumsum(dtype=np.intp)))
 
     def where(self, mask: Array) -> _Records:
-        return _Records(np.frombuffer(self.names, "u1")[mask.repeat(self.rows["length"])].tobytes(), self.rows[mask])
+        names = np.frombuffer(self.names, "u1")[mask.repeat(self.rows["length"])]
+        return _Records(names.tobytes(), self.rows.compress(mask))
 
     def take(self, order: Array) -> _Records:
         """Returns the records at the positions in `order`. The keys of each length are copied in one step."""
@@ -52,10 +54,24 @@ class _Records(NamedTuple):
                 _windows(taken.names, length)[targets[some]] = _windows(self.names, length)[sources[some]]
         return taken
 
+    def split(self, edges: list[int]) -> Iterator[_Records]:
+        """Yields the records from each of the positions `edges` to the next."""
+        name_starts = self.name_starts()
+        for first, end in pairwise(edges):
+            yield _Records(self.names[name_starts[first] : name_starts[end]], self.rows[first:end])
+
 
 def _windows(data: bytes | bytearray, length: int) -> Array:
     """Returns a view whose item `n` is the `length` bytes at the offset `n`."""
     return np.ndarray(len(data) - length + 1, f"V{length}", data, strides=1)
+
+
+class _Part(NamedTuple):
+    """The records for one leaf of `bucket`, whose range of key hashes begins at `first_hash`."""
+
+    bucket: int
+    first_hash: int
+    records: _Records
 
 
 class _Buffers:
@@ -139,8 +155,8 @@ class BulkLoader:
         records = buffers.records()
         if 3 * _count_keys(records) < 2 * len(records.rows):
             buffers = self._buffers[bucket] = _Buffers()
-            for _, part in self._parts(records):
-                live = self._live(part)
+            for _, _, part in self._parts(bucket, records):
+                live = part.where(self._live_mask(part))
                 buffers.names += live.names
                 buffers.rows += live.rows.tobytes()
                 self._pause()
@@ -151,13 +167,23 @@ class BulkLoader:
         """Builds the tables from all buffered records."""
         tunables = self._keydir.tunables
         rows_max = tunables.keydir_small_table_keys if self._is_large() else tunables.keydir_dict_keys_max
-        while self._buffers:
-            bucket, buffers = self._buffers.popitem()
-            records = buffers.records()
-            if len(records.rows) > rows_max and _count_keys(records) > rows_max:
-                self._load_packed(bucket, records)
-            else:
-                self._load(bucket, records)
+        for bucket in list(self._buffers):
+            records = self._buffers[bucket].records()
+            if len(records.rows) <= rows_max or _count_keys(records) <= rows_max:
+                self._load(bucket, self._buffers.pop(bucket).records())
+            self._pause()
+        self._load_packed()
+
+    def _load_packed(self) -> None:
+        """Builds a packed table for each bucket that is still buffered."""
+        keydir = self._keydir
+        built = chain.from_iterable(map(self._build_leaves, self._take_parts()))
+        for bucket, found in groupby(built, key=lambda each: each[0].bucket):
+            deltas, leaves = zip(*found, strict=True)
+            keydir.load_table(bucket, PackedTable(keydir.packing, [part.first_hash for part in deltas], list(leaves)))
+            for part in deltas:
+                if len(part.records.rows):
+                    self._load(bucket, part.records)
 
     def _is_large(self) -> bool:
         """Whether the keydir will have so many keys that it is packed. Some deleted keys may count too."""
@@ -180,26 +206,41 @@ class BulkLoader:
             self._keydir.load_bucket(bucket, some, rows["location"].tolist(), rows["field"].tolist())
             self._pause()
 
-    def _load_packed(self, bucket: int, records: _Records) -> None:
-        starts, leaves, deltas = list[int](), list[PackedLeaf](), list[_Records]()
-        for first_hash, part in self._parts(records):
-            bases = self._live(part)
-            if (is_delta := bases.rows["field"] < 0).any():
-                deltas.append(bases.where(is_delta))
-                bases = bases.where(~is_delta)
-            starts.append(first_hash)
-            leaves.append(_leaf_of(bases))
-            self._pause()
-        self._keydir.load_table(bucket, PackedTable(self._keydir.packing, starts, leaves))
-        for part in deltas:
-            self._load(bucket, part)
+    def _take_parts(self) -> Iterator[list[_Part]]:
+        """Empties the buffers, many parts at a time: a call into numpy costs more than its work on one small leaf."""
+        rows_max = self._keydir.tunables.keydir_chunk_records / _JOINED_CHUNK_DIVISOR
+        parts, fullness = list[_Part](), 0.0
+        while self._buffers:
+            bucket, buffers = self._buffers.popitem()
+            for part in self._parts(bucket, buffers.records()):
+                parts.append(part)
+                fullness += max(len(part.records.rows) / rows_max, len(part.records.names) / LEAF_NAMES_BYTES_MAX)
+                if fullness >= 1:
+                    yield parts
+                    parts, fullness = [], 0.0
+        if parts:
+            yield parts
 
-    def _parts(self, records: _Records) -> Iterator[tuple[int, _Records]]:
-        """Divides `records` into ranges of key hashes that fit in a leaf. Yields each with its lowest hash."""
+    def _build_leaves(self, parts: list[_Part]) -> Iterator[tuple[_Part, PackedLeaf]]:
+        """Yields each of `parts`, reduced to its live deltas, and a leaf with its live base records."""
+        names, rows = zip(*(part.records for part in parts), strict=True)
+        joined = _Records(b"".join(names), np.frombuffer(b"".join([each.tobytes() for each in rows]), _ROW))
+        edges = list(accumulate(map(len, rows), initial=0))
+        is_live, is_base = self._live_mask(joined), joined.rows["field"] >= 0
+        base_rows, delta_rows = np.flatnonzero(is_live & is_base), np.flatnonzero(is_live & ~is_base)
+        bases = joined if len(base_rows) == len(joined.rows) else joined.take(base_rows)
+        leaves = _leaves_of(bases, base_rows.searchsorted(edges).tolist())
+        deltas = joined.take(delta_rows).split(delta_rows.searchsorted(edges).tolist())
+        for part, own_deltas, leaf in zip(parts, deltas, leaves, strict=True):
+            yield _Part(part.bucket, part.first_hash, own_deltas), leaf
+            self._pause()
+
+    def _parts(self, bucket: int, records: _Records) -> Iterator[_Part]:
+        """Divides the `records` of `bucket` into ranges of key hashes that fit in a leaf."""
         names, rows = records
         fullness = max(len(rows) / self._keydir.packing.leaf_keys_max, len(names) / LEAF_NAMES_BYTES_MAX)
         if fullness <= 1:
-            yield 0, records
+            yield _Part(bucket, 0, records)
             return
         hashes, keys = np.empty(len(rows), "u8"), records.keys()
         for at in range(0, len(rows), SLICE_ROWS):
@@ -209,17 +250,23 @@ class BulkLoader:
         hashes = hashes[order]
         step = -(-len(rows) // (int(fullness * 4 / 3) + 1))  # leaves room for more keys
         cuts = sorted({0, *hashes.searchsorted(hashes[step::step]).tolist()})
-        names, rows = records = records.take(order)
-        name_starts = records.name_starts()
-        for first, end in pairwise([*cuts, len(rows)]):
-            part = _Records(names[name_starts[first] : name_starts[end]], rows[first:end])
-            yield int(hashes[first]) if first else 0, part
+        for first, part in zip(cuts, records.take(order).split([*cuts, len(rows)]), strict=True):
+            yield _Part(bucket, int(hashes[first]) if first else 0, part)
 
-    def _live(self, records: _Records) -> _Records:
-        """Omits the tombstones, and the records that a later one supersedes. Each key then has at most one base."""
+    def _live_mask(self, records: _Records) -> Array:
+        """Excludes the tombstones, and the records that a later one supersedes. Each key then has at most one base."""
+        order = records.rows["hash"].argsort()
+        hashes, may_repeat = records.rows["hash"][order], np.zeros(len(order), bool)
+        pairs = np.flatnonzero(hashes[1:] == hashes[:-1])
+        may_repeat[order[pairs]] = may_repeat[order[pairs + 1]] = True
+        is_live: Array = records.rows["field"] != TOMBSTONE_FIELD
+        if len(pairs):
+            is_live[may_repeat] &= ~self._superseded_mask(records.where(may_repeat))
+        return is_live
+
+    def _superseded_mask(self, records: _Records) -> Array:
+        """Marks the records that a later one of the same key supersedes."""
         fields = records.rows["field"]
-        if _count_keys(records) == len(fields) and fields.min() > TOMBSTONE_FIELD:
-            return records
         keys, first_rows, rows = records.keys(), dict[bytes, int](), np.arange(len(fields))
         firsts = np.empty_like(rows)  # identifies the key of each row; a hash could be that of another key
         for at in range(0, len(rows), SLICE_ROWS):
@@ -232,13 +279,12 @@ class BulkLoader:
             np.maximum.at(lasts, firsts[mask], rows[mask])
             return rows < lasts[firsts]
 
-        is_tombstone = fields == TOMBSTONE_FIELD
-        is_delta = (fields < 0) & ~is_tombstone
-        is_dead = is_tombstone | is_followed_by(~is_delta)
+        is_delta = (fields < 0) & (fields != TOMBSTONE_FIELD)
+        is_dead = is_followed_by(~is_delta)
         if is_delta.any():
             is_dead |= is_delta & is_followed_by(is_delta & (~fields & JOINED > 0))
             is_dead |= is_delta & (~fields & EMPTY > 0) & is_followed_by(is_delta)
-        return records.where(~is_dead)
+        return is_dead
 
 
 def _count_keys(records: _Records) -> int:
@@ -247,13 +293,16 @@ def _count_keys(records: _Records) -> int:
     return 1 + int(np.count_nonzero(hashes[1:] != hashes[:-1]))
 
 
-def _leaf_of(bases: _Records) -> PackedLeaf:
-    """Returns a leaf with the base records of distinct keys."""
+def _leaves_of(bases: _Records, edges: list[int]) -> Iterator[PackedLeaf]:
+    """Yields a leaf for the base records from each of the positions `edges` to the next. Their keys are distinct."""
     names, rows = bases
-    return PackedLeaf(
-        (rows["hash"] & SIGNATURE_MASK).astype("<u4").tobytes().decode("utf-32-le", "surrogatepass"),
-        names,
-        bytes(4) + rows["length"].cumsum(dtype="u4").tobytes(),
-        rows["location"].tobytes(),
-        rows["field"].tobytes(),
-    )
+    signatures = (rows["hash"] & SIGNATURE_MASK).astype("<u4").tobytes().decode("utf-32-le", "surrogatepass")
+    name_starts, locations, expiries = bases.name_starts().astype("u4"), rows["location"].copy(), rows["field"].copy()
+    for first, end in pairwise(edges):
+        yield PackedLeaf(
+            signatures[first:end],
+            names[name_starts[first] : name_starts[end]],
+            (name_starts[first : end + 1] - name_starts[first]).tobytes(),
+            locations[first:end].tobytes(),
+            expiries[first:end].tobytes(),
+        )

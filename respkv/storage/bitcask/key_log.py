@@ -119,16 +119,16 @@ class KeyLog:
         for count, body in [*blocks, (len(self._frames), b"".join(self._frames))]:
             yield _decode(_ARRAY_32 + count.to_bytes(4) + body)
 
-    def _blocks(self, data: bytes) -> Iterator[tuple[int, bytes, int]]:
+    def _blocks(self, data: bytes) -> Iterator[tuple[int, memoryview, int]]:
         """Yields the number of frames, the body and the `end` of each block before the first invalid one."""
-        start = 0
+        start, view = 0, memoryview(data)
         while (body_start := start + _CRC_BYTES + _HEAD.size) <= len(data):
             count, body_bytes, end = _HEAD.unpack_from(data, start + _CRC_BYTES)
             stop = body_start + body_bytes
             crc = int.from_bytes(data[start : start + _CRC_BYTES], "little")
-            if stop > len(data) or crc32(memoryview(data)[start + _CRC_BYTES : stop], self._seed) != crc:
+            if stop > len(data) or crc32(view[start + _CRC_BYTES : stop], self._seed) != crc:
                 return
-            yield count, data[body_start:stop], end
+            yield count, view[body_start:stop], end
             start = stop
 
 
