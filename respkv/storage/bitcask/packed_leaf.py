@@ -109,15 +109,17 @@ class PackedLeaf:
 
     def put(self, key: bytes, entry: int, expire_ms: int) -> int:
         """Sets the entry and expiry of `key`, and returns by how much `expiring` has changed."""
-        row = self.find(key)
-        if row < 0:
-            row = len(self._signatures)
-            self._signatures += chr(hash(key) & SIGNATURE_MASK)
+        signature = chr(hash(key) & SIGNATURE_MASK)
+        row = self.find(key) if signature in self._signatures else -1
+        if row < 0:  # `entry` is then no chain, because a delta needs a base
+            self._signatures += signature
             self.names += key
             self._ends.append(len(self.names))
-            self.locations.append(0)
+            self.locations.append(entry)
+            self.size += 1
             if self.expiries:
                 self.expiries.append(0)
+            return self._set_expiry(-1, expire_ms) if expire_ms else 0
         before = self.locations[row]
         if not before:
             self.size += 1
