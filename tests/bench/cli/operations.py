@@ -153,6 +153,24 @@ def measure_catchup(*, gib: PositiveFloat = 1.0, seconds: PositiveFloat = 15.0) 
     return 1 if result.problems() else 0
 
 
+@app.command(name="packing")
+def measure_packing(*, keys: PositiveInt = 4_000_000, rounds: PositiveInt = 30) -> int:
+    """Compare the CPU time of commands on a packed keydir and on dictionaries. Prints a Markdown table.
+
+    Parameters
+    ----------
+    rounds
+        Number of short runs of each command on each of the two nodes.
+    """
+    with prepared(Load("", pipeline=1)) as (bench, facts):
+        require_compiled_driver(bench)
+        try:
+            table = many_keys.packing_table(bench.directory, bench.driver, keys, rounds)
+        except (PeerError, DriverError) as error:
+            raise SystemExit(str(error)) from error
+    return print_tables([table], facts, set())
+
+
 @app.command(name="many-keys")
 def rehearse_many_keys(
     *,
