@@ -116,7 +116,7 @@ class KeyLog:
         """Yields the listed frames in order, a block at a time. It ends early if the key log is corrupt."""
         stored = _read(path)[: self._length]
         blocks = [(count, body) for count, body, _ in self._blocks(stored + self._unwritten)]
-        for count, body in [*blocks, (len(self._frames), b"".join(self._frames))]:
+        for count, body in [*blocks, (len(self._frames), memoryview(b"".join(self._frames)))]:
             yield _decode(_ARRAY_32 + count.to_bytes(4) + body)
 
     def _blocks(self, data: bytes) -> Iterator[tuple[int, memoryview, int]]:
