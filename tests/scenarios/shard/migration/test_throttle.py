@@ -59,11 +59,12 @@ def test_a_busy_node_rests_between_reading_a_part_and_writing_it():
         assert (mover._throttle.is_resting, mover._sender._is_in_flight) == (True, False)
 
 
-def test_a_busy_node_serves_the_paused_clients_before_it_begins_the_drop():
+def test_a_busy_node_rests_between_the_handover_and_the_drop():
     with MigrationSim() as sim, patch.object(Load, "is_busy", True):
         sim("SET {g}k v")
         sim.stage("g")
-        run_handover_until(sim, "gate_closed")
-        assert sim("GET {g}k") == b"v"
+        sim.run(0.5)  # ends the copy's last rest
+        run_handover_until(sim, "gate_opened")
+        sim.run(0.02)
         assert not sim.events("drop_proposed")
         sim.wait_for_change()
