@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 import structlog
 
 from respkv.keyspace.suspension import SLICE_S
-from respkv.keyspace.values import ColdRead, ReadNeedsLog, raise_cold_read
+from respkv.keyspace.values import ColdRead, ReadNeedsLog, UnknownType, raise_cold_read
 from respkv.reply import RespError
 from respkv.storage.engine import Reader
 from respkv.storage.errors import Damaged, StorageError
@@ -27,7 +27,7 @@ WINDOW: Final = 64
 """The number of fetches that one prefetch has in progress. It bounds the wait of those that start later."""
 SLICE_LOOKUPS: Final = 256
 FETCHES_MAX: Final = 16  # per lookup
-_EXPECTED_ERRORS: Final = (ReadNeedsLog, RespError, StorageError, OSError)
+_EXPECTED_ERRORS: Final = (ReadNeedsLog, RespError, StorageError, UnknownType, OSError)
 
 Lookup = Callable[[], "Iterable[Lookup] | Fetch | None"]
 T = TypeVar("T")

@@ -70,7 +70,7 @@ class Proposer:
         self._proposed(index, now_ms, batches, columns, None)
 
     def propose_records(self, now_ms: int, origins: list[Origin], columns: Columns, result: Result | None) -> None:
-        """Proposes the storage records `columns` as an entry that belongs to no batch, for a cross-shard commit.
+        """Proposes the storage records `columns` as an entry that belongs to no batch, for a round or a repair.
 
         `origins` has the replies that the entry carries to blocked clients. `result` is that of the execution which
         wrote `columns`, if any.

@@ -24,7 +24,7 @@ from respkv.system.numeric import Array, np
 _ROW: Final = np.dtype([("location", "u8"), ("field", "i8"), ("hash", "i8"), ("length", "u4")])
 _FIRST_CHECK_ROWS: Final = 256
 _SLICE_BUCKETS: Final = 128
-_JOINED_CHUNK_DIVISOR: Final = 16  # the parts that are joined have this fraction of a chunk's records
+_BUILD_CHUNK_DIVISOR: Final = 16  # the parts that are built together have this fraction of a chunk's records
 
 
 class _Records(NamedTuple):
@@ -208,7 +208,7 @@ class BulkLoader:
 
     def _take_parts(self) -> Iterator[list[_Part]]:
         """Empties the buffers, many parts at a time: a call into numpy costs more than its work on one small leaf."""
-        rows_max = self._keydir.tunables.keydir_chunk_records / _JOINED_CHUNK_DIVISOR
+        rows_max = self._keydir.tunables.keydir_chunk_records / _BUILD_CHUNK_DIVISOR
         parts, fullness = list[_Part](), 0.0
         while self._buffers:
             bucket, buffers = self._buffers.popitem()
