@@ -98,7 +98,7 @@ class Tracking:
         self._tables += [OrderedDict() for _ in range(shards - len(self._tables))]
         self._keys_of += [defaultdict(set) for _ in range(shards - len(self._keys_of))]
         before, self._shard_of_slot = self._shard_of_slot, shard_of_slot
-        if before is not shard_of_slot:
+        if before is not shard_of_slot and (self.trackers or self.items):
             for shard in sorted({old for old, new in zip(before, shard_of_slot, strict=True) if old != new}):
                 self.invalidate_shard(shard)
 
