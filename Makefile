@@ -2,7 +2,7 @@
 #
 #   make run        start a three-node cluster in ./data, for redis-cli -p 7001, with a dashboard on port 9121
 #   make lint       run ruff, the format check, mypy and the import contracts
-#   make test       lint, and the smoke tests: quick unit tests, a simulated cluster, and a real one whose leader
+#   make test       lint, and the smoke tests: most unit tests, a simulated cluster, and a real one whose leader
 #                   is killed; installs only into .venv
 #   make test-quick run all unit, contract, scenario and integration tests that are not marked slow
 #   make test-ci    `make test`, then all other tests except the campaigns, some again on RocksDB, and `make lowest`;
@@ -43,8 +43,9 @@ ALL := $(addprefix tests/,released crash compat integration sim fuzz property mo
 SUITES := $(ALL:tests/%=test-%)
 
 # The smoke tests are the quick tests in these paths. `make test` must take under four minutes in a fresh clone.
+UNIT := $(subst /__init__.py,,$(wildcard tests/unit/*/__init__.py tests/unit/test_*.py))
 SMOKE := $(addprefix tests/,integration/test_leader_kill.py scenarios/test_sim.py contract/test_engine.py \
-	contract/test_batched_commands.py unit)
+	contract/test_batched_commands.py) $(filter-out %/search %/harness,$(UNIT))
 
 # Each job of .github/workflows/ci.yml sets its own.
 CI_TARGETS := test test-rest test-rocksdb lowest

@@ -51,7 +51,6 @@ def order_of(query: str, hashes: Any = HASHES) -> list[str]:
     return keys_of(Shards(SCHEMA, hashes)(f"{query} NOCONTENT LIMIT 0 900")).split()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("query", ["*", "red|fox", "* SORTBY n DESC", "* SORTBY g", "* SORTBY t"])
 def test_a_deep_page_is_a_slice_of_the_whole_order(shards: int, query: str) -> None:
