@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 from dataclasses import dataclass
+from functools import cache
 from typing import Final
 
 from respkv.commands.core.table import COMMANDS, Spec
@@ -34,6 +35,7 @@ class KeyedCommand:
     may_block: bool
 
     @classmethod
+    @cache  # the table is built again for each cluster version
     def of(cls, spec: Spec) -> KeyedCommand:
         is_data = spec.kind == "data"
         has_plain_keys = is_data and spec.first == 1 and spec.last in (1, -1) and spec.keys_of is None
