@@ -177,11 +177,11 @@ class Notifier(Service):
             if matching:
                 self._peer_messages.send(peer, Events(shard, matching))
 
-    def deliver(self, shard: int, events: Sequence[Event]) -> None:
+    def deliver(self, shard: int, events: list[Event]) -> None:
         """Delivers events that a shard's leader has sent, to local clients."""
         self._deliver(events, standalone_only=not (self._handles[shard].leads or self._is_replica_of(shard)))
 
-    def _deliver(self, events: Sequence[Event], *, standalone_only: bool) -> None:
+    def _deliver(self, events: list[Event], *, standalone_only: bool) -> None:
         mask, deliver = self._mask, self._channels.deliver
         for kind, name, stored in events:
             database, key = client_key(stored)

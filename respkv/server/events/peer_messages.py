@@ -137,10 +137,10 @@ class SequencePart(Message, tag=SEQUENCE_PART):
 
     sequence: Count
     rank: Count
-    events: Sequence[tuple[_EventMask, bytes, bytes]] = ()
-    keys: Sequence[tuple[bytes, bytes]] = ()
-    flushed: bool = False
-    message: tuple[bool, bytes, bytes] | None = None
+    events: list[tuple[_EventMask, bytes, bytes]]
+    keys: list[tuple[bytes, bytes]]
+    flushed: bool
+    message: tuple[bool, bytes, bytes] | None
 
 
 class DeliverSequence(Message, tag=DELIVER_SEQUENCE):

@@ -111,12 +111,14 @@ class PushSequences(Service):
             if isinstance(effects, Effects) and any(effects.observed):
                 events, writers, flushed = effects.observed
                 effects.observed = [], writers, flushed
-                self._broadcast(SequencePart(shard, sequence, effects.rank, events, list(writers.items()), flushed))
+                self._broadcast(
+                    SequencePart(shard, sequence, effects.rank, events, list(writers.items()), flushed, None)
+                )
                 db.suspender.check()
         for each in _publications(db):
             each.is_in_sequence = True
             self._broadcast(
-                SequencePart(shard, sequence, each.rank, message=(each.sharded, each.channel, each.payload))
+                SequencePart(shard, sequence, each.rank, [], [], False, (each.sharded, each.channel, each.payload))
             )
             db.suspender.check()
         db.calls_when_applied.insert(0, partial(self._commit, DeliverSequence(shard, sequence)))

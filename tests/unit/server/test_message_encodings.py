@@ -13,12 +13,13 @@ from respkv.server.events import peer_messages
 from respkv.server.events.changes import Feed
 from respkv.server.events.notify import Notifier
 from respkv.server.events.pubsub import Messaging
+from respkv.server.events.sequences import PushSequences
 from respkv.server.host import acks, endpoints, syncs
 from respkv.server.limits import eviction
 from respkv.server.limits.pause import Pause
 
 SERVICES = (acks.Acks, users.SharedUsers, peer_messages.PeerMessages, Messaging, Notifier, Feed, Pause)
-SERVICES += (eviction.Evictor, endpoints.Endpoints, syncs.Syncs)
+SERVICES += (eviction.Evictor, endpoints.Endpoints, syncs.Syncs, PushSequences)
 SHAPES = {each.__struct_config__.tag: each for service in SERVICES for each in service.messages}
 
 # Fields are passed by name, so that reordering them fails the test.
@@ -41,8 +42,16 @@ ENCODINGS: list[tuple[Message, list[Any]]] = [
         [55, 1, 2, 3, False, [[b"k", b"m"]]],
     ),
     (peer_messages.PauseRequest(shard=0, request=2, milliseconds=300, everything=True), [56, 0, 2, 300, True]),
+    (peer_messages.DrainLinks(shard=0, request=2), [59, 0, 2]),
     (eviction.ShardFull(shard=1, full=True), [60, 1, True]),
     (endpoints.Announce(shard=0, ip="192.0.2.1", port=7000, hostname="h"), [61, 0, "192.0.2.1", 7000, "h"]),
+    (
+        peer_messages.SequencePart(
+            shard=1, sequence=2, rank=3, events=[(8, b"set", b"k")], keys=[(b"k", b"m")], flushed=True, message=None
+        ),
+        [62, 1, 2, 3, [[8, b"set", b"k"]], [[b"k", b"m"]], True, None],
+    ),
+    (peer_messages.DeliverSequence(shard=1, sequence=2), [63, 1, 2]),
 ]
 NAMES = [type(message).__name__ for message, _ in ENCODINGS]
 
