@@ -13,7 +13,7 @@ from typing import Final
 from respkv import errors
 from respkv.commands.core.args import at_least, integer, pop_count
 from respkv.commands.core.context import Context
-from respkv.commands.core.reads import BOTH_ENDS, FIRST_ITEM, LAST_ITEM, Items
+from respkv.commands.core.reads import BOTH_ENDS, FIRST_ITEM, LAST_ITEM, ItemRanges
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import KeySpec, command, counted_keys
 from respkv.keyspace.collections.lists import ListValue
@@ -261,7 +261,7 @@ def llen(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_list_read(
     "LRANGE",
     arity=4,
-    reads=Items(lambda args, length: [_range(integer(args[2]), integer(args[3]), length)]),
+    reads=ItemRanges(lambda args, length: [_range(integer(args[2]), integer(args[3]), length)]),
     summary="Read a range of a list",
     complexity="O(S+N) for N elements returned, where S is the logarithm of the length",
     syntax="key start:integer stop:integer",

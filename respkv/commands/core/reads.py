@@ -40,21 +40,21 @@ class Members:
 
 
 @dataclass(frozen=True, slots=True)
-class Items:
+class ItemRanges:
     """The command reads the half-open `ranges(args, length)` of a collection's items. In a sorted set, by rank."""
 
     ranges: Callable[[list[bytes], int], Iterable[tuple[int, int]]]
 
 
-DeclaredReads = NoValue | StringParts | Members | Items
+DeclaredReads = NoValue | StringParts | Members | ItemRanges
 
 NO_VALUE: Final = NoValue()
 STRING_LENGTH: Final = StringParts(lambda _args: ())
 """Also for a command whose parts are not predicted, so that the whole string is not fetched."""
 ONE_MEMBER: Final = Members(slice(2, 3))
 NAMED_MEMBERS: Final = Members(slice(2, None))
-ALL_ITEMS: Final = Items(lambda _args, length: [(0, length)])
+ALL_ITEMS: Final = ItemRanges(lambda _args, length: [(0, length)])
 """Of a sorted set, this selects the tree that is ordered by member, not by score."""
-FIRST_ITEM: Final = Items(lambda _args, _length: [(0, 1)])
-LAST_ITEM: Final = Items(lambda _args, length: [(length - 1, length)])
-BOTH_ENDS: Final = Items(lambda _args, length: [(0, 1), (length - 1, length)])
+FIRST_ITEM: Final = ItemRanges(lambda _args, _length: [(0, 1)])
+LAST_ITEM: Final = ItemRanges(lambda _args, length: [(length - 1, length)])
+BOTH_ENDS: Final = ItemRanges(lambda _args, length: [(0, 1), (length - 1, length)])

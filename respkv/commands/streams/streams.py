@@ -12,7 +12,7 @@ import msgspec
 from respkv import errors
 from respkv.commands.core.args import integer, integer_or_error, parse_timeout_ms
 from respkv.commands.core.context import Context
-from respkv.commands.core.reads import LAST_ITEM, Items
+from respkv.commands.core.reads import LAST_ITEM, ItemRanges
 from respkv.commands.core.table import KeySpec, command
 from respkv.commands.streams.stream_deletes import REFERENCES, REFERENCES_SYNTAX
 from respkv.commands.streams.stream_ids import (
@@ -284,7 +284,7 @@ _RANGE_COMPLEXITY: Final = "O(N) for N entries returned"
 @_stream_read(
     "XRANGE",
     arity=-4,
-    reads=Items(lambda args, length: [(0, length)] if args[2:] == [b"-", b"+"] else []),
+    reads=ItemRanges(lambda args, length: [(0, length)] if args[2:] == [b"-", b"+"] else []),
     summary="Read the entries between two IDs",
     complexity=_RANGE_COMPLEXITY,
     syntax="key start end [COUNT count:integer]",

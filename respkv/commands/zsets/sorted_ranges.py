@@ -17,7 +17,7 @@ import msgspec
 from respkv import errors
 from respkv.commands.core.args import integer, strtod
 from respkv.commands.core.context import Context
-from respkv.commands.core.reads import Items
+from respkv.commands.core.reads import ItemRanges
 from respkv.commands.core.results import notify_removal, store
 from respkv.commands.core.table import KeySpec, command
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
@@ -215,7 +215,7 @@ _range_read = partial(
 @_range_read(
     "ZRANGE",
     arity=-4,
-    reads=Items(_ranks_read),
+    reads=ItemRanges(_ranks_read),
     since="1.2.0",
     summary="Read a range of a sorted set by rank, score or name",
     syntax=f"key start stop {_SORT_BY}@6.2.0 [REV@6.2.0] {_LIMIT}@6.2.0 [WITHSCORES]",
@@ -228,7 +228,7 @@ def zrange(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_range_read(
     "ZREVRANGE",
     arity=-4,
-    reads=Items(partial(_ranks_read, reverse=True)),
+    reads=ItemRanges(partial(_ranks_read, reverse=True)),
     since="1.2.0",
     summary="Read a range of members by rank, highest score first",
     syntax="key start:integer stop:integer [WITHSCORES]",

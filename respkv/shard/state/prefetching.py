@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final
 
-from respkv.commands.core.reads import ALL_ITEMS, Items, Members, NoValue, StringParts
+from respkv.commands.core.reads import ALL_ITEMS, ItemRanges, Members, NoValue, StringParts
 from respkv.commands.core.table import COMMANDS, Spec
 from respkv.keyspace.collections.read_ahead import range_lookups
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
@@ -122,7 +122,7 @@ class Prefetcher:
         if type(reads) is Members:
             return (partial(self._member, key, spec, reads, args, at) for at in range(len(args))[reads.positions])
         tree = int(spec.group == "sorted-set" and reads is not ALL_ITEMS)
-        if type(reads) is not Items or tree >= len(root.tops):  # the key may have the wrong type
+        if type(reads) is not ItemRanges or tree >= len(root.tops):  # the key may have the wrong type
             return None
         top = root.tops[tree]
         return [each for span in reads.ranges(args, len(root)) for each in range_lookups(engine, root, top, *span)]

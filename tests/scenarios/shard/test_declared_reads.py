@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from respkv.commands.core.reads import ALL_ITEMS, NO_VALUE, Items, NoValue
+from respkv.commands.core.reads import ALL_ITEMS, NO_VALUE, ItemRanges, NoValue
 from respkv.commands.core.table import COMMANDS, all_specs, command, resolve
 from respkv.keyspace.prefetch import Prefetch
 from respkv.shard.protocol.cross_shard import STEP_OP
@@ -174,7 +174,7 @@ def test_a_follower_does_not_take_an_unknown_command_for_an_internal_operation()
 
 
 def test_a_bug_in_a_declaration_fails_the_scenario_but_no_command(monkeypatch):
-    broken = replace(COMMANDS[b"LPOP"], reads=Items(lambda args, _length: args.missing))
+    broken = replace(COMMANDS[b"LPOP"], reads=ItemRanges(lambda args, _length: args.missing))
     for name in (b"LPOP", b"lpop"):
         monkeypatch.setitem(COMMANDS, name, broken)
     with pytest.raises(AssertionError, match="AttributeError"), filled("list", "short") as sim:  # noqa: PT012
