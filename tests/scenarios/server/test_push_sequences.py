@@ -1,0 +1,123 @@
+"""Push sequences keep the messages of scripts and transactions in order with the writes to several shards."""
+
+from __future__ import annotations
+
+import pytest
+
+from respkv.server.events.peer_messages import DELIVER_SEQUENCE, DRAIN_LINKS
+from tests.scenarios.server.pushes import (
+    OUTCOME,
+    PUBLISH_BETWEEN,
+    SET_AND_PUBLISH,
+    atomically,
+    event,
+    invalidation,
+    listen,
+    message,
+    release_later,
+    subscribe,
+    tracking,
+)
+from tests.sim.cluster import Sim
+
+
+@pytest.mark.parametrize(("nodes", "listener"), [(1, "a"), (3, "a"), (3, "c")])
+def test_the_message_of_a_script_follows_its_invalidations_on_other_shards(nodes, listener):
+    with Sim(nodes=nodes, shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        client = tracking(sim, listener, key)
+        client("SUBSCRIBE news")
+        outcomes = sim.hold(OUTCOME)
+        sim.send("a", ["EVAL", SET_AND_PUBLISH, 2, key, other], "PUBLISH news next")
+        release_later(sim, outcomes)
+        assert client.replies(3) == [invalidation(key), message("script"), message("next")]
+
+
+@pytest.mark.parametrize("kind", ["MULTI", "EVAL"])
+@pytest.mark.parametrize(
+    ("nodes", "listener", "slow", "shards"),
+    [
+        (1, "a", "", [1, 0, 1, 2]),
+        (3, "c", "a", [1, 1, 0, 1]),
+        (3, "c", "b", [0, 1, 1, 0]),
+        (3, "a", "b", [1, 2, 0, 2]),
+        (3, "c", "a", [1, 1, 1, 1]),
+    ],
+)
+def test_messages_keep_their_places_among_the_writes_to_any_shards(kind, nodes, listener, slow, shards):
+    with Sim(nodes=nodes, shards=3, notify_keyspace_events="E$") as sim:
+        keys = [f"{{{sim.keys_of_shard(shard)[0]}}}{at}" for at, shard in enumerate(shards)]
+        client, link = listen(sim, listener, *keys), sim.hold(sources=slow or "b", targets=listener)
+        commands = [each for key in keys for each in (f"PUBLISH news {key}", f"SET {key} 1")]
+        sim.send("b" if nodes > 1 else "a", *atomically(kind, commands), "PUBLISH news last")
+        release_later(sim, link)
+        expected = [each for key in keys for each in (message(key), invalidation(key), event(key))]
+        assert client.replies(13) == [*expected, message("last")]
+        assert not client.socket.wait(0.05)
+
+
+@pytest.mark.parametrize("kind", ["MULTI", "EVAL"])
+@pytest.mark.parametrize(("through", "listener"), [("c", "b"), ("b", "c")])
+def test_a_leaders_message_follows_an_earlier_write_on_another_leader(kind, through, listener):
+    with Sim(shards=2, notify_keyspace_events="E$") as sim:
+        (key,), (other,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        client, writer = listen(sim, listener, key), sim.connect(through)
+        link = sim.hold(sources="a", targets=listener)
+        writer(f"SET {key} 1")
+        writer.send(*atomically(kind, ["PUBLISH news 1", f"SET {other} 1"]))
+        release_later(sim, link)
+        assert client.replies(4) == [invalidation(key), event(key), message("1"), event(other)]
+
+
+def test_a_participant_delivers_the_messages_if_the_coordinators_link_is_late():
+    with Sim(shards=2, notify_keyspace_events="E$") as sim:
+        (before,), (after,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        client, link = listen(sim, "c"), sim.hold_from(DELIVER_SEQUENCE, "a", "c")
+        sim.send("a", ["EVAL", PUBLISH_BETWEEN, 2, before, after])
+        assert client.replies(3) == [event(before), message("script"), event(after)]
+        link.release()
+        assert not client.socket.wait(0.05)
+
+
+def test_a_shards_events_keep_their_order_if_its_link_is_too_late_for_the_message():
+    with Sim(shards=2, notify_keyspace_events="E$") as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        first, last = f"{{{key}}}first", f"{{{key}}}last"
+        client, link = listen(sim, "c"), sim.hold(sources="b", targets="c")
+        sim.connect("a").pipeline(f"SET {first} 1", ["EVAL", SET_AND_PUBLISH, 2, key, other], f"SET {last} 1")
+        link.release()
+        assert client.replies(4) == [message("script"), event(first), event(key), event(last)]
+
+
+@pytest.mark.parametrize("victim", ["a", "b"], ids=["coordinator", "participant"])
+def test_a_round_that_aborts_after_sending_its_sequence_delivers_nothing_of_it(victim):
+    with Sim(shards=2, notify_keyspace_events="E$") as sim:
+        (before,), (after,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        client, drain = listen(sim, "c"), sim.hold(DRAIN_LINKS)
+        writer = sim.send("c", *atomically("MULTI", [f"SET {before} 1", "PUBLISH news 1", f"SET {after} 1"]))
+        sim.run_until(lambda: drain.messages)
+        sim.kill(victim)
+        drain.release()
+        assert writer.replies(5)[-1] == [b"OK", 1, b"OK"]
+        assert client.replies(3) == [event(before), message("1"), event(after)]
+        assert not client.socket.wait(0.5)
+
+
+def test_a_silent_subscriber_node_delays_only_the_first_sequence():
+    with Sim(shards=2, notify_keyspace_events="E$") as sim, sim.connect("b") as client:
+        script = ["EVAL", SET_AND_PUBLISH, 1, sim.keys_of_shard(1)[0]]
+        subscribe(sim, "c")
+        sim["c"].pause()
+        assert client(script) == 1
+        client.send(script)
+        assert client.socket.wait(0.05)
+
+
+def test_a_silent_subscriber_node_fails_no_other_write_despite_a_short_cluster_timeout():
+    with Sim(shards=2, cluster_timeout_ms=300, notify_keyspace_events="E$") as sim:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(0)
+        subscribe(sim, "c")
+        sim["c"].pause()
+        sim.send("a", ["EVAL", SET_AND_PUBLISH, 1, key])
+        sim.run(0.15)
+        assert sim.send("a", f"MSET {key} 1 {other} 1").reply() == b"OK"
