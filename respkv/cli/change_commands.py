@@ -117,7 +117,8 @@ UPGRADE = """Raises the cluster version, which enables the features that older r
 
 Version 2 enables membership changes, and makes commands, transactions and
 scripts atomic across shards. Version 3 enables JSON documents and search.
-Version 4 lets a shard be copied although it has a lost key.
+Version 4 lets a shard be copied although it has a lost key. Version 5 enables
+Bloom filters.
 
 Run it after every node has been restarted with this release. It cannot be
 undone: older releases can then neither open the data directories nor connect.

@@ -22,6 +22,7 @@ from respkv.admin.client import Address, Client
 from respkv.admin.overview import Watcher
 from respkv.admin.sample import sample_cluster
 from respkv.cli import main
+from respkv.cluster.map import NEWEST_VERSION
 from tests.support.cluster import (
     DEFAULT_OPTIONS,
     ROOT,
@@ -154,7 +155,7 @@ def test_q_ends_top_and_restores_the_terminal() -> None:
         command = [*shell, *RESPKV, "top", "--every", "3600", "--url", server.url]
         top = subprocess.Popen(command, start_new_session=True, cwd=ROOT, env=environment({}) | {"TERM": "xterm"})
         try:
-            wait_until(lambda: b"cluster version 4" in read(), "top draws its first screen")
+            wait_until(lambda: b"cluster version %d" % NEWEST_VERSION in read(), "top draws its first screen")
             os.write(controller, b"xq")
             wait_until(lambda: read() and top.poll() is not None, "top exits")
             assert (top.returncode, termios.tcgetattr(terminal)) == (0, settings)

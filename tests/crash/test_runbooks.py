@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from respkv.admin.client import Client, ClientError
+from respkv.cluster.map import NEWEST_VERSION
 from respkv.version import __version__
 from tests.crash.runbook_steps import (
     FOUNDERS,
@@ -38,7 +39,7 @@ def start_cluster(directory: Path, release: str = "") -> Site:
         site.run(name, f"pip install /usr/src/respkv-{release or __version__}; systemctl start respkv")
     site["n1"].write_keys()
     if not release:
-        wait_until(lambda: site.status()["version"] == 4, "the new cluster has raised its version")
+        wait_until(lambda: site.status()["version"] == NEWEST_VERSION, "the new cluster has raised its version")
     return site
 
 
@@ -330,7 +331,7 @@ def upgrade_roll_back_and_raise(directory: Path) -> None:
     site["n1"].check_keys()
     site.follow("Upgrade the nodes")
     site.follow("Raise the cluster version")
-    assert site.status()["version"] == 4
+    assert site.status()["version"] == NEWEST_VERSION
     assert site["n1"].call("JSON.SET", "document", "$", "1") == b"OK"
 
 
@@ -349,7 +350,7 @@ def upgrade_from_the_release(directory: Path) -> None:
     site.follow("From the 0.1.0 release")
     site.follow("Raise the cluster version")
     site.expect(members=FOUNDERS, voters=FOUNDERS)
-    assert site.status()["version"] == 4
+    assert site.status()["version"] == NEWEST_VERSION
 
 
 @pytest.mark.campaign

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from respkv.admin.client import ClientError
+from respkv.cluster.map import NEWEST_VERSION
 from tests.support.cluster import ROOT, START_S, NodeProcess, TestCluster, environment, running_cluster, wait_until
 
 pytestmark = pytest.mark.slow
@@ -33,7 +34,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
         for node, zone in zip(cluster.nodes, "aab", strict=True):
             node.options["ZONE"] = zone
         cluster.start()
-        wait_until(lambda: all(status(node)["version"] == 4 for node in cluster.nodes), "the version is raised")
+        wait_until(
+            lambda: all(status(node)["version"] == NEWEST_VERSION for node in cluster.nodes), "the version is raised"
+        )
         cluster["n1"].call("SET", "key", "value")
         yield cluster
 

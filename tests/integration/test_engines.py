@@ -22,7 +22,7 @@ from respkv.admin.transfer.target.copying import copy_file
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.cli import convert, main
 from respkv.cluster import map_store
-from respkv.cluster.map import ClusterMap
+from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.cluster.topology import Topology
 from respkv.config import ConfigError, load, tree
 from respkv.fileio.disk import Disk
@@ -43,7 +43,7 @@ def bitcask_node(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("node")
     sizes = {"segment_bytes": "256kb", "journal_segment_bytes": "1mb"}  # each test copies the files
     with embedded_server(directory, cluster_shards=2, **sizes) as server, server.client() as client:
-        wait_until(lambda: client.info("membership")["cluster_version"] == 4, "the node has raised its version")
+        wait_until(lambda: client.info("membership")["cluster_version"] == NEWEST_VERSION, "the version is raised")
         client.mset(KEYS)
         client.hset("hash", mapping=KEYS)
         client.set("expiring", "x", ex=100_000)

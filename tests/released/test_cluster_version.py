@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from respkv.cluster.map import NEWEST_VERSION
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released.load import wait_for_round, writing_collections
 from tests.released.version import CURRENT, VERSION_1_PEERS, Program, cluster
@@ -34,7 +35,7 @@ def test_the_version_is_raised_only_on_request_and_without_older_nodes(released:
             assert node.stop() == 0
             CURRENT.run(node)
             nodes.start()
-        wait_until(lambda: versions(first) == [4, 4, 1], "all nodes are connected")
+        wait_until(lambda: versions(first) == [NEWEST_VERSION, NEWEST_VERSION, 1], "all nodes are connected")
         assert "an older release of respkv runs on n3" in nodes.operate("change", "upgrade", "--yes").stderr
         assert "respkv change upgrade" in nodes.operate("shard", "replicas", "1", "--yes").stderr
 
@@ -46,12 +47,12 @@ def test_the_version_is_raised_only_on_request_and_without_older_nodes(released:
         nodes.start()
 
         old.kill()
-        wait_until(lambda: versions(first) == [4, 4, None], "n3 is seen as down")
+        wait_until(lambda: versions(first) == [NEWEST_VERSION, NEWEST_VERSION, None], "n3 is seen as down")
         assert "--dead n3" in nodes.operate("change", "upgrade", "--yes").stderr
         nodes.change("change", "upgrade", "--dead", "n3")
-        wait_until(lambda: status(second)["version"] == 4, "n2 has the new map")
+        wait_until(lambda: status(second)["version"] == NEWEST_VERSION, "n2 has the new map")
         nodes.join("n4")
-        wait_until(lambda: versions(first) == [4, 4, None, 4], "n4 is connected")
+        wait_until(lambda: versions(first) == [NEWEST_VERSION, NEWEST_VERSION, None, NEWEST_VERSION], "n4 is connected")
         nodes.change("node", "replace", "n3", "n4")
 
         assert second.stop() == 0
@@ -75,10 +76,10 @@ def test_no_command_fails_during_an_upgrade_a_rollback_and_the_first_changes(rel
                 program.run(node)
                 nodes.start()
                 wait_for_progress(writers)
-            wait_until(lambda: versions(first) == [4, 4, 4], "all nodes are connected")
+            wait_until(lambda: versions(first) == [NEWEST_VERSION] * 3, "all nodes are connected")
             nodes.change("change", "upgrade")
             new = nodes.join("n4")
-            wait_until(lambda: versions(first) == [4, 4, 4, 4], "n4 is connected")
+            wait_until(lambda: versions(first) == [NEWEST_VERSION] * 4, "n4 is connected")
             nodes.change("node", "replace", "n3", "n4")
             wait_until(lambda: not third.running, "n3 exits")
             wait_for_round(collection_writers[:2])

@@ -8,6 +8,7 @@ import pytest
 
 import respkv
 from respkv.admin.client import ClientError
+from respkv.cluster.map import NEWEST_VERSION
 from tests.released import datatypes
 from tests.released.version import CURRENT, VERSION_2_PEERS, Program, Version, cluster, restart, single
 from tests.support.cluster import STABLE_LEADERS, NodeProcess, wait_until
@@ -15,7 +16,7 @@ from tests.support.recovery import recover
 
 pytestmark = pytest.mark.parametrize("version", VERSION_2_PEERS, ids=str)
 
-NEWER_FORMAT = "written by a newer version of respkv (format 4; this version reads up to 2)"
+NEWER_FORMAT = f"written by a newer version of respkv (format {NEWEST_VERSION}; this version reads up to 2)"
 
 
 def assert_refuses_documents(node: NodeProcess) -> None:
@@ -56,7 +57,7 @@ def test_a_cluster_can_roll_back_until_its_version_is_raised(
 
         joining = nodes.add_node("n4")
         released.run(joining)
-        assert "the cluster has version 4; upgrade respkv on the new node" in joining.startup_error()
+        assert f"the cluster has version {NEWEST_VERSION}; upgrade respkv on the new node" in joining.startup_error()
         assert old.stop() == 0
         released.run(old)
         assert NEWER_FORMAT in old.startup_error()

@@ -8,7 +8,7 @@ import pytest
 
 from respkv.cli import check
 from respkv.raft import receipt
-from tests.released.version import VERSIONS, Program, Version, check_data, single
+from tests.released.version import VERSIONS, Program, Version, check_data, create_directory, single
 
 pytestmark = pytest.mark.parametrize("version", [version for version in VERSIONS if version.has_receipt], ids=str)
 
@@ -30,7 +30,7 @@ def test_the_current_version_reads_the_released_receipt(version: Version, tmp_pa
 
 @pytest.mark.campaign
 def test_the_release_reads_the_current_receipt(released: Program, tmp_path: Path) -> None:
-    data = tmp_path / "data"
+    data = create_directory(tmp_path / "data", released)
     with single(data) as node:
         node.call("SET", "key", "x" * 100_000)
     released.python("-m", "respkv", "check", str(data))

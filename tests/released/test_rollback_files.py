@@ -6,12 +6,12 @@ from respkv.cli import check
 from respkv.keyspace.system import LAYOUT
 from respkv.storage.errors import Damaged
 from respkv.storage.opening import open_engine
-from tests.released.version import CURRENT, Version, single
+from tests.released.version import CURRENT, Version, create_directory, single
 
 
 @pytest.mark.parametrize("version", [Version("47b943e")], ids=str)
 def test_a_rollback_deletes_them_and_an_upgrade_writes_them_again(released, tmp_path):
-    data = tmp_path / "data"
+    data = create_directory(tmp_path / "data", released)
     with single(data) as node:
         assert node.call("INCR", "key") == 1
     files = set(data.glob("journal/*.spare"))
@@ -28,7 +28,7 @@ def test_a_rollback_deletes_them_and_an_upgrade_writes_them_again(released, tmp_
 
 @pytest.mark.parametrize("version", [Version("47b943e")], ids=str)
 def test_rocksdb_does_not_return_to_a_manifest_from_before_a_rollback(released, tmp_path):
-    data = tmp_path / "data"
+    data = create_directory(tmp_path / "data", released, ENGINE="rocksdb")
     for count, program in enumerate((CURRENT, released), 1):
         with single(data, program, ENGINE="rocksdb") as node:
             assert node.call("INCR", "key") == count

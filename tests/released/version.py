@@ -182,6 +182,13 @@ def single(data: Path, program: Program = CURRENT, **options: str) -> Iterator[N
         node.kill()
 
 
+def create_directory(data: Path, released: Program, **options: str) -> Path:
+    """Creates a single node's directory at the cluster version of `released`, which can therefore open it later."""
+    with single(data, released, **options) as node:
+        assert node.stop() == 0
+    return data
+
+
 @contextmanager
 def cluster(
     directory: Path, program: Program = CURRENT, *, start: bool = True, **options: str
