@@ -87,7 +87,7 @@ class Tracking:
         self._placement = Placement()
         self._prefixes: dict[bytes, dict[int, None]] = {}
         self._prefix_lengths: Counter[int] = Counter()  # the number of prefixes of each length
-        self._fully_invalidated: set[int] = set()  # clients sent a full invalidation in this loop iteration
+        self._fully_invalidated: set[int] = set()  # in this loop iteration, and since the client's last read
         self._broadcasts: dict[bytes, dict[bytes, bytes]] = {}  # prefix -> changed key -> writer's mark
 
     def follow(self, shard_of_slot: Sequence[int], shards: int) -> None:
@@ -184,9 +184,10 @@ class Tracking:
 
     def remember(self, tracker: Tracker, keys: Iterable[bytes]) -> None:
         """Tracks `keys`, which the client is about to read."""
+        client = tracker.connection.session.id
+        self._fully_invalidated.discard(client)  # HELLO or SUBSCRIBE may have sent that invalidation ahead of this read
         if tracker.skips or tracker.bcast:
             return
-        client = tracker.connection.session.id
         for key in keys:
             shard = self._shard_of_slot[slot_of(key)]
             table = self._tables[shard]
@@ -276,7 +277,7 @@ class Tracking:
             if tracker.is_starting or not (tracker.bcast or shard in tracker.holds or (everybody and tracker.fresh)):
                 continue
             if client not in self._fully_invalidated and not (everybody and self._place(tracker, None)):
-                self._fully_invalidated.add(client)  # it also follows the reads of the rest of this loop iteration
+                self._fully_invalidated.add(client)
                 self._invalidate(client, None)
             tracker.fresh = False
             if tracker.redirect:  # a value may still be in flight on the client's other connection

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
+from respkv.raft.messages import ACK
+from respkv.server.events.peer_messages import CHANGED
 from respkv.shard.protocol.messages import FORWARD
 from tests.scenarios.server.pushes import OUTCOME, invalidation, release_later, tracking
 from tests.sim.cluster import Sim
@@ -76,3 +80,23 @@ def test_a_participant_that_cannot_settle_only_delays_the_reply():
         sim.run_until("decision_proposed")
         sim.isolate("b")
         assert client.replies(2) in ([b"OK", [b"invalidate", None]], [b"OK", invalidation(key)])
+
+
+def test_a_read_between_the_flushes_of_two_shards_in_one_loop_iteration_is_invalidated():
+    with Sim(shards=2) as sim:
+        (key,) = sim.keys_of_shard(1)
+        client, first_flush = tracking(sim, "b", key), sim.hold(CHANGED)
+        sim.send("a", "FLUSHALL")
+        sim.run_until("settle_proposed")
+        second_flush = sim.hold(ACK, targets="b")
+        sim.run(0.02)
+        client.send("HELLO 3", f"GET {key}")  # HELLO sends the pending invalidation ahead of its reply
+        sim.run_until(lambda: sim["b"].server.runner.arrived)
+        for hold in (first_flush, second_flush):
+            for source, _, held in hold.messages:
+                sim.act("b", partial(sim["b"].deliver, source, held))
+            hold.discard()
+        invalidated, _, value = client.replies(3)
+        assert (invalidated, value) == ([b"invalidate", None], None)
+        sim.call("a", f"SET {key} 1")
+        assert client("PING") == [b"invalidate", None]
