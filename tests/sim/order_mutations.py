@@ -12,6 +12,8 @@ from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.order import Order
 from respkv.server.events.channels import Channels
+from respkv.server.events.peer_messages import DeliverSequence
+from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracking
 from respkv.shard.pipeline.blocked import BlockedClients
 from tests.sim.parameters import CACHE_TASKS, FAULTS, MESSAGE_TASKS, QUEUE_TASKS, Parameters
@@ -68,3 +70,21 @@ def invalidation_after_next_reply(replace: Replace) -> None:
 @mutation("an element that was popped for a disconnected client is not pushed back", tasks=QUEUE_TASKS, **_CALM)
 def pop_not_pushed_back(replace: Replace) -> None:
     replace(BlockedClients, "push_back", lambda _self, _command: None)
+
+
+@mutation("an execution commits before the subscribers' nodes have its push sequence")
+def sequence_not_awaited(replace: Replace) -> None:
+    replace(PushSequences, "wait", lambda _self, _shard, _db: None)
+
+
+@mutation("a push sequence is delivered before its execution has committed")
+def sequence_delivered_early(replace: Replace) -> None:
+    @wrap(replace, PushSequences, "send")
+    def send(original: Callable[..., None], self: PushSequences, shard: int, db: Any, sequence: int) -> None:
+        original(self, shard, db, sequence)
+        self._commit(DeliverSequence(shard, sequence))
+
+
+@mutation("a push sequence is released while its execution may still commit")
+def sequence_released_early(replace: Replace) -> None:
+    replace(PushSequences, "_may_commit", lambda _self, _shard: False)

@@ -11,8 +11,9 @@ the shards of an execution that publishes send them ahead instead, as the parts 
    proves the commit, so the node delivers all parts by rank.
 
 If the wait times out, a late part is delivered with its own shard's `DeliverSequence`, so a shard's events always keep
-their log order. The feed still reports every changed key, so no cache depends on a sequence. The parts of an execution
-that does not commit remain until their shard sends others, or their link closes.
+their log order. The feed still reports every changed key, so no cache depends on a sequence.
+
+A shard's next sequence replaces the parts of an execution that did not commit. An idle shard sends an empty one.
 """
 
 from __future__ import annotations
@@ -53,6 +54,10 @@ class Publication:
             self.messaging.publish_everywhere(self.channel, self.payload, sharded=self.sharded, done=done)
         elif done is not None:
             self.messaging.when_received(done)
+
+
+def _new_id() -> int:
+    return random.getrandbits(61)
 
 
 def _publications(db: Db) -> list[Publication]:
@@ -103,7 +108,7 @@ class PushSequences(Service):
 
     def begin(self, db: Db) -> int | None:
         if db.calls_when_applied and self.is_enabled and any(each.audience for each in _publications(db)):
-            return random.getrandbits(61)
+            return _new_id()
         return None
 
     def send(self, shard: int, db: Db, sequence: int) -> None:
@@ -148,11 +153,27 @@ class PushSequences(Service):
         self.receive(self._messenger.node, message)
         self._messenger.broadcast(message)
 
+    def tick(self) -> None:
+        """Replaces each aborted sequence of this node with an empty one, so that all nodes release its parts."""
+        for sender, shard in list(self._parts):
+            if sender == self._messenger.node and not self._may_commit(shard):
+                self._commit(DeliverSequence(shard, _new_id()))
+
+    def _may_commit(self, shard: int) -> bool:
+        """Whether the shard has an execution or an entry in flight, or any shard has yet to settle a round."""
+        group, role = self._handles[shard].group, self._handles[shard].leader_role
+        if group is None or role is None:
+            return False
+        if role.execution.is_suspended or group.appending or group.applied < group.log.last_index:
+            return True
+        return any(each.state.writer is not None and each.state.writer.locks.are_held for each in self._handles)
+
     # -- as a subscriber's node
 
     def receive(self, peer: str, message: SequencePart | DeliverSequence) -> None:
         if isinstance(message, DeliverSequence):
             self._deliver(message.sequence)
+            self._parts.pop((peer, message.shard), None)  # those of an earlier sequence, which was aborted
         elif (parts := self._parts.get((peer, message.shard))) and parts[0].sequence == message.sequence:
             parts.append(message)
         else:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
+from random import Random
+
 import pytest
 
+from respkv.raft.messages import APPEND
 from respkv.server.events.peer_messages import DELIVER_SEQUENCE, DRAIN_LINKS
 from tests.scenarios.server.pushes import (
     OUTCOME,
@@ -18,7 +22,11 @@ from tests.scenarios.server.pushes import (
     subscribe,
     tracking,
 )
+from tests.sim.capacity import Capacity, remove_limit
 from tests.sim.cluster import Sim
+from tests.sim.mutations import finds
+
+NEEDS_SPACE = {"journal_segment_bytes": 64 << 10, "value": Random(0).randbytes(80 << 10)}  # a value exceeds a segment
 
 
 @pytest.mark.parametrize(("nodes", "listener"), [(1, "a"), (3, "a"), (3, "c")])
@@ -121,3 +129,84 @@ def test_a_silent_subscriber_node_fails_no_other_write_despite_a_short_cluster_t
         sim.send("a", ["EVAL", SET_AND_PUBLISH, 1, key])
         sim.run(0.15)
         assert sim.send("a", f"MSET {key} 1 {other} 1").reply() == b"OK"
+
+
+@contextmanager
+def publishing_between_writes(nodes: int = 3, shards: tuple[int, int] = (1, 0), value: bytes = b"1", **options):
+    """Yields a cluster, a subscriber on its last node, a transaction that writes to `shards`, and its pushes."""
+    with Sim(nodes=nodes, shards=2, notify_keyspace_events="E$", **options) as sim:
+        before, after = (sim.keys_of_shard(shard, 2)[at] for at, shard in enumerate(shards))
+        transaction = ["MULTI", ["SET", before, value], "PUBLISH news 1", ["SET", after, value], "EXEC"]
+        yield sim, listen(sim, sim.running[-1]), transaction, [event(before), message("1"), event(after)]
+
+
+def nodes_with_parts(sim: Sim) -> str:
+    return "".join(name for name in sim.running if sim[name].server.sequences._parts)
+
+
+@finds("sequence_not_awaited")
+def test_a_commit_waits_for_the_parts_on_a_participants_slow_link():
+    with publishing_between_writes() as (sim, subscriber, transaction, pushes):
+        link = sim.hold(sources="b", targets="c")
+        sim.send("a", *transaction)
+        release_later(sim, link)
+        assert subscriber.replies(3) == pushes
+
+
+@finds("sequence_delivered_early", "sequence_released_early")
+def test_a_sequence_is_kept_through_each_slow_step_and_delivered_after_the_commit():
+    with publishing_between_writes() as (sim, subscriber, transaction, pushes):
+        steps = [
+            sim.hold(DRAIN_LINKS),
+            *(sim.hold(APPEND, sources=leader, where=lambda message: message[-1]) for leader in "ba"),
+        ]
+        sim.send("a", *transaction)
+        for step in steps:
+            assert not subscriber.socket.wait(0.15)
+            assert step.messages
+            step.release()
+        assert subscriber.socket.wait(1.0), "nothing is delivered"
+        assert subscriber.replies(3) == pushes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["a", "b"], ids=["coordinator", "participant"])
+def test_the_parts_of_an_aborted_sequence_are_released(victim):
+    with publishing_between_writes() as (sim, subscriber, transaction, _):
+        drain = sim.hold(DRAIN_LINKS)
+        sim.send(victim, *transaction)  # so that no node repeats it
+        sim.run_until(lambda: drain.messages and nodes_with_parts(sim) == "abc")
+        sim.kill(victim)
+        drain.release()
+        sim.run_until(lambda: not nodes_with_parts(sim), "the parts are released", 5)
+        assert not subscriber.socket.wait(0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("full", ["a", "b", "c"], ids=["coordinator", "participant", "subscriber"])
+def test_a_disk_that_fills_during_a_sequence_neither_repeats_nor_reorders_pushes(full):
+    with publishing_between_writes(**NEEDS_SPACE) as (sim, subscriber, transaction, pushes):
+        writer = sim.send("b" if full == "c" else "c", *transaction)
+        sim.run_until(lambda: full in nodes_with_parts(sim))  # it has passed admission control
+        Capacity(sim[full].disk, 0, is_contended=True)
+        assert writer.replies(5)[-1] == [b"OK", 1, b"OK"]
+        assert sim.events("replica_halted", on=full)
+        delivered = pushes[:2] if full == "a" else pushes  # a leader change loses the event that is in no part
+        assert subscriber.replies(len(delivered)) == delivered
+        sim.run_until(lambda: full not in sim.leaders and "-" not in sim.leaders, "healthy nodes lead")
+        assert writer.pipeline(*transaction)[-1] == [b"OK", 1, b"OK"]
+        assert subscriber.replies(3) == pushes
+        assert not subscriber.socket.wait(0.5)
+        remove_limit(sim[full].disk)
+        sim.run_until(lambda: not nodes_with_parts(sim), "the parts are released")
+
+
+@pytest.mark.parametrize("shards", [(1, 1), (1, 0)], ids=["one shard", "two shards"])
+def test_a_single_node_delivers_a_sequence_when_it_has_space_for_the_entry(shards):
+    with publishing_between_writes(1, shards, **NEEDS_SPACE) as (sim, subscriber, transaction, pushes):
+        Capacity(sim["a"].disk, 0, is_contended=True)
+        sim.send("a", *transaction)
+        assert not subscriber.socket.wait(1.0)
+        remove_limit(sim["a"].disk)
+        assert subscriber.replies(3) == pushes
+        assert not subscriber.socket.wait(0.5)
