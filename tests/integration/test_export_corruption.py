@@ -1,4 +1,4 @@
-"""An export of a node with corrupt files is complete, or fails."""
+"""An export of a node with corrupt files or unreadable values is complete, or fails."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ import redis
 from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.snapshots import RemoteSnapshot
+from respkv.keyspace.rdb.values import CODECS
+from respkv.keyspace.values import HASH
 from tests.sim.corruption import value_of
 from tests.support.running import respkv
 from tests.support.wire import HOST
@@ -52,4 +54,11 @@ def test_an_export_fails_if_the_node_does_not_repair_them(client, tmp_path, monk
     monkeypatch.setattr(RemoteSnapshot, "position", lambda _snapshot: None)
     corrupt(tmp_path)
     with pytest.raises(ClientError, match="shard 0 has corrupt data"):
+        export(client)
+
+
+def test_an_export_fails_on_a_type_that_only_the_node_knows(client, monkeypatch):
+    client.hset("hash", "field", "value")
+    monkeypatch.delitem(CODECS, HASH)
+    with pytest.raises(ClientError, match=f"cannot export shard 0: a value has the unknown data type {HASH};"):
         export(client)

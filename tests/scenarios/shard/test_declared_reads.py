@@ -7,11 +7,14 @@ import pytest
 
 from respkv.commands.core.reads import ALL_ITEMS, NO_VALUE, ItemRanges, NoValue
 from respkv.commands.core.table import COMMANDS, all_specs, command, resolve
+from respkv.keyspace.db import Db
 from respkv.keyspace.prefetch import Prefetch
 from respkv.shard.protocol.cross_shard import STEP_OP
+from respkv.storage.record import Record
 from respkv.tunables import Tunables
 from tests.sim import cold
 from tests.sim.cluster import Sim
+from tests.support.type_samples import UNKNOWN_TYPE
 
 MEMBERS = " ".join(map(str, range(300)))
 PAIRS = " ".join(f"{number} {number}" for number in range(300))
@@ -156,6 +159,14 @@ def test_wrong_types_and_invalid_arguments_are_not_reported_as_bugs(key):
                 commands += [[*args[:at], word, *args[at + 1 :]] for word in (b"", b"nan", b"-1", b"9" * 18)]
             prefetch(sim, *commands)
             assert not sim.events("prefetch_failed"), args
+
+
+def test_a_value_of_an_unknown_type_is_not_reported_as_a_bug(monkeypatch):
+    monkeypatch.setattr(Db, "copy", lambda db, *_: db.set_record(b"unknown", Record(UNKNOWN_TYPE, 0, b"\x80")))
+    with filled("short") as sim:
+        sim.call("a", "COPY short unknown")
+        assert prefetched_bytes(sim, [b"HGET", b"unknown", b"field"])
+        assert not sim.events("prefetch_failed")
 
 
 def test_a_cross_shard_step_without_a_command_is_not_reported_as_a_bug():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -120,6 +121,30 @@ def test_keys_of_moved_slots_are_invalidated_and_then_tracked_on_their_new_shard
     node.tracking.remember(moved, [node.key[1]])
     node.tracking.changed(2, [(node.key[1], b"")])
     assert node.invalidations() == [(moved.connection, invalidation(node.key[1]))]
+
+
+def test_slot_tables_are_not_compared_while_nothing_is_tracked(node: Node) -> None:
+    slots = MagicMock(**{"__getitem__.return_value": 2})
+    node.tracking.follow(slots, 3)
+    slots.__iter__.assert_not_called()
+    client = node.client()
+    node.tracking.remember(client, [node.key[1]])
+    node.tracking.changed(2, [(node.key[1], b"")])
+    assert node.invalidations() == [(client.connection, invalidation(node.key[1]))]
+
+
+def test_moved_slots_invalidate_a_bcast_client_although_no_key_is_tracked(node: Node) -> None:
+    client = node.client(bcast=True, prefixes=[b""])
+    node.tracking.follow([0] * 16384, SHARDS)
+    assert node.invalidations() == [(client.connection, EVERYTHING)]
+
+
+def test_moved_slots_release_the_keys_of_a_departed_client(node: Node) -> None:
+    client = node.client()
+    node.tracking.remember(client, [node.key[1]])
+    node.tracking.turn_off(client.connection)
+    node.tracking.follow([0] * 16384, SHARDS)
+    assert (node.tracking.keys_count(), node.tracking.items) == (0, 0)
 
 
 def test_a_key_is_invalidated_once_until_it_is_read_again(node: Node) -> None:
