@@ -1,7 +1,6 @@
 """Records what commands do to keys, for keyspace notifications and client-side caching.
 
-Event classes and names are those of Redis's `notify-keyspace-events`. A *client tag* is a byte string that identifies a
-client, for CLIENT TRACKING's NOLOOP.
+Event classes and names are those of Redis's `notify-keyspace-events`.
 """
 
 from __future__ import annotations
@@ -44,9 +43,9 @@ class Observer:
     Attributes:
         event_mask: the mask of event classes to collect.
         events: the collected events, in order.
-        writers: each written key, with the tag of the client that wrote it; empty if that is unknown or ambiguous.
+        writers: each written key, with its writer's client mark; empty if that is unknown or ambiguous.
         flushed: whether a database was flushed.
-        writer: the tag of the client whose command is being executed, or empty.
+        writer: the mark of the client whose command is being executed, or empty.
     """
 
     __slots__ = ("event_mask", "events", "flushed", "writer", "writers")

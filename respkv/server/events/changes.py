@@ -99,8 +99,7 @@ class Feed(Service):
     def changed(self, shard: int, term: int, keys: list[tuple[bytes, bytes]], *, whole: bool) -> None:
         """Publishes the keys that this node has changed as leader of `shard` in `term`.
 
-        `keys` pairs each key with a tag that identifies the client that wrote it, for CLIENT TRACKING NOLOOP. `whole`
-        means that the shard was emptied by FLUSHALL or FLUSHDB.
+        `keys` pairs each key with its writer's client mark. `whole` means that FLUSHALL or FLUSHDB emptied the shard.
         """
         if self.caches:
             self._note_source(shard, (self._node, term, 0))

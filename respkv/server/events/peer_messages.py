@@ -110,9 +110,8 @@ class Events(Message, tag=EVENTS):
 class Changed(Message, tag=CHANGED):
     """Cache invalidations from a shard's leader. A message without keys is a heartbeat.
 
-    `keys` pairs each key with a tag that identifies the client that wrote it, for CLIENT TRACKING NOLOOP. `term` is the
-    leader's Raft term. `generation` increases when the receiver may have missed a message. `flushed` means that the
-    shard was emptied by FLUSHALL or FLUSHDB.
+    `keys` pairs each key with its writer's client mark. `term` is the leader's Raft term. `generation` increases when
+    the receiver may have missed a message. `flushed` means that the shard was emptied by FLUSHALL or FLUSHDB.
     """
 
     term: Count

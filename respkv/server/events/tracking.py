@@ -9,8 +9,7 @@ invalidation, for example after FLUSHALL, carries a null instead of keys. In bro
 changed key that has one of its prefixes, batched per loop iteration. At most `keys_max` (`tracking-table-max-keys`)
 keys are tracked; beyond that the oldest are invalidated.
 
-For NOLOOP, a client's writes carry a *client mark*, which identifies the client and which the shard's leader reports
-with the changed key. The writer gets no invalidation, and the key stays tracked.
+With NOLOOP, a client gets no invalidation for a change that has its client mark, and the key stays tracked.
 
 With REDIRECT, an invalidation can overtake the reply to a read of the new value. The key then stays tracked too.
 """
