@@ -196,7 +196,7 @@ def _unsupported(name: bytes) -> ClientError:
 
 def _content(payload: bytes, now_ms: int) -> Any:
     """Decodes a DUMP payload to its type code, its canonical form and its field expiries."""
-    kind, content, expiries = rdb.load(payload, _VALUE_BYTES_MAX)
+    kind, content, expiries = rdb.load(rdb.with_known_version(payload), _VALUE_BYTES_MAX)
     if expiries:  # DUMP may include fields that have expired but were not yet deleted
         content = {field: value for field, value in content.items() if expiries.get(field, now_ms) >= now_ms}
         expiries = {field: at_ms for field, at_ms in expiries.items() if field in content}

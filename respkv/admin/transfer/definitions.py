@@ -70,7 +70,7 @@ class Indexes:
 
 def libraries_in(payload: bytes) -> list[bytes]:
     """Returns the code of each library in a payload of FUNCTION DUMP."""
-    return rdb.load_libraries(payload, _LIBRARY_BYTES_MAX)
+    return rdb.load_libraries(rdb.with_known_version(payload), _LIBRARY_BYTES_MAX)
 
 
 def by_name(libraries: Iterable[bytes]) -> dict[bytes, bytes]:

@@ -5,7 +5,8 @@ starting with an opcode, and then a CRC-64 of the whole file, or 0 for no checks
 name and its value (see `respkv.keyspace.rdb`); preceding opcodes give its expiry. The type code and the value together
 equal a DUMP payload without its footer.
 
-Values that respkv does not support (arrays, and module types other than JSON) are parsed only far enough to skip them.
+Values that respkv does not support (arrays and most module types) are parsed only far enough to skip them. A file may
+have any version, but an unknown type code or opcode is an error, because the length of its item is unknown too.
 """
 
 from __future__ import annotations
@@ -23,7 +24,15 @@ from respkv.commands.core.context import VALUE_BYTES_MAX
 from respkv.keyspace import rdb
 from respkv.keyspace.rdb import modules
 from respkv.keyspace.rdb.strings import Reader, encode_length, encode_string
-from respkv.keyspace.rdb.values import MODULE_TYPES, VALKEY_VERSION, ExpiryTooLate, decode_value, skip_value
+from respkv.keyspace.rdb.values import (
+    MODULE_TYPES,
+    VALKEY_VERSION,
+    ExpiryTooLate,
+    decode_value,
+    is_known_code,
+    skip_value,
+)
+from respkv.printable import printable
 
 MAGIC: Final = b"REDIS"
 _MAGICS: Final = {MAGIC: 4, b"VALKEY": 3}
@@ -37,7 +46,9 @@ _CHUNK_BYTES: Final = 4 << 20
 _SLOT_INFO, _LIBRARY, _MODULE, _IDLE, _FREQUENCY, _AUX, _SIZES, _EXPIRE_MS, _EXPIRE_S, _DATABASE, _END = (
     0xF4, 0xF5, 0xF7, 0xF8, 0xF9, 0xFA, 0xFB, 0xFC, 0xFD, 0xFE, 0xFF
 )  # fmt: skip
+_OPCODE_MIN: Final = 0x80  # type codes are assigned upwards from 0, and opcodes downwards from 255
 _ARRAY_CODE: Final = 28
+_HASH_TEMPLATE_CODES: Final = (29, 30, 31, 32, 0xF2)
 _SEARCH_MODULES: Final = (snapshot.TYPE_NAME, "Vk-Search")  # of Redis and Valkey
 _EMPTY_METADATA_BYTES: Final = 24  # without an index, it has only the module ID and a few numbers
 _DECLARATION_TYPES: Final = {declarations.AUX_FIELD: tuple, declarations.CONVERTED_AUX_FIELD: declarations.Converted}
@@ -165,7 +176,7 @@ def _items(
     """Yields the items from `first` on, and returns the offset after the end opcode."""
     version = version_of(data)
     source = Reader(data, first.at, len(data), version=version, available_bytes=_ANY_SIZE)
-    position, expire_ms, name = first, 0, b""
+    position, expire_ms, name, payload_version = first, 0, b"", rdb.known_version(version)
     try:
         while True:
             opcode = source.take(1)[0]
@@ -190,14 +201,14 @@ def _items(
                 for command in _read_module_metadata(source, on_foreign_indexes):
                     yield Declaration(position, command)
                 position = Position(source.at, position.database)
-            elif opcode >= _SLOT_INFO:
+            elif opcode >= _OPCODE_MIN:
                 _skip(opcode, source)
             else:
                 name = source.string()
                 start, payload = source.at, b""
-                unsupported_type = _skip_any_value(opcode, source)
+                unsupported_type = _skip_any_value(opcode, source, name)
                 if with_payloads and not unsupported_type:
-                    payload = rdb.with_footer([bytes((opcode,)), data[start : source.at]], version)
+                    payload = rdb.with_footer([bytes((opcode,)), data[start : source.at]], payload_version)
                 yield Key(position, name, expire_ms, payload, unsupported_type)
                 position, expire_ms = Position(source.at, position.database), 0
     except rdb.BadFormat:
@@ -229,13 +240,23 @@ def stream_database(snapshot: IO[bytes]) -> int:
     return 0  # if the file is corrupt, `check` reports it
 
 
-def _skip_any_value(code: int, source: Reader) -> str:
-    """Skips a value, and returns a description of its type or size if respkv does not support it."""
+def _unknown_code(code: int, version: int, where: str) -> FileError:
+    cause = "the data is corrupt, or has an encoding that respkv does not know"
+    if code in _HASH_TEMPLATE_CODES and version < VALKEY_VERSION:
+        cause = "respkv cannot read the hash templates of Redis 8.10; store those keys as ordinary hashes at the source"
+    noun = "opcode" if code >= _OPCODE_MIN else "type code"
+    return FileError(f"unknown {noun} {code} {where} (RDB version {version}): {cause}")
+
+
+def _skip_any_value(code: int, source: Reader, name: bytes) -> str:
+    """Skips the value of a key, and returns a description of its type or size if respkv does not support it."""
     if code == modules.CODE:
         return _check_module_value(source)
     if code == _ARRAY_CODE and source.version < VALKEY_VERSION:
         _skip_array(source)
         return "type array"
+    if not is_known_code(code, source.version):
+        raise _unknown_code(code, source.version, f"in key '{printable(name[:60])}'")
     source.longest_bytes = 0
     try:
         skip_value(code, source)
@@ -303,7 +324,7 @@ def _skip(opcode: int, source: Reader) -> None:
     elif opcode == _FREQUENCY:
         source.take(1)
     else:
-        raise rdb.BadFormat
+        raise _unknown_code(opcode, source.version, f"at byte {source.at - 1}")
 
 
 class Output(Protocol):

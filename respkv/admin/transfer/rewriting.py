@@ -11,6 +11,7 @@ from typing import Final
 
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.commands.core.table import resolve, spec_keys
+from respkv.keyspace.rdb import with_known_version
 from respkv.reply import RespError
 
 _DROPPED: Final = frozenset(
@@ -50,15 +51,17 @@ def for_client(command: list[bytes]) -> list[bytes] | None:
         name = _SEARCH_NAMES.get(name := name.removeprefix(b"_"), name)
         # A master replicates the deletion of each document by itself.
         return [name, command[1]] if name == b"FT.DROPINDEX" else [name, *command[1:]]
-    return [b"RESTORE" if name == b"RESTORE-ASKING" else name, *command[1:]]
+    if name in (b"RESTORE", b"RESTORE-ASKING"):
+        return [b"RESTORE", *command[1:3], with_known_version(command[3]), *command[4:]]
+    return [name, *command[1:]]
 
 
 def _repeatable_function(subcommand: bytes, words: list[bytes]) -> list[bytes]:
     """Adds REPLACE to FUNCTION LOAD or RESTORE, because the same library arrives from every master of a cluster."""
     if subcommand == b"LOAD":
         return [subcommand, b"REPLACE", words[-1]]
-    if subcommand == b"RESTORE" and words[-1].upper() != b"FLUSH":
-        return [subcommand, words[0], b"REPLACE"]
+    if subcommand == b"RESTORE":
+        return [subcommand, with_known_version(words[0]), b"FLUSH" if words[-1].upper() == b"FLUSH" else b"REPLACE"]
     return [subcommand, *words]
 
 

@@ -15,6 +15,7 @@ import hiredis
 from respkv.admin.client import Address, ClientError, parse_info
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.errors import is_unknown_command
+from respkv.keyspace.rdb import with_known_version
 
 RIGHTS: Final = (
     "+psync +replconf +info +multi +exec +select +dump +pexpiretime +asking +cluster|slots +cluster|nodes %R~*"
@@ -149,7 +150,10 @@ def _state(address: Address, replies: list[Any], databases: Sequence[int]) -> Ke
         seconds, microseconds = results.pop()
         base_ms = int(seconds) * 1000 + int(microseconds) // 1000
     values = {
-        database: (base_ms + expiry if expiry >= 0 else 0, None if expiry == -2 else payload)
+        database: (
+            base_ms + expiry if expiry >= 0 else 0,
+            None if expiry == -2 else payload and with_known_version(payload),
+        )
         for database, payload, expiry in zip(databases, results[::2], results[1::2], strict=True)
     }
     return KeyState(info["master_replid"].encode(), int(info["master_repl_offset"]), info["role"] != "master", values)

@@ -8,7 +8,7 @@
 | 8     | checksum | CRC-64 (Jones) of all preceding bytes, little endian              |
 
 We write version 10 (Redis 7.0). The exceptions are 12 (Redis 7.4) for a hash with field expiries, and 14 (Redis 8.8)
-for a stream with entries that XNACK has released. We read versions up to 14, and 80 to 82 (Valkey 9 and later).
+for a stream with entries that XNACK has released. We read versions up to 15, and 80 to 82 (Valkey 9 and later).
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from crcmod import mkCrcFun
 from respkv.keyspace.rdb.modules import BadModuleValue
 from respkv.keyspace.rdb.streams import CODE_WITH_RELEASED
 from respkv.keyspace.rdb.strings import UNLIMITED, BadFormat, Reader, TooLarge, encode_string, never_suspend
-from respkv.keyspace.rdb.values import EXPIRING_HASH, Value, decode_value, encode_value, type_of
+from respkv.keyspace.rdb.values import EXPIRING_HASH, VALKEY_VERSION, Value, decode_value, encode_value, type_of
 from respkv.keyspace.suspension import Check
 
 __all__ = ["OVERHEAD_BYTES", "VERSION", "BadChecksum", "BadFormat", "BadModuleValue", "TooLarge", "Value", "crc64",
-           "dump", "dump_libraries", "load", "load_libraries", "type_of", "version_of", "with_footer"]  # fmt: skip
+           "dump", "dump_libraries", "known_version", "load", "load_libraries", "type_of", "version_of", "with_footer",
+           "with_known_version"]  # fmt: skip
 
 VERSION: Final = 10
 _VERSIONS_OF_CODES: Final = {EXPIRING_HASH: 12, CODE_WITH_RELEASED: 14}
-_VERSIONS: Final = frozenset((*range(15), *range(80, 83)))
+_REDIS_VERSION_MAX, _VALKEY_VERSION_MAX = 15, 82
 _LIBRARY: Final = b"\xf5"
 _FOOTER: Final = struct.Struct("<HQ")
 OVERHEAD_BYTES: Final = 1 + _FOOTER.size
@@ -62,6 +63,24 @@ def version_of(payload: bytes) -> int:
     return int(_FOOTER.unpack_from(payload, len(payload) - _FOOTER.size)[0])
 
 
+def known_version(version: int) -> int:
+    """Returns `version`, or if that is too new, the newest version of the same server that `load` accepts."""
+    return min(version, _REDIS_VERSION_MAX if version < VALKEY_VERSION else _VALKEY_VERSION_MAX)
+
+
+def with_known_version(payload: bytes) -> bytes:
+    """Lowers the version of an intact payload that is too new, so that its type code decides whether it can be loaded.
+
+    A new RDB version adds type codes, and does not change existing ones.
+    """
+    if len(payload) < _FOOTER.size:
+        return payload
+    version, checksum = _FOOTER.unpack_from(payload, len(payload) - _FOOTER.size)
+    if version == known_version(version) or crc64(memoryview(payload)[:-8]) != checksum:
+        return payload
+    return with_footer([payload[: -_FOOTER.size]], known_version(version))
+
+
 def _without_footer(
     payload: bytes,
     value_bytes_max: int,
@@ -76,7 +95,7 @@ def _without_footer(
     if end < 0:
         raise BadChecksum
     version, checksum = _FOOTER.unpack_from(payload, end)
-    if version not in _VERSIONS or crc64(memoryview(payload)[:-8]) != checksum:
+    if version != known_version(version) or crc64(memoryview(payload)[:-8]) != checksum:
         raise BadChecksum
     return Reader(
         payload,

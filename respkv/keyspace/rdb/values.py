@@ -58,6 +58,7 @@ _STRINGS_OF_ITEMS: Final = {1: 1, 2: 1, 4: 2, 14: 1}
 """The number of strings per item, for the codes whose data is a count followed by strings."""
 _SORTED_SET_CODE: Final = 5
 _NODES_CODE: Final = 18
+_SHARED_CODE_MAX: Final = 21  # Redis and Valkey assign higher codes independently
 _TEXT_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}  # special values of the length byte
 _PLAIN, _PACKED = 1, 2
 VALKEY_VERSION: Final = 80
@@ -155,6 +156,14 @@ def type_of(payload: bytes) -> int | None:
             module_id = Reader(payload, 1, len(payload), version=0, available_bytes=0).length()
             return MODULE_TYPES.get(modules.name_of(module_id))
     return HASH if any(code in codes for codes in _EXPIRING_HASHES) else None
+
+
+def is_known_code(code: int, version: int) -> bool:
+    """Whether `code` is in this module's table, for the server that writes the RDB `version`."""
+    is_valkey = version >= VALKEY_VERSION
+    if code in _READERS:
+        return not is_valkey or code <= _SHARED_CODE_MAX
+    return code == modules.CODE or code in _EXPIRING_HASHES[is_valkey]
 
 
 def skip_value(code: int, source: Reader) -> None:

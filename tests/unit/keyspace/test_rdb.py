@@ -97,9 +97,9 @@ def test_a_flipped_bit_is_detected(value: bytes, where: int, bit: int) -> None:
 
 
 def test_newer_versions_are_refused_and_older_ones_read() -> None:
-    for version in (6, 11, 12, 80):
+    for version in (6, 11, 12, 15, 80):
         assert load_string(payload_of(b"\x00\x01a", version)) == b"a"
-    for version in (15, 79, 0x0A00):
+    for version in (16, 79, 83, 0x0A00):
         with pytest.raises(BadChecksum):
             load_string(payload_of(b"\x00\x01a", version))
 
