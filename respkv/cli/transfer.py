@@ -42,10 +42,10 @@ from respkv.admin.transfer.source import (
     slot_owners,
 )
 from respkv.admin.transfer.target.connection import TargetError, nodes_of
-from respkv.admin.transfer.target.copying import Admit, copy_file
+from respkv.admin.transfer.target.copying import copy_file
 from respkv.admin.transfer.target.evictions import failing_on_eviction
 from respkv.admin.transfer.target.indexes import declarations_at
-from respkv.admin.transfer.target.tally import Tally, how_to_complete
+from respkv.admin.transfer.target.tally import Tally, describe_skipped, how_to_complete
 from respkv.admin.transfer.target.unsupported import Unsupported
 from respkv.admin.transfer.users import restore_users, stored_users
 from respkv.cli.credentials import SOURCE_AUTH_VARIABLE
@@ -86,14 +86,16 @@ class Import:
         self,
         file: IO[bytes],
         name: object,
-        admit: Admit = lambda _item: True,
+        following: Following | None = None,
         on_foreign_indexes: OnForeignIndexes | None = None,
     ) -> None:
-        """Copies an RDB file with a progress bar. Only the keys and libraries that `admit` accepts are restored."""
+        """Copies an RDB file with a progress bar. If it is a snapshot, `following` replays the writes after it."""
         with progress(f"copying {name}") as on_progress:
             copy_file(
                 file, self.target, on_progress, self.unsupported, replaces=self.replaces, tally=self.tally,
-                keeps_existing=self.keeps_existing, only_database=self.only_database, admit=admit,
+                keeps_existing=self.keeps_existing, only_database=self.only_database,
+                admit=following.admit if following else lambda _item: True,
+                on_unsupported_value=following.skip if following else lambda _key: None,
                 on_foreign_indexes=on_foreign_indexes, tunables=self.tunables,
             )  # fmt: skip
 
@@ -270,15 +272,16 @@ def _import_as_replica(
     addresses = list(masters.values()) or [first.address]
     with ExitStack() as closing:
         following = Following(
-            job.target, master_count=len(addresses), only_database=job.only_database, tunables=job.tunables, warn=warn
-        )
+            job.target, master_count=len(addresses), only_database=job.only_database, tunables=job.tunables, warn=warn,
+            skips_unsupported=job.unsupported.skips,
+        )  # fmt: skip
         closing.enter_context(following)
         replications: list[Replication] = []
         for each in addresses:
             replications.append(replication := _replicate(each, job.tunables) if replications else first)
             closing.callback(replication.close)
             following.add_master(replication)
-            _copy_snapshot(replication, job, following.admit if follows else lambda _item: True)
+            _copy_snapshot(replication, job, following if follows else None)
         with _reporting_progress(following, job.tally):
             if once:
                 if follows:
@@ -293,7 +296,7 @@ def _import_as_replica(
         print(f"{_describe_progress(following)}; clients can now switch to the new server", flush=True)
 
 
-def _copy_snapshot(replication: Replication, job: Import, admit: Admit) -> None:
+def _copy_snapshot(replication: Replication, job: Import, following: Following | None) -> None:
     """Copies a master's snapshot. If its search indexes have an unknown format, asks the master for them."""
     found: list[Conversion | None] = []
 
@@ -303,7 +306,7 @@ def _copy_snapshot(replication: Replication, job: Import, admit: Admit) -> None:
             job.unsupported.warn_of_foreign_indexes(conversion)
 
     with replication.snapshot:
-        job.copy(replication.snapshot, replication.address, admit, on_foreign_indexes)
+        job.copy(replication.snapshot, replication.address, following, on_foreign_indexes)
     if None not in found:
         return
     with tempfile.TemporaryFile() as file:
@@ -342,7 +345,7 @@ def _reporting_progress(following: Following, tally: Tally) -> Iterator[None]:
             error.args = (f"{stale}: {error}",)
         raise
     finally:
-        tally.followed = following.write_count
+        tally.followed, tally.skipped = following.write_count, following.skip_count
 
 
 @contextmanager
@@ -401,7 +404,7 @@ def _catch_up(following: Following, replications: list[Replication]) -> None:
 
 def _describe_progress(following: Following) -> str:
     copied = f" ({counted(following.copy_count, 'key')} copied again)" if following.copy_count else ""
-    return f"{counted(following.write_count, 'write')} followed{copied}"
+    return f"{counted(following.write_count, 'write')} followed{describe_skipped(following.skip_count)}{copied}"
 
 
 def _describe_lag(following: Following, replications: list[Replication], masters: dict[str, Address]) -> str:

@@ -18,6 +18,7 @@ from respkv.admin.client import Address, ClientError
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Replication
+from respkv.keyspace import rdb
 from respkv.resp.encoder import encode_commands
 from respkv.tunables import Tunables
 from tests.fuzz.clients import ARGUMENTS, WORDS
@@ -32,11 +33,12 @@ WRITES = [
     for line in (
         *("SELECT 1", "PING", "MULTI", "EXEC", "REPLCONF GETACK *", "CLUSTER SYNCSLOTS CONF", "FLUSHDB", "SWAPDB 0 1"),
         *("SET k v", "SET k a=(b)+|%~>*9999999 PXAT 9999999999999", "DEL k l", "PEXPIREAT k 9999999999999"),
-        *("MOVE k 2", "COPY k l DB 3", "RENAME k l", "RESTORE k 0 payload ABSTTL", "LMPOP 1 k LEFT", "MSETEX 1 k v"),
+        *("MOVE k 2", "COPY k l DB 3", "RENAME k l", "LMPOP 1 k LEFT", "MSETEX 1 k v"),
         *("XADD s MAXLEN ~ 5 LIMIT 9 1-1 f v", "XTRIM s MINID = 5", "HSET h f v", "HDEL h f", "FUNCTION DELETE a"),
         *("HPEXPIREAT h 9999999999999 FIELDS 1 f", "HSETEX h PXAT 9999999999999 FIELDS 1 f v"),
+        *("VADD k VALUES 1 1 e", "BF.ADD k x", "BF.INSERT k CAPACITY 9 ITEMS x", "MOVE k 20"),
     )
-]
+] + [[b"RESTORE", b"k", b"0", rdb.with_footer([b"\0\1v"], 16), b"ABSTTL"]]
 
 
 class ScriptedSocket:
@@ -89,7 +91,7 @@ def replication_streams(rng: Random) -> None:
     ):
         source = Replication(Address("source.invalid", 0), Tunables(import_retry_s=0))
         try:
-            _replay(source)
+            _replay(source, skips_unsupported=bool(rng.randrange(2)))
         finally:
             source.close()
             assert broken != "nothing" or source.consumed_offset == OFFSET + len(stream)
@@ -97,15 +99,19 @@ def replication_streams(rng: Random) -> None:
     assert broken != "nothing"
 
 
-def _replay(source: Replication) -> None:
+def _replay(source: Replication, *, skips_unsupported: bool) -> None:
     """Waits until the source has sent everything, then replays its writes until the import reports the end."""
     deadline = time.monotonic() + HANG_S
     while not source.failure:
         assert time.monotonic() < deadline, "the thread that receives the stream has died"
         time.sleep(0.0005)
     target: Any = mock.Mock(**{"now_ms.return_value": 0, "take_rejected.return_value": []})
-    with mock.patch("respkv.admin.transfer.live.following.Target", return_value=target):
-        following = Following([], master_count=1)
+    with (
+        mock.patch("respkv.admin.transfer.live.following.Target", return_value=target),
+        mock.patch("respkv.admin.transfer.live.following.has_database", lambda _nodes, _tunables, number: number < 16),
+        mock.patch("respkv.admin.transfer.live.skipping.key_positions", lambda *_: slice(1, 2)),
+    ):
+        following = Following([], master_count=1, skips_unsupported=skips_unsupported)
         following.add_master(source)
         with (
             mock.patch.object(following, "_copy", side_effect=lambda _keys: following._stale.clear()),

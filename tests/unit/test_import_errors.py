@@ -15,7 +15,7 @@ from respkv.cli.transfer import _reporting_progress, reporting_incomplete
 
 @pytest.mark.parametrize("error", [CannotContinue("writes are missing"), BadReplication("no snapshot", b"+OK")])
 def test_it_keeps_its_text_and_has_one_remedy(error: ClientError, capsys: pytest.CaptureFixture[str]) -> None:
-    text, tally, following = str(error), Tally(), Mock(stale_count=1, write_count=0)
+    text, tally, following = str(error), Tally(), Mock(stale_count=1, write_count=0, skip_count=0)
     with (
         pytest.raises(ClientError) as raised,
         reporting_incomplete(tally, "retry"),

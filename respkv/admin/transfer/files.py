@@ -240,6 +240,15 @@ def stream_database(snapshot: IO[bytes]) -> int:
     return 0  # if the file is corrupt, `check` reports it
 
 
+def unsupported_type_in(name: bytes, payload: bytes) -> str:
+    """Returns the `Key.unsupported_type` of the key `name` with a DUMP `payload`. Raises FileError."""
+    with suppress(rdb.BadFormat):
+        if len(payload) > rdb.OVERHEAD_BYTES:
+            source = Reader(payload, 1, len(payload), version=rdb.version_of(payload), available_bytes=_ANY_SIZE)
+            return _skip_any_value(payload[0], source, name)
+    raise FileError(f"the value of key '{printable(name[:60])}' is corrupt")
+
+
 def _unknown_code(code: int, version: int, where: str) -> FileError:
     cause = "the data is corrupt, or has an encoding that respkv does not know"
     if code in _HASH_TEMPLATE_CODES and version < VALKEY_VERSION:

@@ -7,6 +7,7 @@ state which respkv does not have.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Final
 
 import respkv.commands  # noqa: F401 - fills the table
@@ -36,6 +37,14 @@ _DROPPED_STREAM_OPTIONS: Final = {b"LIMIT": 2, b"IDMPAUTO": 2, b"IDMP": 3}
 
 A master replicates a trim with its exact result, so a replica ignores LIMIT.
 """
+_UNSUPPORTED_PREFIXES: Final = (b"CF.", b"CMS.", b"TDIGEST.", b"TOPK.", b"TS.", b"FT.SUG")
+_UNSUPPORTED_NAMES: Final = frozenset(
+    (
+        *(b"VADD", b"VREM", b"VSETATTR"),
+        *(b"ARDEL", b"ARDELRANGE", b"ARINSERT", b"ARMSET", b"ARRING", b"ARSEEK", b"ARSET"),
+        b"BF.LOAD",  # valkey-bloom
+    )
+)
 
 
 def for_client(command: list[bytes]) -> list[bytes] | None:
@@ -91,6 +100,18 @@ def keys_of(command: Sequence[bytes]) -> Sequence[bytes]:
         return spec_keys(resolve(command), command)
     except RespError:
         return ()
+
+
+def writes_unsupported_type(command: Sequence[bytes]) -> bool:
+    """Whether the command is known to write only keys of an unsupported type, and to create at most its first."""
+    if command[0] == b"BF.INSERT":  # valkey-bloom replicates the creation of a filter with its seed
+        return b"SEED" in _insert_options(command)
+    return command[0] in _UNSUPPORTED_NAMES or command[0].startswith(_UNSUPPORTED_PREFIXES)
+
+
+def _insert_options(command: Sequence[bytes]) -> list[bytes]:
+    """The arguments of BF.INSERT between the key and ITEMS, in upper case."""
+    return list(takewhile(lambda word: word != b"ITEMS", map(bytes.upper, command[2:])))
 
 
 def is_replayable(command: Sequence[bytes]) -> bool:

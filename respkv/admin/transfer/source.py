@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import hiredis
 
 from respkv.admin.client import Address, ClientError, parse_info
-from respkv.admin.transfer.pipeline import Pipeline, checked
+from respkv.admin.transfer.pipeline import Pipeline, ReadingPipeline, checked
 from respkv.errors import is_unknown_command
 from respkv.keyspace.rdb import with_known_version
 
@@ -114,6 +114,16 @@ def unknown_master(address: Address) -> CannotContinue:
     return CannotContinue(
         f"{address} became a master of the source after the import began, so its writes are missing", "TOPOLOGY"
     )
+
+
+def key_positions(address: Address, name: bytes) -> slice:
+    """The keys among the words of the source's command `name`; none if they vary, or if the source does not tell."""
+    with ReadingPipeline(address) as server:
+        reply = server.ask([("COMMAND", "INFO", name)])[0]
+    match reply:
+        case [[_, _, [*flags], int(first), int(last), int(step), *_]] if first and b"movablekeys" not in flags:
+            return slice(first, last + 1 or None, step)
+    return slice(0)
 
 
 def read_keys(

@@ -3,7 +3,7 @@
 The log is not replayed on the target. There, keys would expire before later commands renew them, a command could span
 shards or be lost in a failover, FLUSHALL would delete unrelated data, and an error would leave a partial import.
 
-An *unsupported key*, such as a Bloom filter, is represented by a placeholder string, so that DEL, RENAME and
+An *unsupported key*, such as a vector set, is represented by a placeholder string, so that DEL, RENAME and
 expiry apply to it. The placeholders that remain at the end are reported. A key whose name respkv does not accept
 has an *alias* during the replay.
 """
@@ -23,7 +23,13 @@ from respkv.admin.transfer.aof import parser
 from respkv.admin.transfer.aof.scratch import FROZEN_MS, ScratchShard
 from respkv.admin.transfer.declarations import CREATE, not_imported
 from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
-from respkv.admin.transfer.rewriting import for_client, keys_of, other_databases, with_other_database
+from respkv.admin.transfer.rewriting import (
+    for_client,
+    keys_of,
+    other_databases,
+    with_other_database,
+    writes_unsupported_type,
+)
 from respkv.admin.transfer.target.indexes import WITHOUT_EFFECT, changes_indexes
 from respkv.admin.transfer.target.pieces import STRING_CODE, restoring
 from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
@@ -48,6 +54,7 @@ _USING_THE_CLOCK: Final = (b"XCLAIM", b"XAUTOCLAIM", b"XGROUP", b"XREADGROUP")  
 _SCRIPTS: Final = (b"EVAL", b"EVALSHA", b"FCALL")
 _RELATIVE_EXPIRY: Final = (b"EXPIRE", b"PEXPIRE", b"SETEX", b"PSETEX", b"HEXPIRE", b"HPEXPIRE")
 _EXPIRY_OPTIONS_AT: Final = {b"SET": 3, b"GETEX": 2}
+_VALKEY_FILTER: Final = "module type bloomfltr"
 _USE_RDB: Final = "load the file in the server that wrote it, run SAVE, and import the RDB file"
 
 
@@ -103,6 +110,7 @@ class _Replay:
         self._placeholder = os.urandom(16)  # followed by the reason
         self._stored_in = list(range(DATABASES_MAX))  # by database; SWAPDB changes this instead of rewriting keys
         self._aliased: dict[bytes, bytes] = {}  # the original name of each alias
+        self._has_valkey_filters = False  # a server has one Bloom filter module, so all BF commands are then Valkey's
         self._at = 0  # the offset of the current item
         self._batch: list[list[bytes]] = []
         self._batch_offsets: list[int] = []
@@ -152,13 +160,15 @@ class _Replay:
         elif database >= DATABASES_MAX:
             self._unsupported.add("key", out_of_range(database), item.name)
         elif item.unsupported_type:
-            expiry = [b"PXAT", b"%d" % item.expire_ms] if item.expire_ms else []
-            self._add(
-                database, [b"SET", item.name, self._placeholder + f"of {item.unsupported_type}".encode(), *expiry]
-            )
+            self._set_placeholder(database, item.name, item.unsupported_type, item.expire_ms)
         else:
             for command in restoring(item.name, item.expire_ms, item.payload, replaces=False):
                 self._add(database, list(map(_as_bytes, command)))
+
+    def _set_placeholder(self, database: int, key: bytes, unsupported_type: str, expire_ms: int) -> None:
+        self._has_valkey_filters |= unsupported_type == _VALKEY_FILTER
+        expiry = [b"PXAT", b"%d" % expire_ms] if expire_ms else []
+        self._add(database, [b"SET", key, self._placeholder + f"of {unsupported_type}".encode(), *expiry])
 
     def _replay(self, database: int, command: list[bytes]) -> None:
         name = command[0]
@@ -173,8 +183,13 @@ class _Replay:
             self._replay_out_of_range(database, others, command)
         elif changes_indexes(command):
             self._change_indexes(command)
+        elif name.startswith(b"BF.") and (self._has_valkey_filters or writes_unsupported_type(command)):
+            self._has_valkey_filters = True
+            self._replay_unknown(database, command)
         elif name not in COMMANDS:
             self._replay_unknown(database, command)
+        elif name == b"RESTORE" and (unsupported_type := files.unsupported_type_in(command[1], command[3])):
+            self._set_placeholder(database, command[1], unsupported_type, int(_with_absolute_ttl(command)[2]))
         elif not can_run(command) or not _is_data_command(command):
             raise _cannot_replay(self._at, command, "it is not a valid data command")
         elif name == b"SWAPDB":
@@ -224,7 +239,8 @@ class _Replay:
         By the convention of Redis modules, the key is the first argument.
         """
         name = command[0][:40].decode(errors="replace")
-        self._unsupported.add("command", f"named {name}, which respkv does not have", command[min(1, len(command) - 1)])
+        reason = "for an unsupported type" if command[0] in COMMANDS else "which respkv does not have"
+        self._unsupported.add("command", f"named {name}, {reason}", command[min(1, len(command) - 1)])
         if len(command) > 1:
             self._add(database, [b"SET", command[1], self._placeholder + f"written by {name}".encode(), b"KEEPTTL"])
 

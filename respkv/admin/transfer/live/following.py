@@ -19,25 +19,28 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Final, Self
 
 import hiredis
 
 from respkv.admin.client import Address, ClientError, Outcome, is_transient, outcome_of
-from respkv.admin.transfer.files import Declaration, Item, Library
+from respkv.admin.transfer.files import Declaration, Item, Key, Library, unsupported_type_in
 from respkv.admin.transfer.live.batches import PlannedWrite, ReplayBatch, WriteGroup
 from respkv.admin.transfer.live.deadlines import NEVER, Deadlines
 from respkv.admin.transfer.live.protocol import interpreting
 from respkv.admin.transfer.live.replication import Replication, Write
+from respkv.admin.transfer.live.skipping import Skipping, is_unsupported
 from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases
 from respkv.admin.transfer.source import CannotContinue, KeyState, Redirect, read_keys, unknown_master
-from respkv.admin.transfer.target.connection import Target, TargetUnavailable
+from respkv.admin.transfer.target.connection import Target, TargetUnavailable, has_database
 from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
 from respkv.admin.transfer.target.pieces import restoring
-from respkv.admin.transfer.target.unsupported import unsupported_name
+from respkv.admin.transfer.target.unsupported import unsupported_name, unsupported_reason
 from respkv.errors import KnownError
 from respkv.keyspace.hash_slot import slot_of
+from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -106,7 +109,7 @@ class Following:
     Raises ClientError when the import cannot continue.
 
     With `only_database`, writes to the other databases are ignored. `warn` reports the search commands that the target
-    rejects.
+    rejects, and the data that `skips_unsupported` omits (`respkv.admin.transfer.live.skipping`).
     """
 
     def __init__(
@@ -115,6 +118,7 @@ class Following:
         *,
         master_count: int,
         only_database: int | None = None,
+        skips_unsupported: bool = False,
         tunables: Tunables = DEFAULT_TUNABLES,
         warn: Callable[[str], None] = lambda _text: None,
     ) -> None:
@@ -129,6 +133,7 @@ class Following:
         self._masters: list[_Master] = []
         self._holders = _Holders() if master_count > 1 else None
         self._deadlines = Deadlines()
+        self._skipping = Skipping(partial(has_database, nodes, tunables), warn) if skips_unsupported else None
         self._only_database = only_database
         self._databases = {only_database or 0}
         self._stale: dict[bytes, None] = {}
@@ -138,6 +143,11 @@ class Following:
     @property
     def stale_count(self) -> int:
         return len(self._stale)
+
+    @property
+    def skip_count(self) -> int:
+        """The number of writes in `write_count` that were skipped because they use unsupported data."""
+        return self._skipping.write_count if self._skipping else 0
 
     @property
     def _target(self) -> Target[PlannedWrite | None]:
@@ -165,6 +175,11 @@ class Following:
             return False
         self._deadlines.restored(item.position.database, item.name, item.expire_ms, item.payload)
         return True
+
+    def skip(self, key: Key) -> None:
+        """Records a key of the newest master's RDB snapshot whose value is unsupported."""
+        if self._skipping and self.admit(key._replace(expire_ms=0)):
+            self._skipping.add(key.position.database, key.name)
 
     def advance(self) -> bool:
         """Applies a batch of each master's writes and copies the stale keys; returns whether there were any writes."""
@@ -197,10 +212,16 @@ class Following:
         if received.end > master.copied_until:
             master.copied.clear()
         with interpreting(received.command):
-            if (write := self._select(received)) is None:
+            write = self._select(received)
+            if write and self._skipping:
+                write = self._skipping.select(write)
+            if write is None:
                 return
             self._use_databases([write.database, *other_databases(write.command)])
-            keys = keys_of(write.command)
+            if self._skipping and is_unsupported(write.command):
+                keys = self._skipping.skip_unsupported(master.replication.address, write.command)
+            else:
+                keys = keys_of(write.command)
             planned = self._plan(master, write, keys, now_ms) if keys else None
         if not keys:
             self._execute(batch.take())
@@ -235,11 +256,11 @@ class Following:
                 self._mark_stale(master.copied)
 
     def _plan(self, master: _Master, write: Write, keys: Sequence[bytes], now_ms: int) -> PlannedWrite | None:
-        """Returns the plan for replaying `write`, or None if its keys are copied from the source instead.
+        """Returns the plan for replaying `write`, or None if it is skipped or its keys are copied from the source.
 
-        In that case, each key whose last copy does not include the write becomes stale.
+        In the latter case, each key whose last copy does not include the write becomes stale.
         """
-        database, command, end = write
+        _, command, end = write
         if self._holders:
             deletes = command[0] in (b"DEL", b"UNLINK")
             self._mark_stale([key for key in keys if not self._holders.accepts(master, key, deletes=deletes)])
@@ -250,9 +271,15 @@ class Following:
             and is_replayable(command)
             and self._stale.keys().isdisjoint(keys)
         ):
-            safe_until_ms = self._deadlines.safe_until(database, command, keys)
+            if self._skipping:
+                remainder = self._skipping.reduce(write, keys)
+                self._mark_stale(remainder.stale)
+                if remainder.write is None:
+                    return None
+                write, keys = remainder.write, keys_of(remainder.write.command)
+            safe_until_ms = self._deadlines.safe_until(write.database, write.command, keys)
             if safe_until_ms > now_ms:
-                self._deadlines.record(database, command, keys, now_ms)
+                self._deadlines.record(write.database, write.command, keys, now_ms)
                 return PlannedWrite(write, keys, safe_until_ms)
         self._mark_stale(uncopied)
         return None
@@ -298,6 +325,8 @@ class Following:
         if name in _FLUSHING and self._holders:
             raise CannotContinue(f"one of several masters ran {name.decode()}")
         self._deadlines.record_keyless(write.database, write.command)
+        if self._skipping:
+            self._skipping.record_keyless(write)
         if name != b"FUNCTION":
             self._mark_stale([key for key, offset in master.copied.items() if offset >= write.end])
         if name == b"SWAPDB":
@@ -341,10 +370,12 @@ class Following:
             self.copy_error, self._copy_at = str(error), time.monotonic() + _RETRY_S
             return
         self.copy_error = ""
+        for key, (_, state) in states.items():
+            self._omit_unsupported(key, state)
         try:
             for key, (_, state) in states.items():
                 for database, (expire_ms, payload) in state.values.items():
-                    if not payload and unsupported_name(key):  # it was skipped, and the target refuses even its DEL
+                    if unsupported_name(key):  # it was skipped, and the target refuses even its DEL
                         continue
                     commands = restoring(key, expire_ms, payload, replaces=True) if payload else [("DEL", key)]
                     for command in commands:
@@ -355,6 +386,18 @@ class Following:
             return
         for key, (master, state) in states.items():
             self._record_copy(key, master, state)
+
+    def _omit_unsupported(self, key: bytes, state: KeyState) -> None:
+        """Makes the unsupported values in `state` absent. Raises CannotContinue if they may not be skipped."""
+        for database, (_, payload) in state.values.items():
+            reason = unsupported_reason(key, unsupported_type_in(key, payload)) if payload else ""
+            if self._skipping:
+                self._skipping.record_copy(database, key, reason, exists=bool(payload))
+            elif reason:
+                problem = f"cannot import the key '{printable(key[:60])}' {reason}"
+                raise CannotContinue(problem, alternative=", and with --skip-unsupported")
+            if reason:
+                state.values[database] = 0, None
 
     def _record_copy(self, key: bytes, master: _Master, state: KeyState) -> None:
         del self._stale[key]

@@ -17,7 +17,7 @@ from respkv.admin.transfer.target.connection import Target, TargetUnavailable, h
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.admin.transfer.target.restorer import OnExisting, Restorer
 from respkv.admin.transfer.target.tally import Tally
-from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_name
+from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_reason
 from respkv.keyspace import rdb
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
@@ -37,6 +37,7 @@ def copy_file(
     tally: Tally | None = None,
     only_database: int | None = None,
     admit: Admit = lambda _item: True,
+    on_unsupported_value: Callable[[Key], None] = lambda _key: None,
     on_foreign_indexes: OnForeignIndexes | None = None,
     tunables: Tunables = DEFAULT_TUNABLES,
 ) -> int:
@@ -45,7 +46,8 @@ def copy_file(
     The whole file is verified, and the keys that respkv cannot import are reported, before anything is written.
     `unsupported` collects those keys, and `only_database` restricts the copy to one database. An existing key is an
     error, unless `replaces` or `keeps_existing` is set. `tally` tells how far a copy has come that fails.
-    `on_foreign_indexes` replaces the warnings about foreign indexes.
+    `on_foreign_indexes` replaces the warnings about foreign indexes. `on_unsupported_value` receives the keys that
+    are omitted because of their values.
 
     Raises FileError if the file is corrupt or unsupported, and ClientError if a request fails.
     """
@@ -74,6 +76,8 @@ def copy_file(
         nonlocal checked
         if is_selected(key) and not is_copied(key):
             unsupported.add("key", _unsupported(key) or out_of_range(key.position.database), key.name)
+            if key.unsupported_type and is_in_range(key.position.database):
+                on_unsupported_value(key)
         checked += 1
         if checked % _PROGRESS_INTERVAL_KEYS == 0:
             on_progress(key.position.at // 10, size)  # the check counts as a tenth of the progress
@@ -100,7 +104,7 @@ def copy_file(
 
 def _unsupported(key: Key) -> str:
     """Returns why no respkv cluster can store `key`, or an empty string."""
-    return f"of {key.unsupported_type}" if key.unsupported_type else unsupported_name(key.name)
+    return unsupported_reason(key.name, key.unsupported_type)
 
 
 def _existing_declarations(node: Address) -> set[Command]:

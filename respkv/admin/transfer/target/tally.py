@@ -20,6 +20,7 @@ class Tally:
         doubtful: the copied keys that existed when they were sent again after a failure. The first attempt may have
             written them, or the target had them before.
         followed: the writes of a running source that were replayed after its snapshot.
+        skipped: those of the followed writes that were skipped because they use unsupported data.
         is_partial: the target may have been changed, and the import has not finished.
     """
 
@@ -30,6 +31,7 @@ class Tally:
     unconfirmed: int = 0
     doubtful: int = 0
     followed: int = 0
+    skipped: int = 0
     is_partial: bool = False
 
     def describe_result(self) -> str:
@@ -49,7 +51,12 @@ class Tally:
         """Describes what an import has written that stops now."""
         unconfirmed = f" (and up to {self.unconfirmed} more, unconfirmed)" if self.unconfirmed else ""
         followed = f", {counted(self.followed, 'write')} followed" if self.followed else ""
-        return f"{counted(self.copied, 'key')} written{unconfirmed}{followed}"
+        return f"{counted(self.copied, 'key')} written{unconfirmed}{followed}{describe_skipped(self.skipped)}"
+
+
+def describe_skipped(count: int) -> str:
+    """The text that follows the number of followed writes, if `count` of them were skipped."""
+    return f", of which {count} skipped" if count else ""
 
 
 def how_to_complete(*, is_live: bool, replaces: bool, keeps_existing: bool) -> str:

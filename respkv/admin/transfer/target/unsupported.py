@@ -25,7 +25,7 @@ class Unsupported:
 
     def __init__(self, report: Callable[[str], None], *, skips: bool) -> None:
         self._report = report
-        self._skips = skips
+        self.skips = skips
         self._counts: Counter[tuple[str, str]] = Counter()
         self._examples: dict[tuple[str, str], list[bytes]] = {}
         self._warned: set[str] = set()
@@ -56,9 +56,9 @@ class Unsupported:
         self._counts, self._examples = Counter(), {}
         for (noun, reason), count in counts.items():
             names = ", ".join(repr(name.decode(errors="replace")) for name in examples[noun, reason])
-            verdict = "warning: skipping" if self._skips else "cannot import"
+            verdict = "warning: skipping" if self.skips else "cannot import"
             self._report(f"{verdict} {count} {noun}{'s' * (count > 1)} {reason} (for example {names})")
-        if counts and not self._skips:
+        if counts and not self.skips:
             raise FileError("the source has unsupported data; --skip-unsupported imports everything else")
 
 
@@ -67,6 +67,11 @@ def unsupported_name(key: bytes) -> str:
     if len(key) > KEY_BYTES_MAX:
         return f"with a name of more than {KEY_BYTES_MAX} bytes"
     return "with the prefix that respkv reserves for itself" if key.startswith(RESERVED) else ""
+
+
+def unsupported_reason(key: bytes, unsupported_type: str) -> str:
+    """Like `unsupported_name`, but also considers the key's value, as `files.Key.unsupported_type` describes it."""
+    return f"of {unsupported_type}" if unsupported_type else unsupported_name(key)
 
 
 def out_of_range(database: int) -> str:
