@@ -15,18 +15,18 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Event
 from typing import IO, BinaryIO, Final
 
 from respkv.admin.backup.target import refuse_standby
 from respkv.admin.client import Address, Client, ClientError, is_transient
-from respkv.admin.overview import gather
+from respkv.admin.overview import gather, query_node
 from respkv.admin.transfer.comparing import definition_differences, differences
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.admin.transfer.export.output import creating
-from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer
+from respkv.admin.transfer.files import FileError, OnForeignIndexes, Writer, redis_version
 from respkv.admin.transfer.foreign import Conversion
 from respkv.admin.transfer.inputs import open_as_rdb
 from respkv.admin.transfer.live.following import Following
@@ -80,7 +80,7 @@ class Import:
     only_database: int | None
     tally: Tally
     tunables: Tunables
-    advice: str = ""  # printed with the result
+    advice: dict[str, str] = field(default_factory=dict)  # by option; printed with the result
 
     def copy(
         self,
@@ -98,6 +98,8 @@ class Import:
                 on_unsupported_value=following.skip if following else lambda _key: None,
                 on_foreign_indexes=on_foreign_indexes, tunables=self.tunables,
             )  # fmt: skip
+        if advice := _version_advice(redis_version(file), self.target[0]):
+            self.advice["redis-version"] = advice
 
     def report(self) -> None:
         """Prints the result of the copy."""
@@ -107,8 +109,8 @@ class Import:
                 f"{counted(self.tally.doubtful, 'key')} already existed when sent again after a failure; "
                 "any that the target had before the import were not overwritten"
             )
-        if self.advice:
-            print_error(self.advice)
+        for advice in filter(None, self.advice.values()):
+            print_error(advice)
 
 
 def is_address(source: str) -> bool:
@@ -218,7 +220,7 @@ def _import_server(address: Address, job: Import, *, once: bool) -> None:
         masters = cluster_masters(address) if is_cluster(address) else {}
         addresses = list(masters.values()) or [address]
         if not masters:
-            job = replace(job, advice=_standalone_advice(job.target[0]))
+            job.advice["strict-standalone"] = _standalone_advice(job.target[0])
         # Keys may move between masters while their snapshots are taken. Following finds them, but overwrites keys.
         follows = not once or (len(addresses) > 1 and not job.keeps_existing)
         if follows:
@@ -240,6 +242,26 @@ def _standalone_advice(target: Address) -> str:
         f"the source is a standalone server: set `strict-standalone yes` on {names} before clients switch, or those"
         " that detect their mode will take respkv for a Redis Cluster"
     )
+
+
+def _version_advice(version: str, target: Address) -> str:
+    """Advises `redis-version` if the source's `version` is a later release than respkv reports."""
+    if not _release(version):
+        return ""
+    node = query_node(target)
+    reported = node.info.get("redis_version", "")
+    if not node.shards or _release(version) <= _release(reported):
+        return ""
+    return (
+        f"the source is Redis {version}, but respkv reports {reported}: set `redis-version {version}` on all nodes"
+        " before clients switch, or those that check the version may refuse newer commands"
+    )
+
+
+def _release(version: str) -> tuple[int, ...]:
+    """The major and minor number of a Redis version; empty for any other text, or a development build's 255.255.255."""
+    match = re.fullmatch(r"([0-9]{1,2})\.([0-9]{1,2})\.[0-9]{1,3}", version)
+    return tuple(map(int, match.groups())) if match else ()
 
 
 def _replicate(address: Address, tunables: Tunables) -> Replication:

@@ -39,6 +39,7 @@ _MAGICS: Final = {MAGIC: 4, b"VALKEY": 3}
 """Each magic string, with the number of version digits that follow it."""
 HEAD_BYTES: Final = 9
 FOOTER_BYTES: Final = 8
+REDIS_VERSION_FIELD: Final = b"redis-ver"
 _CRC_SINCE: Final = 5
 _ANY_SIZE: Final = 1 << 62
 _CHUNK_BYTES: Final = 4 << 20
@@ -228,6 +229,12 @@ def aux_field(data: bytes | mmap, name: bytes) -> bytes | None:
             if found == name:
                 return value
     return None
+
+
+def redis_version(file: IO[bytes]) -> str:
+    """The version of the Redis that wrote an RDB file, or an empty string."""
+    with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
+        return (aux_field(data, REDIS_VERSION_FIELD) or b"").decode(errors="replace")
 
 
 def stream_database(snapshot: IO[bytes]) -> int:

@@ -14,11 +14,11 @@ from typing import Any
 
 import hiredis
 
-from respkv.admin.client import Address, ClientError, error_code, is_transient
+from respkv.admin.client import Address, ClientError, error_code, is_transient, parse_info
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.comparing import batches, databases, keys_of
 from respkv.admin.transfer.definitions import is_server_failure
-from respkv.admin.transfer.files import FileError, Output, Writer
+from respkv.admin.transfer.files import REDIS_VERSION_FIELD, FileError, Output, Writer
 from respkv.admin.transfer.pipeline import ReadingPipeline, checked
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.errors import is_unknown_command
@@ -39,7 +39,7 @@ def write_snapshot(
     Raises ClientError if a request fails or slots move during the scan, FileError if the masters use incompatible RDB
     versions or the temporary directory is unwritable, and OSError if other I/O fails.
     """
-    writer = None
+    writer, aux = None, {REDIS_VERSION_FIELD: _redis_version(masters[0]).encode()}
     try:
         with failing_if_slots_move(masters), closing(sqlite3.connect("")) as seen:
             seen.execute("CREATE TABLE seen (db INTEGER, name BLOB, PRIMARY KEY (db, name)) WITHOUT ROWID")
@@ -47,13 +47,13 @@ def write_snapshot(
                 if not seen.execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", (database, name)).rowcount:
                     continue
                 version = rdb.version_of(payload)
-                writer = writer or Writer(output, version)
+                writer = writer or Writer(output, version, aux)
                 if (version >= VALKEY_VERSION) != (writer.version >= VALKEY_VERSION):  # their type codes conflict
                     raise FileError("the masters use incompatible RDB versions; finish upgrading them first")
                 writer.add(database, name, expire_ms, payload)
     except sqlite3.Error as error:
         raise FileError(f"cannot write to the temporary directory: {error}") from None
-    writer = writer or Writer(output)
+    writer = writer or Writer(output, aux=aux)
     with ReadingPipeline(masters[0]) as server:
         libraries = server.ask([("FUNCTION", "DUMP")])[0]
     if isinstance(libraries, bytes):
@@ -65,6 +65,12 @@ def write_snapshot(
     if not only_database:
         writer.add_declarations(declarations_at(masters[0], warn))
     writer.close()
+
+
+def _redis_version(master: Address) -> str:
+    with ReadingPipeline(master) as server:
+        info = server.ask([("INFO", "server")])[0]
+    return parse_info(info.decode(errors="replace")).get("redis_version", "") if isinstance(info, bytes) else ""
 
 
 def _scan(

@@ -111,6 +111,7 @@ class _Replay:
         self._stored_in = list(range(DATABASES_MAX))  # by database; SWAPDB changes this instead of rewriting keys
         self._aliased: dict[bytes, bytes] = {}  # the original name of each alias
         self._has_valkey_filters = False  # a server has one Bloom filter module, so all BF commands are then Valkey's
+        self._aux: dict[bytes, bytes] = {}
         self._at = 0  # the offset of the current item
         self._batch: list[list[bytes]] = []
         self._batch_offsets: list[int] = []
@@ -121,6 +122,8 @@ class _Replay:
         warn = self._unsupported.warn_of_foreign_indexes
         start = files.check_prefix(data, on_foreign_indexes=warn) if files.is_rdb(data) else 0
         end, database = parser.complete_end(data, start), 0
+        if start and (version := files.aux_field(data, files.REDIS_VERSION_FIELD)):
+            self._aux[files.REDIS_VERSION_FIELD] = version
         for item in files.read(data) if start else ():
             self._at = item.position.at
             self._restore(item)
@@ -138,7 +141,7 @@ class _Replay:
 
     def write(self, output: Output) -> None:
         """Writes the result as an RDB file, and records the unsupported keys that still exist."""
-        writer = Writer(output)
+        writer = Writer(output, aux=self._aux)
         writer.add_libraries(self._shard.libraries())
         writer.add_declarations(self._shard.declarations())
         for stored_in, stored_name, expire_ms, payload in self._shard.live_keys():
