@@ -8,17 +8,20 @@ from mmap import ACCESS_READ, mmap
 from typing import IO, Final
 
 from respkv.admin.client import Address, ClientError
+from respkv.admin.overview import query_node
 from respkv.admin.transfer import OnProgress
 from respkv.admin.transfer.declarations import CREATE, Command
 from respkv.admin.transfer.definitions import read_libraries
 from respkv.admin.transfer.files import Declaration, FileError, Item, Key, OnForeignIndexes, Position, check, read
 from respkv.admin.transfer.pipeline import ReadingPipeline
-from respkv.admin.transfer.target.connection import Target, TargetUnavailable, has_database
+from respkv.admin.transfer.target.connection import Target, TargetError, TargetUnavailable, has_database
 from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.admin.transfer.target.restorer import OnExisting, Restorer
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_reason
+from respkv.errors import KnownError
 from respkv.keyspace import rdb
+from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 Admit = Callable[[Item], bool]
@@ -57,6 +60,7 @@ def copy_file(
     is_in_range, checked = cache(partial(has_database, nodes, tunables)), 0
     existing_libraries = cache(lambda: {rdb.dump_libraries([code]) for code in libraries_at(nodes[0])})
     existing_declarations = cache(partial(_existing_declarations, nodes[0]))
+    module_types: set[int] = set()
 
     def is_selected(key: Key) -> bool:
         return only_database in (None, key.position.database)
@@ -78,6 +82,8 @@ def copy_file(
             unsupported.add("key", _unsupported(key) or out_of_range(key.position.database), key.name)
             if key.unsupported_type and is_in_range(key.position.database):
                 on_unsupported_value(key)
+        elif key.module_type is not None and is_selected(key):
+            module_types.add(key.module_type)
         checked += 1
         if checked % _PROGRESS_INTERVAL_KEYS == 0:
             on_progress(key.position.at // 10, size)  # the check counts as a tenth of the progress
@@ -89,6 +95,7 @@ def copy_file(
         on_foreign_indexes = on_foreign_indexes or unsupported.warn_of_foreign_indexes
         check(data, inspect, (lambda _conversion: None) if only_database else on_foreign_indexes)
         unsupported.report()
+        _check_cluster_version(nodes[0], module_types)
         with Target[Position](nodes, tunables) as target:
             on_existing: OnExisting = "replace" if replaces else "keep" if keeps_existing else "fail"
             restorer = Restorer(target, tally, on_existing, unsupported.warn)
@@ -105,6 +112,15 @@ def copy_file(
 def _unsupported(key: Key) -> str:
     """Returns why no respkv cluster can store `key`, or an empty string."""
     return unsupported_reason(key.name, key.unsupported_type)
+
+
+def _check_cluster_version(node: Address, type_codes: set[int]) -> None:
+    """Raises TargetError if the target reports a cluster version that does not allow one of the types."""
+    if not type_codes or (cluster := query_node(node).membership) is None:
+        return
+    version, name = max((DATA_TYPES[code].cluster_version, DATA_TYPES[code].name) for code in type_codes)
+    if cluster.version < version:
+        raise TargetError(KnownError.NEEDS_VERSION.format(f"the type {name}", version), "ERR")
 
 
 def _existing_declarations(node: Address) -> set[Command]:
