@@ -547,7 +547,7 @@ _SOURCE = (
     "An RDB file, an append-only file or directory, - for standard input, or "
     f"redis://[[user]:password@]host:port[/database]. {_SOURCE_PASSWORD} [default: standard input]"
 )
-_SKIP = "Omit keys of modules other than JSON, arrays, and databases that the target lacks."
+_SKIP = "Omit keys of unsupported types, databases that the target lacks, and later writes to them."
 _FILE = "The file to write; it must not exist. A name that ends in .gz selects gzip. [default: standard output]"
 
 

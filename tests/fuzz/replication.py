@@ -109,7 +109,7 @@ def _replay(source: Replication, *, skips_unsupported: bool) -> None:
     with (
         mock.patch("respkv.admin.transfer.live.following.Target", return_value=target),
         mock.patch("respkv.admin.transfer.live.following.has_database", lambda _nodes, _tunables, number: number < 16),
-        mock.patch("respkv.admin.transfer.live.skipping.key_positions", lambda *_: slice(1, 2)),
+        mock.patch("respkv.admin.transfer.live.skipping.key_positions", return_value=slice(1, 2)),
     ):
         following = Following([], master_count=1, skips_unsupported=skips_unsupported)
         following.add_master(source)

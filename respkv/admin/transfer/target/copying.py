@@ -88,9 +88,6 @@ def copy_file(
         if checked % _PROGRESS_INTERVAL_KEYS == 0:
             on_progress(key.position.at // 10, size)  # the check counts as a tenth of the progress
 
-    def on_offset(at: int) -> None:
-        on_progress(size // 10 + at * 9 // 10, size)
-
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         on_foreign_indexes = on_foreign_indexes or unsupported.warn_of_foreign_indexes
         check(data, inspect, (lambda _conversion: None) if only_database else on_foreign_indexes)
@@ -102,11 +99,15 @@ def copy_file(
             first, before = Position(), tally.copied
             while True:
                 try:
-                    _copy(filter(is_needed, read(data, first)), restorer, on_offset, admit)
+                    _copy(filter(is_needed, read(data, first)), restorer, partial(_on_copied, on_progress, size), admit)
                     target.flush()
                     return tally.copied - before
                 except TargetUnavailable:
                     first = restorer.reconnect()
+
+
+def _on_copied(on_progress: OnProgress, size: int, at: int) -> None:
+    on_progress(size // 10 + at * 9 // 10, size)
 
 
 def _unsupported(key: Key) -> str:
