@@ -113,6 +113,8 @@ class Observer:
         it. The entry is about to be applied: it writes `keys` and, if `flushed`, flushes a database."""
         self.flushed = self.flushed or flushed
         self.writers.update(dict.fromkeys(keys, b""))
+        if flushed:
+            self.writers.pop(b"", None)  # the key of the flush's own record
 
     def flushing(self) -> None:
         """Called before one or all databases are flushed."""

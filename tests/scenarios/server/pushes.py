@@ -30,6 +30,11 @@ def message(text: str) -> list:
     return [b"message", b"news", text.encode()]
 
 
+def is_silent(client, seconds: float) -> bool:
+    """Unlike `Socket.wait`, it also notices what has arrived together with the last reply."""
+    return not (client.has_reply or client.socket.wait(seconds))
+
+
 def release_later(sim: Sim, hold) -> None:
     sim.run(0.1)
     hold.release()

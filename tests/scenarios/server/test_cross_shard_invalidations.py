@@ -9,7 +9,7 @@ import pytest
 from respkv.raft.messages import ACK
 from respkv.server.events.peer_messages import CHANGED
 from respkv.shard.protocol.messages import FORWARD
-from tests.scenarios.server.pushes import OUTCOME, invalidation, release_later, tracking
+from tests.scenarios.server.pushes import OUTCOME, invalidation, is_silent, release_later, tracking
 from tests.sim.cluster import Sim
 
 SET_BOTH = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)"
@@ -55,7 +55,7 @@ def test_a_client_that_starts_tracking_after_a_flush_is_not_told_of_it(mode, is_
         client = sim.send("c", "HELLO 3", "FLUSHALL", f"CLIENT TRACKING {mode}")
         release_later(sim, outcomes)
         assert client.replies(3)[1:] == [b"OK", b"OK"]
-        assert not client.socket.wait(0.5)
+        assert is_silent(client, 0.5)
 
 
 def test_a_reply_waits_for_a_participant_for_longer_than_the_cluster_timeout():
@@ -66,7 +66,7 @@ def test_a_reply_waits_for_a_participant_for_longer_than_the_cluster_timeout():
         client.send(f"MSET {key} 1 {other} 1", "PING")
         sim.run_until("decision_committed")
         question = sim.hold(FORWARD, sources="b", targets="a")  # the participant asks for the outcome
-        assert not client.socket.wait(1.0)
+        assert is_silent(client, 1.0)
         outcomes.release()
         question.release()
         assert client.replies(3)[-2:] == [invalidation(key), b"PONG"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from respkv.raft.messages import ACK
-from tests.scenarios.server.pushes import atomically, invalidation, listen, message, release_later, tracking
+from tests.scenarios.server.pushes import atomically, invalidation, is_silent, listen, message, release_later, tracking
 from tests.sim.cluster import Sim
 
 
@@ -33,7 +33,7 @@ def test_an_invalidation_does_not_wait_for_a_later_write_to_a_slow_shard(before)
         client.send(f"SET {slow} 1")
         release_later(sim, commits[0])
         assert client.replies(len(before) + 2)[-2:] == [b"OK", invalidation(key)]
-        assert not client.socket.wait(0.05)
+        assert is_silent(client, 0.05)
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.01], ids=["one batch", "two batches"])
@@ -66,7 +66,7 @@ def test_with_redirect_a_key_that_a_transaction_writes_and_then_reads_stays_trac
         client("SET key 2")
         assert target.reply() == invalidation("key")
         client("SET key 3")
-        assert not target.socket.wait(0.05)
+        assert is_silent(target, 0.05)
 
 
 @pytest.mark.parametrize("refused", ["NOSUCH", "GET"])
@@ -124,7 +124,7 @@ READS = {
 
 
 def assert_tracked(sim: Sim, client, key: str) -> None:
-    assert not client.socket.wait(0.05)
+    assert is_silent(client, 0.05)
     sim.call("a", f"SET {key} changed")
     assert client.reply() == invalidation(key)
 
@@ -210,7 +210,7 @@ def test_an_invalidation_follows_an_old_value_whose_reply_waits_for_another_shar
         client.send(f"INCR {{{slow}}}", f"GET {key}")
         sim.run(0.01)
         sim.call("c", f"SET {key} new")
-        assert not client.socket.wait(0.05)
+        assert is_silent(client, 0.05)
         commits.release()
         assert client.replies(3) == [1, b"old", invalidation(key)]
 

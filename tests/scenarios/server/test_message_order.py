@@ -13,6 +13,7 @@ from tests.scenarios.server.pushes import (
     SET_AND_PUBLISH,
     event,
     invalidation,
+    is_silent,
     listen,
     message,
     release_later,
@@ -109,7 +110,7 @@ def test_the_messages_of_a_transaction_keep_their_order(through, listener, shard
         assert replies[-2] == [1, 1, 0, 1, b"PONG", 0, 1, 1, 1]
         received = subscriber.replies(7)
         assert received == [[b"smessage" if n == 1 else b"message", b"news", b"%d" % n] for n in range(7)]
-        assert not subscriber.socket.wait(0.05)
+        assert is_silent(subscriber, 0.05)
 
 
 @pytest.mark.parametrize("through", ["a", "b"])
@@ -120,7 +121,7 @@ def test_a_pipelined_transaction_publishes_before_its_script_unless_it_is_aborte
         assert client.pipeline("WATCH key", "INCR key", *transaction)[-1] is None
         assert client.pipeline(*transaction)[-1] == [1, 1]
         assert subscriber.replies(2) == [message("1"), message("2")]
-        assert not subscriber.socket.wait(0.05)
+        assert is_silent(subscriber, 0.05)
 
 
 def test_a_transaction_whose_script_is_repeated_across_shards_publishes_once():
@@ -130,7 +131,7 @@ def test_a_transaction_whose_script_is_repeated_across_shards_publishes_once():
         script = ["EVAL", f"redis.call('INCR', '{other}') {PUBLISH_ARGUMENT}", 1, key, "2"]
         assert sim.connect("a").pipeline("MULTI", "PUBLISH news 1", script, "EXEC")[-1] == [1, 1]
         assert subscriber.replies(2) == [message("1"), message("2")]
-        assert not subscriber.socket.wait(0.05)
+        assert is_silent(subscriber, 0.05)
 
 
 def test_a_transaction_gets_its_own_message_after_subscribing():
@@ -166,7 +167,7 @@ def test_a_message_keeps_its_place_among_the_events_of_a_transaction_or_script(n
         assert client.pipeline("MULTI", "PUBLISH news 4", f"SETNX {key} 2", "EXEC")[-1] == [1, 0]
         client(["EVAL", PUBLISH_BETWEEN, 2, key, other])
         assert subscriber.replies(4) == [message("4"), event(key), message("script"), event(other)]
-        assert not subscriber.socket.wait(0.05)
+        assert is_silent(subscriber, 0.05)
 
 
 def test_the_only_leaders_message_keeps_its_place_while_that_of_another_node_waits():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.server.pushes import invalidation, tracking
+from tests.scenarios.server.pushes import invalidation, is_silent, tracking
 from tests.sim.cluster import Sim
 
 
@@ -30,8 +30,8 @@ def test_noloop_covers_a_script_except_in_broadcast_mode(shards, mode):
         key, other = sim.keys_of_shard(0)[0], sim.keys_of_shard(shards - 1)[0]
         client = tracking(sim, "a", key, other, mode=mode)
         client(f"MSET {key} 0 {other} 0")
-        assert not client.socket.wait(0.05)
+        assert is_silent(client, 0.05)
         assert client(["EVAL", "redis.call('GET', KEYS[2]) return redis.call('INCR', KEYS[1])", 2, key, other]) == 1
         if "BCAST" in mode:
             assert client.reply() == invalidation(key)
-        assert not client.socket.wait(0.05)
+        assert is_silent(client, 0.05)

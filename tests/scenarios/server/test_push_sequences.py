@@ -16,6 +16,7 @@ from tests.scenarios.server.pushes import (
     atomically,
     event,
     invalidation,
+    is_silent,
     listen,
     message,
     release_later,
@@ -61,7 +62,7 @@ def test_messages_keep_their_places_among_the_writes_to_any_shards(kind, nodes, 
         release_later(sim, link)
         expected = [each for key in keys for each in (message(key), invalidation(key), event(key))]
         assert client.replies(13) == [*expected, message("last")]
-        assert not client.socket.wait(0.05)
+        assert is_silent(client, 0.05)
 
 
 @pytest.mark.parametrize("kind", ["MULTI", "EVAL"])
@@ -84,7 +85,7 @@ def test_a_participant_delivers_the_messages_if_the_coordinators_link_is_late():
         sim.send("a", ["EVAL", PUBLISH_BETWEEN, 2, before, after])
         assert client.replies(3) == [event(before), message("script"), event(after)]
         link.release()
-        assert not client.socket.wait(0.05)
+        assert is_silent(client, 0.05)
 
 
 def test_a_shards_events_keep_their_order_if_its_link_is_too_late_for_the_message():
@@ -108,7 +109,7 @@ def test_a_round_that_aborts_after_sending_its_sequence_delivers_nothing_of_it(v
         drain.release()
         assert writer.replies(5)[-1] == [b"OK", 1, b"OK"]
         assert client.replies(3) == [event(before), message("1"), event(after)]
-        assert not client.socket.wait(0.5)
+        assert is_silent(client, 0.5)
 
 
 def test_a_silent_subscriber_node_delays_only_the_first_sequence():
@@ -162,7 +163,7 @@ def test_a_sequence_is_kept_through_each_slow_step_and_delivered_after_the_commi
         ]
         sim.send("a", *transaction)
         for step in steps:
-            assert not subscriber.socket.wait(0.15)
+            assert is_silent(subscriber, 0.15)
             assert step.messages
             step.release()
         assert subscriber.socket.wait(1.0), "nothing is delivered"
@@ -179,7 +180,7 @@ def test_the_parts_of_an_aborted_sequence_are_released(victim):
         sim.kill(victim)
         drain.release()
         sim.run_until(lambda: not nodes_with_parts(sim), "the parts are released", 5)
-        assert not subscriber.socket.wait(0.05)
+        assert is_silent(subscriber, 0.05)
 
 
 @pytest.mark.slow
@@ -196,7 +197,7 @@ def test_a_disk_that_fills_during_a_sequence_neither_repeats_nor_reorders_pushes
         sim.run_until(lambda: full not in sim.leaders and "-" not in sim.leaders, "healthy nodes lead")
         assert writer.pipeline(*transaction)[-1] == [b"OK", 1, b"OK"]
         assert subscriber.replies(3) == pushes
-        assert not subscriber.socket.wait(0.5)
+        assert is_silent(subscriber, 0.5)
         remove_limit(sim[full].disk)
         sim.run_until(lambda: not nodes_with_parts(sim), "the parts are released")
 
@@ -206,7 +207,7 @@ def test_a_single_node_delivers_a_sequence_when_it_has_space_for_the_entry(shard
     with publishing_between_writes(1, shards, **NEEDS_SPACE) as (sim, subscriber, transaction, pushes):
         Capacity(sim["a"].disk, 0, is_contended=True)
         sim.send("a", *transaction)
-        assert not subscriber.socket.wait(1.0)
+        assert is_silent(subscriber, 1.0)
         remove_limit(sim["a"].disk)
         assert subscriber.replies(3) == pushes
-        assert not subscriber.socket.wait(0.5)
+        assert is_silent(subscriber, 0.5)
