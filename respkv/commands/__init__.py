@@ -10,7 +10,7 @@ Expiry times are in ms of shard time, `db.now_ms`. It never goes backwards, so i
 for a TTL, and `db.ahead_ms` for a Unix time.
 """
 
-from respkv.commands import blocking, documents, functions, hyperloglogs, scripts
+from respkv.commands import blocking, bloom_filters, documents, functions, hyperloglogs, scripts
 from respkv.commands.containers import field_expiry, hashes, lists, sets
 from respkv.commands.keys import introspect, keys, sort, transfer
 from respkv.commands.search import definitions, introspection, queries
@@ -22,6 +22,7 @@ __all__ = [
     "bitfield",
     "bits",
     "blocking",
+    "bloom_filters",
     "conditional",
     "definitions",
     "documents",

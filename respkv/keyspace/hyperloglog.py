@@ -69,11 +69,11 @@ class Corrupted(Exception):
     """The value does not encode valid HyperLogLog registers."""
 
 
-def murmur64(data: bytes) -> int:
-    """MurmurHash64A by Austin Appleby, with Redis's seed."""
+def murmur64(data: bytes, seed: int = _SEED) -> int:
+    """MurmurHash64A by Austin Appleby. The default seed is that of Redis's HyperLogLogs."""
     size = len(data)
     rest = size & 7
-    found = _SEED ^ (size * _FACTOR & _MASK)
+    found = seed ^ (size * _FACTOR & _MASK)
     for (word,) in iter_unpack("<Q", memoryview(data)[: size - rest]):
         word = word * _FACTOR & _MASK
         found = (found ^ ((word ^ word >> 47) * _FACTOR & _MASK)) * _FACTOR & _MASK

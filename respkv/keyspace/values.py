@@ -16,6 +16,7 @@ SORTED_SET: Final = 4
 HASH: Final = 5
 STREAM: Final = 6
 JSON: Final = 7
+BLOOM: Final = 8
 TREE_FLAG: Final = 32
 """A flag in the type of a large collection, which is stored as a B+ tree under several internal keys."""
 KEY_BYTES_MAX: Final = 65_536

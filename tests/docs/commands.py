@@ -16,13 +16,14 @@ _REFUSED = "Refused: "  # summary prefix of a command that exists only to explai
 _TITLES = {
     "string": "Strings", "bitmap": "Bitmaps", "hash": "Hashes", "list": "Lists", "set": "Sets",
     "sorted-set": "Sorted sets", "stream": "Streams", "geo": "Geospatial indexes", "hyperloglog": "HyperLogLog",
-    "json": "JSON", "search": "Search",
+    "json": "JSON", "search": "Search", "bloom": "Bloom filters",
     "generic": "Keys", "transactions": "Transactions", "scripting": "Scripts and functions", "pubsub": "Pub/Sub",
     "connection": "Connections", "server": "Server", "cluster": "Cluster",
 }  # fmt: skip
 _MODULE_NOTES = {
     "json": "These commands come from Redis's JSON module; see [JSON documents](../json.md).",
     "search": "These commands come from Redis's search module; see [Search](../search.md).",
+    "bloom": "These commands come from Redis's Bloom module; see [Bloom filters](../bloom-filters.md).",
 }
 
 

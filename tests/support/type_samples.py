@@ -7,7 +7,7 @@ from random import Random
 from typing import Any, NamedTuple
 
 from respkv.keyspace.collections.data_types import DATA_TYPES
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING
+from respkv.keyspace.values import BLOOM, HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING
 
 UNKNOWN_TYPE = max(DATA_TYPES) + 1
 
@@ -57,5 +57,11 @@ SAMPLES = {
     ),
     JSON: Sample(
         'JSON.ARRAPPEND {key} $ "{text}"', "JSON.SET {key} $[-{n}] 0", "JSON.GET {key}", create="JSON.SET {key} $ []"
+    ),
+    BLOOM: Sample(
+        "BF.ADD {key} {n}",
+        "BF.ADD {key} x{n}",
+        "BF.SCANDUMP {key} 0;BF.SCANDUMP {key} 1;BF.SCANDUMP {key} 1001;BF.SCANDUMP {key} 1000001",
+        create="BF.RESERVE {key} 1e-200 8 EXPANSION 2000",  # so many hashes that few items fill many pages
     ),
 }

@@ -17,7 +17,7 @@ or Valkey. `respkv.admin.backup` defines the terms of archives.
 | --- | --- |
 | `follower` | Decides where to start, and where updates and transactions end |
 | `mirror` | Applies moments, and notes what an update changes |
-| `writes`, `data_types`, `edits`, `stream_edits` | Turn those changes into commands |
+| `writes`, `data_types`, `edits`, `stream_edits`, `bloom_edits` | Turn those changes into commands |
 | `check`, `nodes`, `keys`, `definitions` | Find differences |
 | `position`, `connection` | The position, and the transactions that store it |
 """

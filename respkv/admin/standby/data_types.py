@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
+from respkv.admin.standby.bloom_edits import filter_edit
 from respkv.admin.standby.edits import Side, document_edit, list_edit, mapping_edit, string_edit
 from respkv.admin.standby.stream_edits import StreamEdit
+from respkv.admin.transfer.bloom_filters import loading_filter
 from respkv.admin.transfer.splitting import Command
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
+from respkv.keyspace.values import BLOOM, HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
 
 Commands = Iterable[Command] | None
 
@@ -49,4 +51,5 @@ STANDBY_TYPES: Final = TypeTable({
     HASH: StandbyType(_create_expiring_hash, edit_pages=mapping_edit),
     STREAM: StandbyType(lambda name, side: StreamEdit(name, None, side), edit_pages=_stream_edit),
     JSON: StandbyType(_create_document, edit_deltas=document_edit),
+    BLOOM: StandbyType(lambda name, side: loading_filter(name, side.value.content()), edit_pages=filter_edit),
 })  # fmt: skip

@@ -6,11 +6,12 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from respkv.admin.transfer import large
+from respkv.admin.transfer.bloom_filters import is_same_filter, split_filter
 from respkv.admin.transfer.canonical import canonical_document, canonical_stream, canonical_string
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.splitting import Split, split_items, split_stream, split_string
 from respkv.keyspace import rdb
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
+from respkv.keyspace.values import BLOOM, HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
 
 
 class TransferType(NamedTuple):
@@ -35,4 +36,5 @@ TRANSFER_TYPES: Final = TypeTable({
     HASH: TransferType(split_items, large.is_same_hash, dict),
     STREAM: TransferType(split_stream, large.is_same_stream, canonical_stream),
     JSON: TransferType(None, None, canonical_document),
+    BLOOM: TransferType(split_filter, is_same_filter, tuple),
 })  # fmt: skip

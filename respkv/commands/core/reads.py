@@ -30,7 +30,7 @@ class StringParts:
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """The command looks up `args[positions]` in a hash, set or sorted set.
+    """The command looks up `args[positions]` in a hash, set, sorted set or Bloom filter.
 
     If it sets scores, `new_score` computes each from the argument before the member and the old score, 0 if none.
     """

@@ -28,7 +28,7 @@ from respkv.commands.core.fanout import FanOut
 from respkv.commands.core.reads import DeclaredReads
 from respkv.commands.core.routing import Routing
 from respkv.keyspace.collections.data_types import DATA_TYPES
-from respkv.keyspace.values import JSON
+from respkv.keyspace.values import BLOOM, JSON
 
 Fn = TypeVar("Fn", bound=Callable[..., Any])
 Kind = Literal["data", "server"]
@@ -37,14 +37,18 @@ Kind = Literal["data", "server"]
 CATEGORIES: Final = (
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream",
     "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
-    "json", "search",
+    "json", "search", "bloom",
 )  # fmt: skip
 FLAGS: Final = (
     "write", "readonly", "denyoom", "module", "admin", "pubsub", "noscript", "blocking", "loading", "stale",
     "skip_monitor", "skip_slowlog", "asking", "fast", "no_auth", "no_mandatory_keys", "no_async_loading", "no_multi",
     "movablekeys", "allow_busy",
 )  # fmt: skip
-GROUP_VERSIONS: Final = {"json": DATA_TYPES[JSON].cluster_version, "search": 3}
+GROUP_VERSIONS: Final = {
+    "json": DATA_TYPES[JSON].cluster_version,
+    "search": 3,
+    "bloom": DATA_TYPES[BLOOM].cluster_version,
+}
 """The groups, and ACL categories, of the commands that Redis has in modules, and their cluster versions."""
 _COMMAND_VERSIONS: Final = dict.fromkeys(("FT.DROP", "FT.EXPLAIN", "FT.EXPLAINCLI", "FT.HYBRID"), 4)
 _DOCUMENT_PREFIXES: Final = (b"json.", b"ft.", b"_ft.")
@@ -52,6 +56,7 @@ _DOCUMENT_PREFIXES: Final = (b"json.", b"ft.", b"_ft.")
 # The ACL category that Redis's command files give the commands of a group.
 _GROUP_CATEGORY: Final = {
     "bitmap": "bitmap",
+    "bloom": "bloom",
     "connection": "connection",
     "generic": "keyspace",
     "geo": "geo",

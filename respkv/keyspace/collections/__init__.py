@@ -1,9 +1,9 @@
-"""Hashes, lists, sets, sorted sets, streams and JSON documents: their storage format and their interface to commands.
+"""All data types but strings: their storage format and their interface to commands.
 
 A *small collection*, of at most `Tunables.page_items_max` items and `page_bytes_max` bytes, is one page. A *large
 collection*, and every stream, is a root page with one or two B+ trees of pages below it (see the module `tree`).
-A JSON document is always one page. Commands use `HashValue` and the other classes in the module `data_types`, whatever
-the size.
+A JSON document is always one page, and a Bloom filter has pages of a fixed size. Commands use `HashValue` and the other
+classes in the module `data_types`, whatever the size.
 
 - A page is stored as an *image* of its whole content, followed by deltas that list later operations on it.
 - A large collection has a random *collection id*. Each page below the root is stored under an internal key made of that

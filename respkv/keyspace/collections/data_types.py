@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from respkv.keyspace.collections.bloom_filters import BloomValue
+from respkv.keyspace.collections.bloom_pages import Bits, FilterRoot, SmallFilter
 from respkv.keyspace.collections.document_pages import Document
 from respkv.keyspace.collections.documents import DocumentValue
 from respkv.keyspace.collections.field_pages import Fields
@@ -23,7 +25,7 @@ from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.streams import StreamValue
 from respkv.keyspace.collections.tree import Root
 from respkv.keyspace.collections.values import Collection
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
+from respkv.keyspace.values import BLOOM, HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
 from respkv.storage import delta
 
 
@@ -62,6 +64,7 @@ DATA_TYPES: Final = TypeTable({
     HASH: DataType("hash", HashValue, Fields, Root, (Fields,)),
     STREAM: DataType("stream", StreamValue, None, StreamRoot, (Rows, Rows)),
     JSON: DataType("ReJSON-RL", DocumentValue, Document, join_deltas=b"".join, cluster_version=3),
+    BLOOM: DataType("MBbloom--", BloomValue, SmallFilter, FilterRoot, (Bits,), cluster_version=5),
 })  # fmt: skip
 
 VALUES: Final = TypeTable({code: each.value_class for code, each in DATA_TYPES.items() if each.value_class})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import compress
 
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.collections.tree import Root, TreeNode
@@ -24,7 +25,7 @@ def missing_pages(engine: Reader) -> Iterator[bytes]:
 
 
 def _missing_below(engine: Reader, collection_id: bytes, node: TreeNode) -> Iterator[bytes]:
-    for number in node.numbers:
+    for number in compress(node.numbers, node.counts):  # see `Root.is_flat`
         key = page_key(collection_id, number)
         if not engine.has(key, PAGES_BUCKET):
             yield key

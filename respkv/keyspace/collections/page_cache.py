@@ -198,8 +198,7 @@ class PageCache(Generations):
         return page
 
     def empty(self, root: Root, node: TreeNode, at: int) -> Page:
-        """Replaces child `at` of `node`, a leaf page of a list or stream, with an empty one without loading it. Returns
-        the new page."""
+        """Replaces child `at` of `node`, a leaf page, with an empty one without loading it. Returns the new page."""
         self.check()
         number = node.numbers[at]
         if number in root.newer:
@@ -307,10 +306,11 @@ class PageCache(Generations):
             batch.changes[name] = Record(TYPE, 0, key)
         for order, top in enumerate(root.tops):
             self._finish_node(batch, root, top)
-            if len(top.numbers) > self._tunables.page_items_max:
+            if len(top.numbers) > self._tunables.page_items_max and not root.is_flat:
                 self._add_level(batch, root, order)
         record = root.record(expire_ms)
-        if root.base_bytes > self._tunables.root_page_bytes_max and any(len(top) > 1 for top in root.tops):
+        is_oversize = root.base_bytes > self._tunables.root_page_bytes_max and not root.is_flat
+        if is_oversize and any(len(top) > 1 for top in root.tops):
             for order, top in enumerate(root.tops):
                 if len(top) > 1:
                     self._add_level(batch, root, order)

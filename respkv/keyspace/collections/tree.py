@@ -24,7 +24,7 @@ from __future__ import annotations
 import random
 from bisect import bisect_right
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 from msgspec import field
@@ -234,6 +234,7 @@ class Root(Page):
     """The root page of a large collection.
 
     Attributes:
+        is_flat: its tree never gets another level, and a child with the count 0 is not stored.
         last: the highest page number assigned so far.
         tops: the top node of each tree.
         newer: the recently used cached pages below the top nodes, by page number.
@@ -241,6 +242,7 @@ class Root(Page):
         older_bytes: the memory that the page cache has charged against its limit for `older`.
     """
 
+    is_flat: ClassVar[bool] = False
     collection_id: bytes
     last: int
     tops: list[TreeNode]

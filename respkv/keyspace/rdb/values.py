@@ -8,7 +8,7 @@
 | 3          | sorted set | count, pairs of member and score as text               | to 3.2   |
 | 4          | hash       | count, pairs of field and value                        |          |
 | 5          | sorted set | count, pairs of member and score (f64)                 | 4.0      |
-| 7          | document   | see `respkv.keyspace.rdb.documents`                    |          |
+| 7          | module     | see the modules `documents` and `bloom_filters`        |          |
 | 9          | hash       | a zipmap                                               | to 2.4   |
 | 10         | list       | a ziplist                                              | to 3.0   |
 | 11         | set        | an intset                                              |          |
@@ -25,7 +25,7 @@
 | 24         | hash       | base (i64), count, triples of delay, field and value   | 7.4      |
 | 25         | hash       | base (i64), a listpack of fields, values and expiries  | 7.4      |
 
-We read all of these. We write 0, 1, 2, 4 and 5, which every Redis since 4.0 reads, 7 for a document, 19 or 27 for a
+We read all of these. We write 0, 1, 2, 4 and 5, which every Redis since 4.0 reads, 7 for a module, 19 or 27 for a
 stream, and 24 for a hash with field expiries. Expiries are Unix times in milliseconds; "no expiry" is 0, or -1 in code
 22. A delay is encoded as a length: the expiry is `base + delay - 1`, and a delay of 0 means no expiry. Numbers are
 little endian.
@@ -42,11 +42,12 @@ from typing import Any, Final, NamedTuple
 
 from respkv.keyspace.collections.data_types import DATA_TYPES
 from respkv.keyspace.rdb import modules, streams
+from respkv.keyspace.rdb.bloom_filters import decode_filter, encode_filter
 from respkv.keyspace.rdb.documents import decode_document, encode_document
 from respkv.keyspace.rdb.packed import intset, listpack, reserve, unpack, ziplist, zipmap
 from respkv.keyspace.rdb.strings import BadFormat, Reader, encode_length, encode_string
 from respkv.keyspace.suspension import CheckedList
-from respkv.keyspace.values import HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
+from respkv.keyspace.values import BLOOM, HASH, JSON, LIST, SET, SORTED_SET, STREAM, STRING, TypeTable
 
 EXPIRING_HASH: Final = 24
 
@@ -71,7 +72,8 @@ class ExpiryTooLate(BadFormat):
 
 class Value(NamedTuple):
     """A decoded value. `content` is `bytes` for a string, a list for a list or set, a dict for a hash or sorted set,
-    `[metadata, entries, consumer group state]` for a stream, and compact JSON text for a document."""
+    `[metadata, entries, consumer group state]` for a stream, compact JSON text for a document, and a header and a
+    bitmap for a Bloom filter."""
 
     type: int  # see `respkv.keyspace.values`
     content: Any
@@ -302,6 +304,7 @@ CODECS: Final = TypeTable({
     HASH: Codec(_encode_hash),
     STREAM: Codec(streams.encode_stream),
     JSON: Codec(lambda text: (modules.CODE, encode_document(text)), decode_document),
+    BLOOM: Codec(encode_filter, decode_filter),
 })  # fmt: skip
 MODULE_TYPES: Final = {DATA_TYPES[code].name: code for code, codec in CODECS.items() if codec.decode_module}
 """The type codes of the supported module types, by name."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from respkv.commands.core.reads import ALL_ITEMS, ItemRanges, Members, NoValue, StringParts
 from respkv.commands.core.table import COMMANDS, Spec
+from respkv.keyspace.collections.bloom_filters import BloomValue
 from respkv.keyspace.collections.read_ahead import range_lookups
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.collections.tree import Root
@@ -127,14 +128,17 @@ class Prefetcher:
         top = root.tops[tree]
         return [each for span in reads.ranges(args, len(root)) for each in range_lookups(engine, root, top, *span)]
 
-    def _member(self, key: bytes, spec: Spec, reads: Members, args: list[bytes], at: int) -> None:
+    def _member(self, key: bytes, spec: Spec, reads: Members, args: list[bytes], at: int) -> list[Lookup] | None:
         value, member = self._db.any_collection(key, whole=False), args[at]
+        if isinstance(value, BloomValue):
+            return [partial(self._db.engine.fetch, page) for page in value.uncached_for_items([member])]
         found = value.get(member) if isinstance(value, Mapping) else None
         if isinstance(value, SortedSetValue) and spec.is_write:  # it also changes the tree that is ordered by score
             if found is not None:
                 value.position((found, member))
             if reads.new_score is not None:
                 value.position((reads.new_score(args[at - 1], found or 0), member))
+        return None
 
 
 def write_lookups(engine: Reader, keys: Iterable[bytes]) -> Iterable[Lookup]:

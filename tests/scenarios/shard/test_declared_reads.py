@@ -27,6 +27,7 @@ FILL = {
     "zset": [f"ZADD zset {PAIRS}"],
     "list": [f"RPUSH list {MEMBERS}"],
     "stream": [*(f"XADD stream {number + 1} a b" for number in range(100)), "XGROUP CREATE stream g 99"],
+    "filter": [f"BF.INSERT filter CAPACITY 300000 ITEMS {MEMBERS}"],
 }
 # Under each key, the names of commands and their arguments. They run in order.
 EXAMPLES = {
@@ -90,6 +91,7 @@ EXAMPLES = {
         "BLMPOP": "0 1 list RIGHT",
     },
     "stream": {"XRANGE": "stream - +", "XREADGROUP": "GROUP g c NOACK STREAMS stream >", "XADD": "stream * a b"},
+    "filter": {"BF.EXISTS BF.ADD": "filter a", "BF.MEXISTS BF.MADD": "filter 5 b", "BF.INSERT": "filter ITEMS 5 c"},
 }
 # These also read two pages of a second tree, which only the data identifies.
 PARTLY_PREDICTED = (b"ZRANK", b"ZREVRANK", b"ZPOPMIN", b"ZPOPMAX", b"BZPOPMIN", b"BZPOPMAX", b"XREADGROUP")
