@@ -43,6 +43,8 @@ _STORED = {
     f"XCLAIM full g a 0 1-1 RETRYCOUNT {INT_MAX} TIME 0",
     "json": f'JSON.SET document $ {{"a":[{ID_MAX},"b"],"b":1.7e308,"g":"a","0":true,"1":{{"a":{-INT_MAX - 1}}}}}; '
     f"JSON.SET deep $ {'[' * 128}{']' * 128}; JSON.SET null $ null",
+    "bloom": "BF.INSERT filled CAPACITY 1 NONSCALING ITEMS a; BF.INSERT exact CAPACITY 1 ERROR 1e-323 ITEMS a; "
+    "BF.INSERT paged CAPACITY 1 EXPANSION 32768 ITEMS a b",
     "hyperloglog": "PFADD counter a b; PFADD dense a; PFDEBUG TODENSE dense; "
     "SET damaged HYLL\1\0\0\0\0\0\0\0\0\0\0\xff\xff",
 }

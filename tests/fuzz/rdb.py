@@ -1,4 +1,4 @@
-"""RDB input: RESTORE payloads of every type, function payloads and whole files.
+"""RDB input: RESTORE payloads of every type, chunks of Bloom filters, function payloads and whole files.
 
 Inputs are valid samples after mutation. Their checksums are then corrected, and streams are also mutated item by item,
 so that a case gets past the outer checks and reaches the parser behind them.
@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import io
 from contextlib import suppress
+from math import inf, nan
 from random import Random
 from typing import Any
 
 from respkv.admin.transfer import files
 from respkv.keyspace import rdb
+from respkv.keyspace.bloom import Content, Header
 from respkv.keyspace.collections.streams import CONSUMER, GROUP, PENDING
 from respkv.keyspace.rdb.packed import listpack, pack_listpack
 from respkv.keyspace.rdb.strings import UNLIMITED, Reader, encode_length, encode_string
-from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STREAM, STRING
+from respkv.keyspace.values import BLOOM, HASH, LIST, SET, SORTED_SET, STREAM, STRING
 from respkv.reply import OK, RespError
 from respkv.resp.encoder import encode
 from tests.fuzz.clients import run_on_shard
-from tests.fuzz.source import HUGE, NUMBERS, mutate
+from tests.fuzz.source import HUGE, NUMBERS, mutate, some_bytes
 from tests.support.module_values import DOCUMENT_PAYLOADS
 from tests.support.packed import FORMS, payload, plain
 
@@ -37,6 +39,7 @@ COMMANDS = {
     b"zset": "ZRANGE k 0 -1 WITHSCORES; ZINCRBY k 1 a; ZPOPMIN k",
     b"hash": "HGETALL k; HPTTL k FIELDS 1 a; HSET k x y; HDEL k a",
     b"ReJSON-RL": "JSON.GET k; JSON.GET k $..*; JSON.SET k $.a 1; JSON.CLEAR k",
+    b"MBbloom--": "BF.INFO k; BF.MEXISTS k a b; BF.MADD k a b c; BF.CARD k; BF.SCANDUMP k 0; BF.SCANDUMP k 1",
     b"stream": (
         "XINFO STREAM k FULL; XINFO GROUPS k; XINFO CONSUMERS k g; XPENDING k g; XPENDING k g - + 9; XRANGE k - +; "
         "XADD k * f v; XREADGROUP GROUP g c STREAMS k >; XREADGROUP GROUP g c STREAMS k 0; XAUTOCLAIM k g d 0 0; "
@@ -71,9 +74,29 @@ def _stream(rng: Random) -> bytes:
     return payload(dumped[0], dumped[1:2] + node + dumped[source.at : -10], rdb.version_of(dumped))
 
 
+def _filter(rng: Random) -> Content:
+    """A Bloom filter, of which one number may be extreme."""
+    header = Header.new(rng.choice((0.1, 1e-9)), rng.choice((1, 20, 1000)), rng.randrange(3), scales=True)
+    if header.scales and rng.randrange(2):
+        header.layers.append(header.next_layer())
+    layer, extreme = rng.choice(header.layers), rng.choice(EXTREMES) & (1 << 64) - 1
+    match rng.randrange(8):
+        case 0:
+            layer.items = extreme
+        case 1:
+            layer.capacity = extreme
+        case 2:
+            layer.hash_count = extreme & 0xFFFFFFFF
+        case 3:
+            setattr(layer, rng.choice(("error_rate", "bits_per_item")), rng.choice((nan, inf, -1.0, 5e-324, 0.999)))
+    return header, rng.randbytes(8) * (header.bitmap_bytes // 8)
+
+
 def _sample(rng: Random) -> bytes:
     """A payload of any type and encoding, without the large samples."""
-    kind = rng.randrange(5)
+    kind = rng.randrange(6)
+    if kind == 5:
+        return rdb.dump(BLOOM, _filter(rng))
     if kind == 4:
         return rng.choice(DOCUMENT_PAYLOADS)
     if kind < 2:
@@ -118,6 +141,31 @@ def restored_values(rng: Random) -> None:
     for dumped in (replies[0], replies[-1]):
         if isinstance(dumped, bytes):
             rdb.load(dumped, UNLIMITED)
+
+
+def filter_chunks(rng: Random) -> None:
+    """BF.LOADCHUNK refuses a chunk and changes nothing, or stores it as BF.SCANDUMP then returns it."""
+
+    def run(line: str, *data: bytes) -> Any:
+        return run_on_shard(NOW_MS, [[*line.encode().split(), *data]])[0]
+
+    header = _filter(rng)[0].to_chunk()
+    header = header if rng.randrange(2) else mutate(rng, header)
+    run("DEL k")
+    if (reply := run("BF.LOADCHUNK k 1", header)) != OK:
+        assert reply.text.startswith(("ERR received bad data", "ERR the Bloom filter")), reply
+        assert run("EXISTS k") == 0
+        return
+    assert run("BF.SCANDUMP k 0") == [1, header]
+    cursor, chunk = rng.choice((rng.randrange(40), rng.randrange(9000), rng.choice(EXTREMES))), some_bytes(rng)
+    if run(f"BF.LOADCHUNK k {cursor}", chunk) == OK:
+        assert run(f"BF.SCANDUMP k {cursor - len(chunk)}")[1].startswith(chunk)
+    else:
+        assert not any(run("BF.SCANDUMP k 1")[1])
+    for line in COMMANDS[b"MBbloom--"].split(";"):
+        reply = run(line)
+        assert not isinstance(reply, RespError), reply
+        _check_integers(reply, [line.encode()])
 
 
 def _check_integers(reply: Any, command: list[bytes]) -> None:

@@ -32,6 +32,7 @@ TARGETS: Final[dict[str, Target]] = {
         files.journals,
         files.identities,
         rdb.restored_values,
+        rdb.filter_chunks,
         rdb.function_payloads,
         rdb.rdb_files,
         aof.append_only_files,

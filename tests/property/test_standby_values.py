@@ -30,7 +30,7 @@ def run(tmp_path, request):
         yield run
 
 
-@pytest.mark.ci_cases(9)
+@pytest.mark.ci_cases(10)
 @pytest.mark.parametrize("seed", seeds(1, 6))
 @pytest.mark.parametrize("kind", COMMANDS)
 def test_the_target_equals_the_source_after_every_update(tmp_path, kind, seed):
@@ -66,6 +66,16 @@ def test_a_small_change_to_a_large_value_sends_and_reads_little(run, monkeypatch
         assert len(reads) < 50, change  # of 600 pages or more
         assert len(repr(reads)) < 100_000, change
     run.check()
+
+
+def test_the_edit_of_a_filter_sends_its_bits_counts_and_new_layers_but_not_the_rest(run):
+    run("BF.RESERVE k 0.01 4000 EXPANSION 10", ("BF.MADD", "k", *ITEMS[:3980]))
+    run.send()
+    for start in range(3980, 4030, 5):
+        run(("BF.MADD", "k", *ITEMS[start : start + 5]))
+        assert b"UNLINK" not in [name for name, *_ in run.send()]
+        run.check()
+    assert run("BF.CARD k") > 4000
 
 
 @pytest.mark.slow

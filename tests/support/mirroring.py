@@ -27,6 +27,7 @@ from tests.support.one_shard import NOW_MS
 LATER_MS = 4_000_000_000_000  # also in the future of a real server
 _READS = {b"string": "GET _", b"list": "LRANGE _ 0 -1", b"set": "SMEMBERS _", b"hash": "HGETALL _"}
 _READS |= {b"zset": "ZRANGE _ 0 -1 WITHSCORES", b"stream": "XINFO STREAM _ FULL COUNT 0", b"ReJSON-RL": "JSON.GET _"}
+_READS |= {b"MBbloom--": "DUMP _"}
 
 
 def words(command):
@@ -186,6 +187,8 @@ COMMANDS = {
         JSON.ARRINSERT K $..a 0 J;JSON.ARRTRIM K $..a 1 N;JSON.STRAPPEND K $..s "é";JSON.NUMINCRBY K $..a[*] 1.5;
         JSON.CLEAR K M;JSON.TOGGLE K $..*;JSON.MERGE K M J;JSON.DEL K $..a[0];
         JSON.SET K $.a [1],JSON.ARRAPPEND K $.a J J J J,JSON.ARRTRIM K $.a 2 2""",
+    "bloom": """BF.INSERT K CAPACITY 50000 ITEMS B;BF.INSERT K CAPACITY 3 EXPANSION 9000 ITEMS B V;BF.ADD K B;
+        BF.INSERT K NOCREATE ITEMS V*;BF.INSERT K NOCREATE ITEMS B B;BF.LOADCHUNK K P V;BF.LOADCHUNK K B L""",
 }
 _ANY_TYPE = """PEXPIREAT K T;PEXPIREAT K T;PERSIST K;DEL K;RENAME K O;RENAME K away,RENAME away K;MOVE K 1;MOVE K 0;
     COPY K O REPLACE;COPY K O DB 1 REPLACE;SWAPDB 0 1;SWAPDB 0 1,SWAPDB 0 1;SELECT 1;SELECT 0;RENAME away O;
