@@ -1,4 +1,4 @@
-"""Runs the examples of docs/json.md and docs/search.md against a real node."""
+"""Runs the examples of docs/json.md, docs/search.md and docs/bloom-filters.md against a real node."""
 
 from __future__ import annotations
 
@@ -47,6 +47,10 @@ def test_the_json_examples_and_paths_give_the_results_shown(server, capsys):
         client.set_response_callback("JSON.GET", str)  # the table shows the reply before redis-py parses it
         for paths, _, [result] in first_table(section(page, "Paths")):
             assert {client.execute_command("JSON.GET", "order:1", path) for path in paths} == {result}, paths
+
+
+def test_the_bloom_filter_example_gives_the_results_shown(server, capsys):
+    run_examples(DOCS / "bloom-filters.md", server, capsys).close()
 
 
 def test_the_search_examples_give_the_results_shown_and_every_query_finds_a_document(server, capsys):

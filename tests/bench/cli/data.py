@@ -8,7 +8,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 
-from tests.bench import cold, collections, documents, engines, machine, maintenance
+from tests.bench import bloom, cold, collections, documents, engines, machine, maintenance
 from tests.bench.cli.common import (
     BUILD,
     app,
@@ -176,3 +176,17 @@ def measure_documents(*, scale: PositiveFloat = 1.0, only: str = ",".join(docume
             for line in documents.PARTS[name](directory, scale):
                 print(line, flush=True)
     return print_tables([], facts, set())
+
+
+@app.command(name="bloom")
+def measure_bloom_filters(*, rounds: PositiveInt = 50) -> int:
+    """Measure the CPU time, the writes and the error rate of Bloom filters. Prints Markdown tables.
+
+    Parameters
+    ----------
+    rounds
+        Number of runs of 5,000 commands. In 50, about half of a large filter's pages are rewritten once.
+    """
+    with scratch() as directory:
+        facts = machine.describe(directory)
+        return print_tables(bloom.tables(directory, rounds), facts, set())
