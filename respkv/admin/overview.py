@@ -394,6 +394,10 @@ def find_corrupt_replicas(nodes: Iterable[NodeStatus]) -> list[str]:
     ]
 
 
+def _has_pending_version(info: dict[str, str]) -> bool:
+    return len({info.get("redis_version"), info.get("redis_version_option")} - {None}) > 1
+
+
 def find_warnings(nodes: Collection[NodeStatus], omit: Collection[str] = ()) -> list[str]:
     """Returns a warning for each unsafe cluster option that the INFO of any node shows, except those in `omit`."""
     found: dict[str, str] = {}
@@ -423,5 +427,10 @@ def find_warnings(nodes: Collection[NodeStatus], omit: Collection[str] = ()) -> 
         found["ordered-pipelines"] = (
             f"ordered-pipelines is off only on {', '.join(unordered)}, so the order of a client's commands depends on"
             " its node: use the same value on all nodes"
+        )
+    if waiting := [node.node for node in nodes if _has_pending_version(node.info)]:
+        found["redis-version"] = (
+            f"the redis-version of {', '.join(waiting)} is not in effect: a new value needs cluster version 5, and all"
+            " nodes running with that value"
         )
     return [warning for option, warning in found.items() if option not in omit]

@@ -11,12 +11,13 @@ that change, those options only supply additional addresses to dial.
 from __future__ import annotations
 
 from itertools import chain, pairwise
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from respkv.cluster.topology import Topology
 from respkv.keyspace.hash_slot import SLOTS
+from respkv.version import REDIS_VERSION_PATTERN
 
 FIRST_VERSION: Final = 1  # fixed membership; the peer messages and files of commit bf34db6
 MEMBERSHIP_VERSION: Final = 2  # online membership changes
@@ -26,6 +27,7 @@ BLOOM_VERSION: Final = 5  # Bloom filters
 NEWEST_VERSION: Final = BLOOM_VERSION
 MIGRATION_SLOTS_MAX: Final = 1024
 
+RedisVersion = Annotated[str, msgspec.Meta(pattern=REDIS_VERSION_PATTERN)]
 Placement = tuple[tuple[str, ...], ...]
 """The node ids of each shard's replicas, starting with the preferred leader. A removed shard has none."""
 
@@ -111,6 +113,7 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
         zones: the zone of each node that has named one.
         removed: the ids of former nodes, which are never used again.
         change, last_change: the running change, and the one that ended most recently.
+        redis_version: the last `redis-version` that all members had. It is not encoded while it is the default.
     """
 
     revision: int = 0
@@ -123,6 +126,7 @@ class ClusterMap(msgspec.Struct, frozen=True, kw_only=True):
     removed: tuple[str, ...] = ()
     change: Change | None = None
     last_change: Change | None = None
+    redis_version: RedisVersion | msgspec.UnsetType = msgspec.UNSET
 
     @classmethod
     def initial(cls, topology: Topology) -> ClusterMap:

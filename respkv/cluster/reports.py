@@ -8,7 +8,7 @@ from functools import cached_property
 
 import msgspec
 
-from respkv.cluster.map import MEMBERSHIP_VERSION
+from respkv.cluster.map import MEMBERSHIP_VERSION, RedisVersion
 
 
 class ShardReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +75,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
         restarted_queries: the number of its running search queries that an earlier handover has started again.
         shard_sizes, transfer_sizes: during a change, the size (`respkv.control.planning.progress`) of its replica of
             each shard, and of its part of each transfer, by position. Releases up to 0.5.0 omit them.
+        redis_version: its option `redis-version`, unless that has the default value.
     """
 
     is_marked: bool = False
@@ -103,6 +104,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     restarted_queries: int = 0
     shard_sizes: dict[int, int] = {}
     transfer_sizes: dict[int, int] = {}
+    redis_version: RedisVersion | msgspec.UnsetType = msgspec.UNSET
 
     def is_marked_for(self, version: int) -> bool:
         """Returns whether releases that do not support the cluster version `version` refuse the node's directory."""

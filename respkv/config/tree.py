@@ -20,6 +20,7 @@ from respkv.config.values import (
     PORT_OR_ZERO,
     UINT_MAX,
     ULONG_MAX,
+    VERSION,
     ZONE,
     Parser,
     Share,
@@ -45,6 +46,7 @@ from respkv.config.values import (
     yes_no,
     yes_no_optional,
 )
+from respkv.version import REDIS_VERSION
 
 ENVIRONMENT_PREFIX: Final = "RESPKV_"
 SHARDS_MAX: Final = 100  # the most that respkv.cluster.ring can place
@@ -186,6 +188,9 @@ class Config:
     )
     ordered_pipelines: bool = option(
         False, "ordered-pipelines", yes_no, "Keep a connection's commands in order across shards.", live=True
+    )
+    redis_version: str = option(
+        REDIS_VERSION, "redis-version", VERSION, "Redis version that is reported to clients.", live=True
     )
     databases: int = option(16, "databases", integer(1, 16), "Number of databases in the standalone view.")
     cluster_databases: int = option(1, "cluster-databases", integer(1, 16), "Number of databases in the cluster view.")

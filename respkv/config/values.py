@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from respkv.version import REDIS_VERSION_PATTERN
+
 Parser = Callable[[Any], Any]
 
 INT_MAX: Final = (1 << 31) - 1
@@ -287,6 +289,9 @@ PORT_OR_ZERO: Final = integer(0, 65535)
 NODE_ID: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'", empty=False)
 CLUSTER_ID: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'")
 ZONE: Final = text(_NAME, "a name of at most 64 letters, digits, '_', '.' and '-'")
+VERSION: Final = text(
+    re.compile(REDIS_VERSION_PATTERN), 'a version such as "8.8.0" (three numbers up to 255)', empty=False
+)
 HOST: Final = text(_HOST, "a host name or address", empty=False)
 
 

@@ -8,7 +8,7 @@
 | None | `$-1` | `_` |
 | NullArray | `*-1` | `_` |
 | bool | `:1`, `:0` | `#t`, `#f` |
-| float | bulk string of its `%.17g` | `,` and its `%.17g` |
+| float | bulk string of its text | `,` and its text |
 | list | `*length`, items | the same |
 | dict | array of alternating keys and values | `%pairs`, alternating keys and values |
 | set, frozenset, OrderedSet | array | `~length`, items |
@@ -25,8 +25,8 @@ The capitalized types are the reply classes of `respkv.reply`. `LargeBulk` is a 
 `Pairs` holds pairs such as members and scores, `PairMap` is XREAD's map of streams, and `Encoded` is already RESP
 bytes.
 
-Every element of every reply ends with CRLF. Floats are formatted as in Redis 7.0: whole numbers have no decimal point,
-and the special values are `inf`, `-inf` and `nan`.
+Every element of every reply ends with CRLF. Floats are formatted with `%.17g` as in Redis 7.0, or with `short` as short
+doubles (`respkv.doubles`). The special values are `inf`, `-inf` and `nan`.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from collections.abc import Set as AbstractSet
 from itertools import chain, islice, repeat
 from typing import Any, Final
 
+from respkv.doubles import short_double
 from respkv.reply import OK as OK_STATUS
 from respkv.reply import (
     BigNumber,
@@ -76,7 +77,7 @@ _STRINGS: Final = {bytes}
 _NESTED: Final = {list, dict}
 
 
-def encode(reply: Reply, protocol: int) -> bytes:
+def encode(reply: Reply, protocol: int, short: bool = False) -> bytes:
     """Encodes `reply` in RESP version `protocol` (2 or 3). Raises TypeError if it is not of a reply type."""
     value: Any = reply
     kind = type(value)
@@ -90,7 +91,7 @@ def encode(reply: Reply, protocol: int) -> bytes:
     if value is None:
         return NIL2 if protocol == 2 else NIL3
     parts: list[bytes] = []
-    _WRITERS.get(kind, _write)(parts, reply, protocol)
+    _WRITERS.get(kind, _write)(parts, reply, protocol, short)
     return parts[0] if len(parts) == 1 else b"".join(parts)
 
 
@@ -106,19 +107,19 @@ class _CheckedList(list[bytes]):
         self._check()
 
 
-def encode_collection(reply: Reply, protocol: int, check: Callable[[], None]) -> Reply:
+def encode_collection(reply: Reply, protocol: int, check: Callable[[], None], short: bool = False) -> Reply:
     """Encodes a reply that may have millions of items, calling `check` periodically.
 
     `check` lets the caller yield to the event loop. A large reply is returned as RESP bytes wrapped in `Encoded`. A
     small reply is returned unchanged.
     """
-    return Encoded(encode_checked(reply, protocol, check)) if _is_large(reply, protocol) else reply
+    return Encoded(encode_checked(reply, protocol, check, short)) if _is_large(reply, protocol) else reply
 
 
-def encode_checked(reply: Reply, protocol: int, check: Callable[[], None]) -> bytes:
+def encode_checked(reply: Reply, protocol: int, check: Callable[[], None], short: bool = False) -> bytes:
     """Works like `encode`, but calls `check` for each batch of items."""
     parts = _CheckedList(check)
-    _write(parts, reply, protocol)
+    _write(parts, reply, protocol, short)
     return b"".join(parts)
 
 
@@ -172,7 +173,7 @@ def parts_of(replies: Iterable[bytes | LargeBulk]) -> list[bytes]:
     parts: list[bytes] = []
     for reply in replies:
         if isinstance(reply, LargeBulk):
-            _write_large_bulk(parts, reply, 2)
+            _write_large_bulk(parts, reply, 2, False)
         else:
             parts.append(reply)
     return parts
@@ -192,98 +193,98 @@ def encode_commands(commands: Iterable[list[bytes]]) -> bytes:
     return b"".join(parts)
 
 
-def _write(parts: list[bytes], reply: Reply, protocol: int) -> None:
+def _write(parts: list[bytes], reply: Reply, protocol: int, short: bool) -> None:
     """Appends the encoded pieces of `reply` to `parts`, which the caller joins once at the end."""
     writer = _WRITERS.get(type(reply))
     if writer is None:
         writer = next((w for kind, w in _WRITERS.items() if isinstance(reply, kind)), None)
         if writer is None:
             raise TypeError(f"not a reply: {type(reply).__name__}")
-    writer(parts, reply, protocol)
+    writer(parts, reply, protocol, short)
 
 
-def _write_bulk(parts: list[bytes], value: bytes, protocol: int) -> None:
+def _write_bulk(parts: list[bytes], value: bytes, protocol: int, short: bool) -> None:
     length = len(value)
     parts += (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, value, CRLF)
 
 
-def _write_large_bulk(parts: list[bytes], value: LargeBulk, protocol: int) -> None:
+def _write_large_bulk(parts: list[bytes], value: LargeBulk, protocol: int, short: bool) -> None:
     parts += (b"$%d\r\n" % value.value_bytes, *value.parts, CRLF)
 
 
-def _write_integer(parts: list[bytes], value: int, protocol: int) -> None:
+def _write_integer(parts: list[bytes], value: int, protocol: int, short: bool) -> None:
     parts.append(INTEGERS[value] if 0 <= value < 1024 else b":%d\r\n" % value)
 
 
-def _write_null(parts: list[bytes], value: None, protocol: int) -> None:
+def _write_null(parts: list[bytes], value: None, protocol: int, short: bool) -> None:
     parts.append(NIL2 if protocol == 2 else NIL3)
 
 
-def _write_null_array(parts: list[bytes], value: NullArray, protocol: int) -> None:
+def _write_null_array(parts: list[bytes], value: NullArray, protocol: int, short: bool) -> None:
     parts.append(NULL_ARRAY2 if protocol == 2 else NIL3)
 
 
-def _write_bool(parts: list[bytes], value: bool, protocol: int) -> None:
+def _write_bool(parts: list[bytes], value: bool, protocol: int, short: bool) -> None:
     if protocol == 2:
         parts.append(b":1\r\n" if value else b":0\r\n")
     else:
         parts.append(b"#t\r\n" if value else b"#f\r\n")
 
 
-def _write_float(parts: list[bytes], value: float, protocol: int) -> None:
-    text = b"%.17g" % value  # Python omits the sign of a NaN, which is meaningless
+def _write_float(parts: list[bytes], value: float, protocol: int, short: bool) -> None:
+    text = short_double(value) if short else b"%.17g" % value  # Python omits the sign of a NaN, which is meaningless
     if protocol == 2:
         parts += (BULK_HEADERS[len(text)], text, CRLF)
     else:
         parts.append(b",%b\r\n" % text)
 
 
-def _write_simple(parts: list[bytes], value: Simple, protocol: int) -> None:
+def _write_simple(parts: list[bytes], value: Simple, protocol: int, short: bool) -> None:
     parts.append(b"+%b\r\n" % value.text)
 
 
-def _write_error(parts: list[bytes], value: RespError, protocol: int) -> None:
+def _write_error(parts: list[bytes], value: RespError, protocol: int, short: bool) -> None:
     line = value.text.encode(errors="surrogateescape").replace(b"\r", b" ").replace(b"\n", b" ")
     parts.append(b"-%b\r\n" % line)
 
 
-def _write_verbatim(parts: list[bytes], value: Verbatim, protocol: int) -> None:
+def _write_verbatim(parts: list[bytes], value: Verbatim, protocol: int, short: bool) -> None:
     if protocol == 2:
-        _write_bulk(parts, value.text, protocol)
+        _write_bulk(parts, value.text, protocol, short)
     else:
         parts.append(b"=%d\r\n%b:%b\r\n" % (len(value.text) + 4, value.format, value.text))
 
 
-def _write_decimal(parts: list[bytes], value: Decimal, protocol: int) -> None:
+def _write_decimal(parts: list[bytes], value: Decimal, protocol: int, short: bool) -> None:
     if protocol == 2:
-        _write_bulk(parts, value.text, protocol)
+        _write_bulk(parts, value.text, protocol, short)
     else:
         parts.append(b",%b\r\n" % value.text)
 
 
-def _write_big_number(parts: list[bytes], value: BigNumber, protocol: int) -> None:
+def _write_big_number(parts: list[bytes], value: BigNumber, protocol: int, short: bool) -> None:
     if protocol == 2:
-        _write_bulk(parts, value.text, protocol)
+        _write_bulk(parts, value.text, protocol, short)
     else:
         parts.append(b"(%b\r\n" % value.text)
 
 
-def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
+def _write_items(parts: list[bytes], items: Iterable[Any], protocol: int, short: bool) -> None:
     for item in items:
         if type(item) is bytes:  # inlined because it is by far the most common type
             length = len(item)
             parts += (BULK_HEADERS[length] if length < 4096 else b"$%d\r\n" % length, item, CRLF)
         elif type(item) is list and (length := len(item)) < _MANY_ITEMS:  # such as a stream entry and its fields
             parts.append(ARRAY_HEADERS[length])
-            _write_items(parts, item, protocol)
+            _write_items(parts, item, protocol, short)
         else:
-            _WRITERS.get(type(item), _write)(parts, item, protocol)
+            _WRITERS.get(type(item), _write)(parts, item, protocol, short)
 
 
-def _write_array(parts: list[bytes], items: Collection[Any], protocol: int) -> None:
+def _write_array(parts: list[bytes], items: Collection[Any], protocol: int, short: bool) -> None:
     """Works like `_write_items`, but takes half as long for many short strings."""
     if len(items) > _BATCH_ITEMS:
-        _write_batched(parts, items, protocol)
+        _write_batched(parts, items, protocol, short)
         return
     if len(items) >= _MANY_ITEMS and set(map(type, items)) == _STRINGS:
         lengths = list(map(len, items))
@@ -293,10 +294,10 @@ def _write_array(parts: list[bytes], items: Collection[Any], protocol: int) -> N
             wire[1::3] = items
             parts += wire
             return
-    _write_items(parts, items, protocol)
+    _write_items(parts, items, protocol, short)
 
 
-def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> None:
+def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int, short: bool) -> None:
     """Appends one part for each batch of items, so that `encode_checked` can yield between batches."""
     items = iter(items)
     while batch := list(islice(items, _BATCH_ITEMS)):
@@ -304,11 +305,13 @@ def _write_batched(parts: list[bytes], items: Iterable[Any], protocol: int) -> N
         size = _NESTED_BATCH_ITEMS if is_nested else _BATCH_ITEMS  # each nested item may be long
         for start in range(0, len(batch), size):
             wire: list[bytes] = []
-            _write_array(wire, batch[start : start + size], protocol)
+            _write_array(wire, batch[start : start + size], protocol, short)
             parts.append(b"".join(wire))
 
 
-def _write_each_pair(parts: list[bytes], pairs: Iterable[tuple[Any, Any]], header: bytes, protocol: int) -> None:
+def _write_each_pair(
+    parts: list[bytes], pairs: Iterable[tuple[Any, Any]], header: bytes, protocol: int, short: bool
+) -> None:
     """Encodes each pair as `header` and its two items. Short fields, values, members and scores are inlined."""
     for name, value in pairs:
         kind = type(value) if type(name) is bytes and (length := len(name)) < 4096 else None
@@ -316,68 +319,70 @@ def _write_each_pair(parts: list[bytes], pairs: Iterable[tuple[Any, Any]], heade
             parts += (header, BULK_HEADERS[length], name, CRLF, BULK_HEADERS[len(value)], value, CRLF)
         elif kind is not float:
             parts.append(header)
-            _write_items(parts, (name, value), protocol)
+            _write_items(parts, (name, value), protocol, short)
         elif protocol == 2:
-            text = b"%.17g" % value
+            text = short_double(value) if short else b"%.17g" % value
             parts += (header, BULK_HEADERS[length], name, CRLF, BULK_HEADERS[len(text)], text, CRLF)
+        elif short:
+            parts += (header, BULK_HEADERS[length], name, b"\r\n,", short_double(value), CRLF)
         else:
             parts += (header, BULK_HEADERS[length], name, b"\r\n,%.17g\r\n" % value)
 
 
-def _write_list(parts: list[bytes], value: list[Any], protocol: int) -> None:
+def _write_list(parts: list[bytes], value: list[Any], protocol: int, short: bool) -> None:
     length = len(value)
     parts.append(ARRAY_HEADERS[length] if length < 1024 else b"*%d\r\n" % length)
-    (_write_items if length < _MANY_ITEMS else _write_array)(parts, value, protocol)
+    (_write_items if length < _MANY_ITEMS else _write_array)(parts, value, protocol, short)
 
 
-def _write_set(parts: list[bytes], value: AbstractSet[Any], protocol: int) -> None:
+def _write_set(parts: list[bytes], value: AbstractSet[Any], protocol: int, short: bool) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value)))
-    _write_array(parts, value, protocol)
+    _write_array(parts, value, protocol, short)
 
 
-def _write_ordered_set(parts: list[bytes], value: OrderedSet, protocol: int) -> None:
+def _write_ordered_set(parts: list[bytes], value: OrderedSet, protocol: int, short: bool) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"~", len(value.items)))
-    _write_array(parts, value.items, protocol)
+    _write_array(parts, value.items, protocol, short)
 
 
-def _write_pairs(parts: list[bytes], value: Pairs, protocol: int) -> None:
+def _write_pairs(parts: list[bytes], value: Pairs, protocol: int, short: bool) -> None:
     count, words = len(value.words), iter(value.words)
     parts.append(b"*%d\r\n" % (count if protocol == 2 else count // 2))
     pairs = zip(words, words)  # noqa: B905 - `strict` makes the call much slower
     if count <= _BATCH_ITEMS:
-        _write_each_pair(parts, pairs, b"" if protocol == 2 else ARRAY_HEADERS[2], protocol)
+        _write_each_pair(parts, pairs, b"" if protocol == 2 else ARRAY_HEADERS[2], protocol, short)
     else:
-        _write_batched(parts, words if protocol == 2 else map(list, pairs), protocol)
+        _write_batched(parts, words if protocol == 2 else map(list, pairs), protocol, short)
 
 
-def _write_pair_map(parts: list[bytes], value: PairMap, protocol: int) -> None:
+def _write_pair_map(parts: list[bytes], value: PairMap, protocol: int, short: bool) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b"%", len(value.pairs)))
     items = map(list, value.pairs) if protocol == 2 else chain.from_iterable(value.pairs)
-    (_write_items if len(value.pairs) < _MANY_ITEMS else _write_batched)(parts, items, protocol)
+    (_write_items if len(value.pairs) < _MANY_ITEMS else _write_batched)(parts, items, protocol, short)
 
 
-def _write_push(parts: list[bytes], value: Push, protocol: int) -> None:
+def _write_push(parts: list[bytes], value: Push, protocol: int, short: bool) -> None:
     parts.append(b"%b%d\r\n" % (b"*" if protocol == 2 else b">", len(value.items)))
-    _write_items(parts, value.items, protocol)
+    _write_items(parts, value.items, protocol, short)
 
 
-def _write_encoded(parts: list[bytes], value: Encoded, protocol: int) -> None:
+def _write_encoded(parts: list[bytes], value: Encoded, protocol: int, short: bool) -> None:
     parts.append(value.data)
 
 
-def _write_by_protocol(parts: list[bytes], value: ByProtocol, protocol: int) -> None:
-    _write(parts, value.select(protocol), protocol)
+def _write_by_protocol(parts: list[bytes], value: ByProtocol, protocol: int, short: bool) -> None:
+    _write(parts, value.select(protocol), protocol, short)
 
 
-def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int) -> None:
+def _write_dict(parts: list[bytes], value: dict[Any, Any], protocol: int, short: bool) -> None:
     parts.append(b"*%d\r\n" % (2 * len(value)) if protocol == 2 else b"%%%d\r\n" % len(value))
     if 2 * len(value) > _BATCH_ITEMS:
-        _write_batched(parts, chain.from_iterable(value.items()), protocol)
+        _write_batched(parts, chain.from_iterable(value.items()), protocol, short)
     else:
-        _write_each_pair(parts, value.items(), b"", protocol)
+        _write_each_pair(parts, value.items(), b"", protocol, short)
 
 
-_WRITERS: Final[dict[type, Callable[[list[bytes], Any, int], None]]] = {
+_WRITERS: Final[dict[type, Callable[[list[bytes], Any, int, bool], None]]] = {
     bytes: _write_bulk,
     bool: _write_bool,  # must precede its base class int, for the isinstance search in `_write`
     int: _write_integer,

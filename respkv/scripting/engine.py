@@ -45,7 +45,7 @@ from respkv.scripting.values import (
 )
 from respkv.scripting.watchdog import Watchdog
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
-from respkv.version import REDIS_VERSION
+from respkv.version import REDIS_VERSION, has_short_doubles, version_number
 
 _ARGUMENTS_MAX: Final = 1_000  # per call into Lua, whose stack holds fewer than 8,000; more are passed in tables
 _RESULTS_MAX: Final = 7_990  # per call from Lua, for the same reason
@@ -152,12 +152,19 @@ class ScriptEngine:
     Attributes:
         is_exhausted: a script ran out of memory, and more than half of the limit is still in use after garbage
             collection. The owner should replace the engine.
+        redis_version: the version that scripts see. It also selects the text of doubles.
     """
 
     def __init__(
-        self, now: Callable[[], float], memory_bytes: int = LIMIT_BYTES, tunables: Tunables = DEFAULT_TUNABLES
+        self,
+        now: Callable[[], float],
+        memory_bytes: int = LIMIT_BYTES,
+        tunables: Tunables = DEFAULT_TUNABLES,
+        redis_version: str = REDIS_VERSION,
     ) -> None:
         self.is_exhausted = False
+        self.redis_version = redis_version
+        self._short_doubles = has_short_doubles(redis_version)
         self._now = now
         self._tunables = tunables
         self._host: Host
@@ -197,10 +204,9 @@ class ScriptEngine:
             b"setresp": self._setresp, b"set_repl": self._set_repl, b"acl_check_cmd": self._acl_check_cmd,
             b"replicate_commands": lambda *_: True, b"breakpoint": lambda *_: False, b"debug": lambda *_: None,
         }  # fmt: skip
-        major, minor, patch = map(int, REDIS_VERSION.split("."))
         host = {
-            b"version": REDIS_VERSION.encode(),
-            b"version_number": major << 16 | minor << 8 | patch,
+            b"version": self.redis_version.encode(),
+            b"version_number": version_number(self.redis_version),
             b"tick": self._tick,
             b"last_error": self._last_error,
             b"exchange": self._exchange,
@@ -472,7 +478,7 @@ class ScriptEngine:
         watchdog = self._watchdog
         watchdog.transitions += 1  # it must count neither a slow command nor the conversion of a large reply
         try:
-            reply: Any = self._host.call(words_of(args))
+            reply: Any = self._host.call(words_of(args, self._short_doubles))
             kind = type(reply)
             if kind is int or kind is bytes:
                 return reply
@@ -480,21 +486,22 @@ class ScriptEngine:
                 reply = reply.select(self._protocol)
             if type(reply) is RespError:
                 raise _CommandError(reply.text)
-            return lua_value(self._memory, reply, self._protocol)
+            return lua_value(self._memory, reply, self._protocol, self._short_doubles)
         finally:
             watchdog.transitions += 1
 
     def _pcall(self, *args: Any) -> Any:
         self._watchdog.transitions += 1
         try:
-            return lua_value(self._memory, self._host.call(words_of(args)), self._protocol)
+            reply = self._host.call(words_of(args, self._short_doubles))
+            return lua_value(self._memory, reply, self._protocol, self._short_doubles)
         except RespError as error:
             return self._memory.table_from({b"err": error_text(error)})
         finally:
             self._watchdog.transitions += 1
 
     def _acl_check_cmd(self, *args: Any) -> bool:
-        return self._host.allows(words_of(args))
+        return self._host.allows(words_of(args, self._short_doubles))
 
     def _sha1hex(self, *args: Any) -> bytes:
         if len(args) != 1:

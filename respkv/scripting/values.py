@@ -2,6 +2,7 @@
 
 In Python, a Lua string is `bytes`, a number is `int` or `float`, and nil is `None`. Tables and functions are proxy
 objects of lupa. `protocol` is the RESP version, 2 or 3, that the script has selected with `redis.setresp`.
+With `short`, a number that becomes text is a short double (`respkv.doubles`).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Any, Final
 
 from lupa import lua51
 
+from respkv.doubles import short_double
 from respkv.reply import (
     BigNumber,
     ByProtocol,
@@ -84,7 +86,7 @@ def integer_of(number: float) -> int:
     return whole if _INT_MIN <= whole <= _INT_MAX else _INT_MIN
 
 
-def words_of(args: tuple[Any, ...]) -> list[bytes]:
+def words_of(args: tuple[Any, ...], short: bool) -> list[bytes]:
     """Converts the arguments of `redis.call` to a command's name and arguments, as strings. Raises RespError."""
     if not args:
         raise RespError("ERR Please specify at least one argument for this redis lib call")
@@ -95,7 +97,7 @@ def words_of(args: tuple[Any, ...]) -> list[bytes]:
         elif type(arg) is int and -(10**17) < arg < 10**17:
             words.append(b"%d" % arg)
         elif type(arg) is int or type(arg) is float:
-            words.append(b"%.17g" % arg)
+            words.append(short_double(float(arg)) if short else b"%.17g" % arg)
         else:
             raise RespError("ERR Lua redis lib command arguments must be strings or integers")
     return words
@@ -119,7 +121,7 @@ def error_of(text: bytes, *, is_counted: bool = False) -> RespError:
 # --- replies of commands
 
 
-def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
+def lua_value(lua: Any, reply: Any, protocol: int, short: bool = False) -> Any:
     """Converts a command's reply to a Lua value, by Redis's rules for the RESP version `protocol`.
 
     `lua` is any object whose `table_from` method creates a Lua table from a list or dict.
@@ -130,7 +132,7 @@ def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
     if reply is None or kind is NullArray:
         return False if protocol == 2 else None
     if kind is list:
-        return _array(lua, reply, protocol)
+        return _array(lua, reply, protocol, short)
     if kind is Simple:
         return lua.table_from({b"ok": reply.text})
     if kind is RespError:
@@ -138,11 +140,11 @@ def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
     if kind is bool:
         return reply if protocol == 3 else int(reply)
     if kind is ByProtocol:
-        return lua_value(lua, reply.select(protocol), protocol)
+        return lua_value(lua, reply.select(protocol), protocol, short)
     if protocol == 3 and kind in _TYPED:
         return lua.table_from(_TYPED[kind](lua, reply))
     if kind is float:
-        return b"%.17g" % reply
+        return short_double(reply) if short else b"%.17g" % reply
     if kind is Verbatim or kind is BigNumber or kind is Decimal:
         return reply.text
     items: Iterable[Any]
@@ -154,15 +156,15 @@ def lua_value(lua: Any, reply: Any, protocol: int) -> Any:
         items = reply.words if protocol == 2 else zip(reply.words[::2], reply.words[1::2], strict=True)
     else:
         items = reply.items if kind is OrderedSet else reply
-    return _array(lua, items, protocol)
+    return _array(lua, items, protocol, short)
 
 
-def _array(lua: Any, items: Iterable[Any], protocol: int) -> Any:
+def _array(lua: Any, items: Iterable[Any], protocol: int, short: bool) -> Any:
     null = False if protocol == 2 else None
     values = []
     for item in items:
         if type(item) is not bytes:
-            item = null if item is None else lua_value(lua, item, protocol)
+            item = null if item is None else lua_value(lua, item, protocol, short)
         values.append(item)
     return lua.table_from(values)
 

@@ -68,6 +68,7 @@ from respkv.server.host.endpoints import Endpoints
 from respkv.server.host.process import NodeControl, ProcessInfo
 from respkv.server.host.relay import Relay
 from respkv.server.host.replicas import LocalReplicas
+from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.host.syncs import Syncs
 from respkv.server.host.waiter_nodes import WaiterNodes
 from respkv.server.limits.client_limits import ClientLimits
@@ -221,6 +222,7 @@ class ServerComponents:
             handles=self.handles,
             readiness=self.readiness,
             replicas=self.replicas,
+            reported_version=self.reported_version,
             router=self.router,
             stats=self.stats,
             tracking=self.tracking,
@@ -259,6 +261,7 @@ class ServerComponents:
             Peers: self.peers,
             ProcessInfo: self.process,
             RenamedCommands: self.renamed,
+            ReportedVersion: self.reported_version,
             SlotRouter: self.router,
             Stalls: self.stalls,
             Stats: self.stats,
@@ -417,6 +420,7 @@ class ServerComponents:
             clock=clock,
             unix_ms=node.unix_ms,
         )
+        self.reported_version = ReportedVersion(config, maps, self.changes.view)
         self.syncs = Syncs(
             handles,
             messenger,
@@ -454,6 +458,7 @@ class ServerComponents:
             readiness=self.readiness,
             access=self.access,
             data_clients=self.clients,
+            version=self.reported_version,
             clock=clock,
         )
 
@@ -481,7 +486,7 @@ class ServerComponents:
 
     def _extend_report(self, report: Report) -> Report:
         report = self.facts.extend_report(self.degradation.extend_report(report), self.changes.view())
-        for component in (self.stale_reads, self.syncs, self.migrations):
+        for component in (self.stale_reads, self.syncs, self.migrations, self.reported_version):
             report = component.extend_report(report)
         return report
 

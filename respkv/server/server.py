@@ -24,6 +24,7 @@ from respkv.server.events.script_messages import ScriptMessages
 from respkv.shard.handle import observe_load
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.replica import Replica
+from respkv.version import has_short_doubles
 
 log = structlog.get_logger()
 
@@ -50,6 +51,8 @@ class Server(ServerComponents):
         self.limits.max_bulk_bytes = config.proto_max_bulk_bytes
         self.limits.query_buffer_bytes = config.client_query_buffer_bytes
         self.writer.output_bytes_max = config.client_output_buffer.normal.hard_bytes
+        self.reported_version.update()
+        self.writer.short_doubles = has_short_doubles(self.reported_version.current)
         self.outbox.limit = config.client_output_buffer.pubsub
         self.notifier.configure(config.notify_keyspace_events)
         self.tracking.keys_max = config.tracking_table_max_keys
@@ -71,6 +74,7 @@ class Server(ServerComponents):
         settings = replica.machine.settings
         settings.script_server.is_sharded = len(self.router.owning_handles) > 1
         settings.slow_s, settings.busy_s = self.timekeeper.slow_s, config.busy_reply_threshold_ms / 1000
+        settings.redis_version, settings.short_doubles = self.reported_version.current, self.writer.short_doubles
         replica.store.config = config
         replica.engine.merge_dead_ratio = config.merge_dead_ratio
 
@@ -90,7 +94,7 @@ class Server(ServerComponents):
         added, self._known_shards = self.handles[self._known_shards :], len(self.handles)
         for service in self.services:
             service.follow(cluster_map)
-        if added or owners != len(router.owning_handles):
+        if added or owners != len(router.owning_handles) or self.reported_version.update():
             self._configure(self.config.config)
         if moved:
             self._on_slots_moved(moved)
@@ -223,6 +227,8 @@ class Server(ServerComponents):
         self.degradation.tick(view)
         self.facts.tick(view)
         self.stale_reads.tick(view)
+        if self.reported_version.update():
+            self._configure(self.config.config)
         self.readiness.tick()
 
     def maintain(self) -> None:

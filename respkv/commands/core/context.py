@@ -102,9 +102,20 @@ class Context:
 
     `require_version` takes a cluster version and the name of a feature, and raises RespError if the cluster has a lower
     version. A command calls it if its arguments need more than its `Spec.cluster_version`, as a RESTORE payload may.
+
+    `short_doubles` returns whether a command that formats a double itself must use `respkv.doubles`.
     """
 
-    __slots__ = ("encode", "indexes", "may_split_slots", "require_version", "rng", "scripts", "value_bytes_max")
+    __slots__ = (
+        "encode",
+        "indexes",
+        "may_split_slots",
+        "require_version",
+        "rng",
+        "scripts",
+        "short_doubles",
+        "value_bytes_max",
+    )
     encode: Callable[[Reply, int, Check], bytes]
     """Encodes a reply in a RESP version."""
     indexes: Indexes
@@ -116,8 +127,10 @@ class Context:
         value_bytes_max: int = VALUE_BYTES_MAX,
         may_split_slots: Callable[[], bool] = lambda: True,
         require_version: Callable[[int, str], None] = lambda _version, _feature: None,
+        short_doubles: Callable[[], bool] = lambda: False,
     ) -> None:
         self.value_bytes_max = value_bytes_max
         self.may_split_slots = may_split_slots
         self.require_version = require_version
+        self.short_doubles = short_doubles
         self.rng = random.Random(seed)

@@ -88,7 +88,9 @@ def _distance_text(length: float) -> bytes:
     return b"%d.%04d" % (whole, rest)
 
 
-def _coordinates(point: Point) -> list[Decimal]:
+def _coordinates(point: Point, ctx: Context) -> list[Reply]:
+    if ctx.short_doubles():
+        return list(point)
     return [Decimal((b"%.17f" % degrees).rstrip(b"0").rstrip(b".")) for degrees in point]
 
 
@@ -138,7 +140,7 @@ def _scores(db: Db, key: bytes, members: Sequence[bytes]) -> list[float | None]:
 )
 def geopos(db: Db, args: list[bytes], ctx: Context) -> Reply:
     scores = _scores(db, args[1], args[2:])
-    return [NULL_ARRAY if score is None else _coordinates(geohash.point_of(score)) for score in scores]
+    return [NULL_ARRAY if score is None else _coordinates(geohash.point_of(score), ctx) for score in scores]
 
 
 @_geo_read(
@@ -272,7 +274,7 @@ class _Search:
             if distance is not None:
                 yield _Found(distance, member, score, point)
 
-    def execute(self, db: Db, event: bytes) -> Reply:
+    def execute(self, db: Db, ctx: Context, event: bytes) -> Reply:
         """Runs the search and returns the reply: the matches or, if they are stored at a key, their number.
 
         `event` is the name of the keyspace notification for storing them.
@@ -282,16 +284,16 @@ class _Search:
             metres = self.metres if self.stores_distance else 0
             scores = {each.member: each.distance / metres if metres else each.score for each in found}
             return store(db, SortedSetValue, event, self.target, scores)
-        return [self._member_reply(each) for each in found] if self.with_options else [each.member for each in found]
+        return [self._member_reply(each, ctx) if self.with_options else each.member for each in found]
 
-    def _member_reply(self, found: _Found) -> list[Reply]:
+    def _member_reply(self, found: _Found, ctx: Context) -> list[Reply]:
         reply: list[Reply] = [found.member]
         if b"WITHDIST" in self.with_options:
             reply.append(_distance_text(found.distance / self.metres))
         if b"WITHHASH" in self.with_options:
             reply.append(int(found.score))
         if b"WITHCOORD" in self.with_options:
-            reply.append(_coordinates(found.point))
+            reply.append(_coordinates(found.point, ctx))
         return reply
 
 
@@ -306,7 +308,7 @@ def _between(value: SortedSetValue, ranges: Iterable[tuple[int, int]]) -> Iterat
 # --- GEOSEARCH ---
 
 
-def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
+def _search(db: Db, args: list[bytes], ctx: Context, at: int, target: bytes | None) -> Reply:
     """Implements GEOSEARCH and GEOSEARCHSTORE.
 
     The source key is `args[at]`. `target` is the destination key, or None for GEOSEARCH.
@@ -347,7 +349,7 @@ def _search(db: Db, args: list[bytes], at: int, target: bytes | None) -> Reply:
         raise errors.generic(f"exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
     if search.shape is None:
         raise errors.generic(f"exactly one of BYRADIUS and BYBOX can be specified for {name}")
-    return search.execute(db, b"geosearchstore")
+    return search.execute(db, ctx, b"geosearchstore")
 
 
 _RADIUS_COMPLEXITY: Final = "O(N+log(M)) for M members, N of them near the area"
@@ -372,7 +374,7 @@ _POLYGON_HISTORY: Final = "9.0.0 Accepts `BYPOLYGON`, which needs no centre"
     history=(_UNITS_HISTORY, _POLYGON_HISTORY),
 )
 def geosearch(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _search(db, args, 1, None)
+    return _search(db, args, ctx, 1, None)
 
 
 @command(
@@ -389,13 +391,13 @@ def geosearch(db: Db, args: list[bytes], ctx: Context) -> Reply:
     history=(_UNITS_HISTORY, _POLYGON_HISTORY),
 )
 def geosearchstore(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _search(db, args, 2, args[1])
+    return _search(db, args, ctx, 2, args[1])
 
 
 # --- GEORADIUS ---
 
 
-def _radius(db: Db, args: list[bytes], *, by_member: bool, stores: bool) -> Reply:
+def _radius(db: Db, args: list[bytes], ctx: Context, *, by_member: bool, stores: bool) -> Reply:
     search = _Search(db, args[1])
     at = 5 if by_member else 6
     if not by_member:
@@ -414,7 +416,7 @@ def _radius(db: Db, args: list[bytes], *, by_member: bool, stores: bool) -> Repl
         else:
             raise errors.syntax()
     search.check("STORE option in GEORADIUS")
-    return search.execute(db, b"georadiusstore")
+    return search.execute(db, ctx, b"georadiusstore")
 
 
 def _radius_keys(args: Sequence[bytes]) -> list[bytes]:
@@ -458,7 +460,7 @@ _ANY_HISTORY: Final = "6.2.0 Accepts `ANY` with `COUNT`"
     deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument",
 )
 def georadius(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _radius(db, args, by_member=False, stores=True)
+    return _radius(db, args, ctx, by_member=False, stores=True)
 
 
 @_geo_read(
@@ -472,7 +474,7 @@ def georadius(db: Db, args: list[bytes], ctx: Context) -> Reply:
     deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` argument",
 )
 def georadius_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _radius(db, args, by_member=False, stores=False)
+    return _radius(db, args, ctx, by_member=False, stores=False)
 
 
 @command(
@@ -491,7 +493,7 @@ def georadius_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
     deprecated="6.2.0 `GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments",
 )
 def georadiusbymember(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _radius(db, args, by_member=True, stores=True)
+    return _radius(db, args, ctx, by_member=True, stores=True)
 
 
 @_geo_read(
@@ -504,4 +506,4 @@ def georadiusbymember(db: Db, args: list[bytes], ctx: Context) -> Reply:
     deprecated="6.2.0 `GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments",
 )
 def georadiusbymember_ro(db: Db, args: list[bytes], ctx: Context) -> Reply:
-    return _radius(db, args, by_member=True, stores=False)
+    return _radius(db, args, ctx, by_member=True, stores=False)

@@ -18,6 +18,8 @@ from respkv.commands.core.members import random_members, scan_members
 from respkv.commands.core.reads import FIRST_ITEM, LAST_ITEM, NAMED_MEMBERS, ONE_MEMBER, Members
 from respkv.commands.core.results import notify_removal
 from respkv.commands.core.table import command, counted_keys
+from respkv.doubles import short_double
+from respkv.keyspace.collections.encodings import Encodings
 from respkv.keyspace.collections.sorted_sets import SortedSetValue
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import SORTED_SET
@@ -344,4 +346,11 @@ def zrandmember(db: Db, args: list[bytes], ctx: Context) -> Reply:
 )
 def zscan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     cursor, found = scan_members(db, SortedSetValue, args)
-    return [cursor, [word for member, *scores in found for word in (member, *[b"%.17g" % score for score in scores])]]
+    text_of = short_double if ctx.short_doubles() and _fits_listpack(db, args[1]) else b"%.17g".__mod__
+    return [cursor, [word for member, *scores in found for word in (member, *map(text_of, scores))]]
+
+
+def _fits_listpack(db: Db, key: bytes) -> bool:
+    """Redis 8's ZSCAN prints short doubles only for such a set. The limits are the defaults, which all nodes share."""
+    value, limits = db.collection(SortedSetValue, key), Encodings()
+    return value is None or not any(limits.is_large_with(value.type, len(value), *item) for item in value.items())

@@ -190,7 +190,7 @@ class MembershipChanges(Service):
 
     def _state(self) -> tuple[ClusterMap, ReportView]:
         view = self._reports.view()
-        return steps.with_reported_zones(self._maps.current, view), view
+        return steps.with_reported_options(self._maps.current, view), view
 
     def _is_founding(self, view: ReportView) -> bool:
         """Returns whether the cluster is new and fully connected, so it will raise the cluster version by itself."""
@@ -365,8 +365,8 @@ class MembershipChanges(Service):
         if current.version < MEMBERSHIP_VERSION:
             if all(view.reports.get(node, Report()).is_new for node in current.node_ids):
                 self._submit_own(_found)
-        elif len(current.node_ids) > 1 and steps.with_reported_zones(current, view) is not current:
-            self._submit_own(_record_zones)
+        elif len(current.node_ids) > 1 and steps.with_reported_options(current, view) is not current:
+            self._submit_own(_record_options)
         elif current.change is not None:
             step = steps.next_step(current, view)
             if not isinstance(step, str):
@@ -422,12 +422,13 @@ def _copied_percent(member: MemberProgress) -> int:
 def _found(cluster_map: ClusterMap, view: ReportView) -> Decision:
     """Plans a new cluster's first map, which has the highest cluster version that all of its nodes support."""
     supported = min(view.versions.get(node, NEWEST_VERSION) for node in cluster_map.node_ids)
-    return planner.upgrade(cluster_map, view, version=max(supported, MEMBERSHIP_VERSION))
+    plan, founded = planner.upgrade(cluster_map, view, version=max(supported, MEMBERSHIP_VERSION))
+    return Decision(plan, steps.with_agreed_redis_version(founded, view))
 
 
-def _record_zones(cluster_map: ClusterMap, _view: ReportView) -> Decision:
-    """Plans a write of the zones that nodes report. `cluster_map` already includes them."""
-    return Decision(Plan(title="record zones", lines=()), cluster_map)
+def _record_options(cluster_map: ClusterMap, _view: ReportView) -> Decision:
+    """Plans a write of the options that nodes report. `cluster_map` already includes them."""
+    return Decision(Plan(title="record options", lines=()), cluster_map)
 
 
 def _take_step(cluster_map: ClusterMap, view: ReportView) -> Decision:

@@ -88,6 +88,7 @@ def make_plan(survivors: Sequence[Survivor]) -> RecoveryPlan:
         topology=topology,
         zones={node: zone for node, zone in before.zones.items() if node in by_node},
         removed=(*before.removed, *(node for node in before.node_ids if node not in by_node)),
+        redis_version=before.redis_version,
     )
     return RecoveryPlan(
         map=cluster_map,

@@ -54,7 +54,7 @@ class PipelineBatch(QueuedReplies):
     def put(self, token: int, value: Reply, is_read: bool = False) -> None:
         """Stores a reply. `is_read` marks the reply to an EXEC whose commands only read."""
         if type(value) in SCALARS:
-            self.replies[token] = encode(value, self.protocol)
+            self.replies[token] = encode(value, self.protocol, self.connection.writer.short_doubles)
             return
         size = size_of(value)
         large = is_large(size)
@@ -66,7 +66,11 @@ class PipelineBatch(QueuedReplies):
                 return
             self.connection.executor.count_error(self.commands[token], value)
         # A large value stays unencoded until it is written, which avoids a copy.
-        self.replies[token] = cast("bytes", value) if type(value) is LargeBulk else encode(value, self.protocol)
+        self.replies[token] = (
+            cast("bytes", value)
+            if type(value) is LargeBulk
+            else encode(value, self.protocol, self.connection.writer.short_doubles)
+        )
         if large:
             self._write_ready()
 
@@ -96,7 +100,7 @@ class PipelineBatch(QueuedReplies):
             self.connection.write(parts_of(ready))
 
     def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
-        return encode_collection(value, self.protocol, check)
+        return encode_collection(value, self.protocol, check, self.connection.writer.short_doubles)
 
     def fail(self, ok: bytes, error: RespError) -> None:
         encoded = encode(error, self.protocol)
@@ -166,11 +170,13 @@ class CrossClientBatch(QueuedReplies):
         elif type(value) not in SCALARS and is_large(size := size_of(value)):
             self.connections[token].admit_reply(size, is_read=False)
         self.replies[token] = (
-            cast("bytes", value) if type(value) is LargeBulk else encode(value, self._protocols[token])
+            cast("bytes", value)
+            if type(value) is LargeBulk
+            else encode(value, self._protocols[token], self.connections[token].writer.short_doubles)
         )
 
     def prepared(self, token: int, value: Reply, check: Callable[[], None]) -> Reply:
-        return encode_collection(value, self._protocols[token], check)
+        return encode_collection(value, self._protocols[token], check, self.connections[token].writer.short_doubles)
 
     def fail(self, ok: bytes, error: RespError) -> None:
         encoded = encode(error, 2)

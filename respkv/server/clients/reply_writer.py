@@ -41,12 +41,14 @@ class ReplyWriter:
     Attributes:
         queued: the data to write, in order. Whoever appends to it directly must ensure that an iteration follows.
         output_bytes_max: the hard limit of `client-output-buffer-limit normal`; 0 means no limit.
+        short_doubles: replies must be encoded with short doubles (`respkv.doubles`).
         memory: limits the total size of the replies that have not been sent to their clients.
     """
 
     def __init__(self, stats: WriteCounter, wake: Callable[[], None]) -> None:
         self.queued: list[tuple[Recipient, bytes]] = []
         self.output_bytes_max = 0
+        self.short_doubles = False
         self.memory = ReplyMemory()
         self.wake = wake
         self._stats = stats

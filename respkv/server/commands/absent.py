@@ -14,8 +14,8 @@ from respkv.commands.core.table import KeySpec, command
 from respkv.reply import OK, Reply, RespError, Verbatim
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.debugger import no_debugger
+from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.routing import SlotRouter
-from respkv.version import REDIS_VERSION
 
 _RAFT = "respkv replicates each shard with Raft (`respkv shard replicas N` sets the number of replicas)"
 _IMPORT = "`respkv import redis://HOST:PORT` copies another server's data and follows its changes"
@@ -159,10 +159,10 @@ _SHADES = "░▒▓█"
     complexity="",
     syntax="[VERSION version:integer]",
 )
-def lolwut(call: Call, router: SlotRouter) -> Reply:
+def lolwut(call: Call, router: SlotRouter, version: ReportedVersion) -> Reply:
     """Draws the 16384 hash slots from left to right and top to bottom, shaded by shard."""
     slots = router.topology.slots
     step = len(slots) // (_COLUMNS * 16)
     shades = [_SHADES[shard % len(_SHADES)] for shard in slots[::step]]
     rows = ["".join(shades[at : at + _COLUMNS]) for at in range(0, len(shades), _COLUMNS)]
-    return Verbatim(("\n".join(rows) + f"\n\nRedis ver. {REDIS_VERSION}\n").encode())
+    return Verbatim(("\n".join(rows) + f"\n\nRedis ver. {version.current}\n").encode())

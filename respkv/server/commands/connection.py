@@ -21,9 +21,9 @@ from respkv.server.commands.role import master_of_this_node
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.scope import parse_database
 from respkv.server.events.outbox import Outbox
+from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
-from respkv.version import REDIS_VERSION
 
 _connection = partial(command, kind="server", group="connection", since="1.0.0")
 
@@ -60,7 +60,9 @@ def echo(call: Call) -> Reply:
     syntax="[arguments: protover:integer [AUTH (username_password: username password)] [SETNAME clientname]]",
     history=("6.2.0 May be called without arguments, which changes nothing",),
 )
-def hello(call: Call, access: Access, outbox: Outbox, router: SlotRouter, capabilities: Capabilities) -> Reply:
+def hello(
+    call: Call, access: Access, outbox: Outbox, router: SlotRouter, capabilities: Capabilities, version: ReportedVersion
+) -> Reply:
     args, session = call.args, call.session
     protocol = parse_protocol(args[1]) if len(args) > 1 else session.protocol
     at = 2
@@ -80,13 +82,13 @@ def hello(call: Call, access: Access, outbox: Outbox, router: SlotRouter, capabi
     messages = b"" if call.in_transaction else outbox.take(call.connection)
     session.protocol = protocol
     call.connection.update_slow_path()
-    return Encoded(messages + encode(_greeting(session, router, capabilities), protocol))
+    return Encoded(messages + encode(_greeting(session, router, capabilities, version.current), protocol))
 
 
-def _greeting(session: Session, router: SlotRouter, capabilities: Capabilities) -> Reply:
+def _greeting(session: Session, router: SlotRouter, capabilities: Capabilities, version: str) -> Reply:
     return {
         b"server": b"redis",  # clients check for this value
-        b"version": REDIS_VERSION.encode(),
+        b"version": version.encode(),
         b"proto": session.protocol,
         b"id": session.id,
         b"mode": b"cluster" if session.cluster_view else b"standalone",

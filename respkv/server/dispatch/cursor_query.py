@@ -37,8 +37,8 @@ def run_index_read(
 
 
 def next_page(call: MultiStepCall, pages: Pages) -> Steps[Encoded]:
-    protocol = call.session.protocol
-    return call.in_slices(lambda check: Encoded(encode_checked(pages.page(check), protocol, check)))
+    protocol, short = call.session.protocol, call.connection.writer.short_doubles
+    return call.in_slices(lambda check: Encoded(encode_checked(pages.page(check), protocol, check, short)))
 
 
 def _watch(handles: Iterable[ShardHandle], name: bytes) -> Callable[[], bool]:

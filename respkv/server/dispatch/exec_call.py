@@ -198,12 +198,13 @@ class ExecCall:
         timekeeper.running = outer
         return reply
 
-    def _encoded(self, encode: Callable[[Reply, int], bytes]) -> Encoded:
+    def _encoded(self, encode: Callable[..., bytes]) -> Encoded:
         """Encodes EXEC's reply. Each element uses the RESP version in effect after its command, which may be HELLO."""
         protocol, parts = self._protocol, [b"*%d\r\n" % len(self._replies)]
+        short = self._call.connection.writer.short_doubles
         if not self._protocols:
-            return Encoded(encode(self._replies, protocol))
+            return Encoded(encode(self._replies, protocol, short=short))
         for position, element in enumerate(self._replies):
             protocol = self._protocols.get(position, protocol)
-            parts.append(encode(element, protocol))
+            parts.append(encode(element, protocol, short=short))
         return Encoded(b"".join(parts))

@@ -215,7 +215,7 @@ class GeneralRoute:
         timekeeper.ran(connection, args, took_s, later=reply is LATER)
         timekeeper.stats.batched_s -= took_s
         if not isinstance(reply, Later):
-            encoded = encode(reply, connection.session.protocol)
+            encoded = encode(reply, connection.session.protocol, connection.writer.short_doubles)
             if len(encoded) > LARGE_REPLY_BYTES:
                 is_read = isinstance(call, Call) and call.spec.is_readonly
                 if not connection.admit_reply(len(encoded), is_read=is_read):

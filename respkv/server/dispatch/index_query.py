@@ -115,7 +115,7 @@ class IndexQuery:
         merged = self._strategy.merge_pass(self._call.args, parts, replies, slot_of, check)
         if self._protocol is None or isinstance(merged, (NextPass, RespError, Encoded)):
             return merged
-        return Encoded(encode_checked(merged, self._protocol, check))
+        return Encoded(encode_checked(merged, self._protocol, check, self._call.connection.writer.short_doubles))
 
     def _ask(self, parts: list[Part]) -> Steps[list[Any]]:
         """Returns each shard's result, or only the errors as soon as there is one."""

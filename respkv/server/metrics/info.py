@@ -23,7 +23,7 @@ from respkv.server.metrics.sources import MetricSources
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
 from respkv.storage.engine import Statistics
 from respkv.system.platform import thread_usage
-from respkv.version import REDIS_VERSION, __version__
+from respkv.version import __version__
 
 Fields = dict[str, Any]
 
@@ -35,7 +35,7 @@ def server(sources: MetricSources, *, cluster_view: bool) -> Fields:
     uptime_s = int(clock.unix_s() - sources.process.started_at)
     hz = sources.config.number("hz")
     return {
-        "redis_version": REDIS_VERSION,
+        "redis_version": sources.reported_version.current,
         "redis_git_sha1": "00000000",
         "redis_git_dirty": 0,
         "redis_build_id": __version__,

@@ -112,6 +112,7 @@ def respkv(sources: MetricSources) -> Fields:
         "read_mode": config.read_mode,
         "strict_standalone": int(config.strict_standalone),
         "ordered_pipelines": int(config.ordered_pipelines),
+        "redis_version_option": config.redis_version,
         "journal_bytes": sources.journal.file_bytes,
         "journal_sequence": sources.journal.sequence,
         "journal_synced": sources.journal.synced,

@@ -21,6 +21,7 @@ from respkv.server.events.tracking import Tracking
 from respkv.server.host.acks import Acks
 from respkv.server.host.process import ProcessInfo
 from respkv.server.host.replicas import LocalReplicas
+from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
 from respkv.server.metrics.readiness import Readiness
@@ -57,6 +58,7 @@ class MetricSources:
     handles: Sequence[ShardHandle]
     readiness: Readiness
     replicas: LocalReplicas
+    reported_version: ReportedVersion
     router: SlotRouter
     stats: Stats
     tracking: Tracking

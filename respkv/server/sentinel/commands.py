@@ -14,10 +14,11 @@ from respkv.commands.core.glob import matches
 from respkv.reply import NULL_ARRAY, OK, PONG, Encoded, Push, Reply, RespError, Simple
 from respkv.resp.encoder import encode
 from respkv.server.commands.connection import parse_protocol, set_name
+from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.sentinel.events import CHANNELS, EventSource
 from respkv.server.sentinel.records import SentinelRecords
 from respkv.server.session.session import Session
-from respkv.version import REDIS_VERSION, __version__
+from respkv.version import __version__
 
 SUBSCRIPTIONS_MAX: Final = 64
 CHANNEL_BYTES_MAX: Final = 256
@@ -49,9 +50,10 @@ class SentinelClient:
         has_quit: the connection must be closed after the last reply.
     """
 
-    def __init__(self, session: Session, records: SentinelRecords) -> None:
+    def __init__(self, session: Session, records: SentinelRecords, version: ReportedVersion) -> None:
         self.session = session
         self.records = records
+        self.version = version
         self.channels: dict[bytes, list[bytes]] = {}
         self.patterns: dict[bytes, list[bytes]] = {}
         self.has_quit = False
@@ -137,7 +139,7 @@ def _hello(client: SentinelClient, args: Args) -> Reply:
     session.protocol = protocol
     return {
         b"server": b"redis",
-        b"version": REDIS_VERSION.encode(),
+        b"version": client.version.current.encode(),
         b"proto": protocol,
         b"id": session.id,
         b"mode": b"sentinel",
@@ -173,7 +175,7 @@ def _info(client: SentinelClient, args: Args) -> Reply:
     sections = {
         b"server": (
             "# Server",
-            f"redis_version:{REDIS_VERSION}",
+            f"redis_version:{client.version.current}",
             "redis_mode:sentinel",
             f"respkv_version:{__version__}",
             f"run_id:{records.own_id}",

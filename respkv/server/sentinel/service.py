@@ -19,6 +19,7 @@ from respkv.server.clients.capacity import ClientCapacity
 from respkv.server.clients.registry import NEEDED_FOR_FILES, ClientRegistry
 from respkv.server.clients.sockets import is_loopback_client, keep_alive
 from respkv.server.host.endpoints import Endpoints
+from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.routing import SlotRouter
 from respkv.server.sentinel.commands import SentinelClient
@@ -53,6 +54,7 @@ class Sentinel(Service):
         readiness: Readiness,
         access: Access,
         data_clients: ClientRegistry,
+        version: ReportedVersion,
         clock: Clock,
     ) -> None:
         settings = config.config
@@ -65,6 +67,7 @@ class Sentinel(Service):
         self._access = access
         self._clock = clock
         self._data_clients = data_clients
+        self._version = version
         user = User(settings.sentinel_username.encode()).changed([b"on"])
         self._user = user.with_password(settings.sentinel_password)
         self._selection = MasterSelection(router.node, *_announced_ports(settings))
@@ -81,7 +84,7 @@ class Sentinel(Service):
     def connect(self) -> SentinelConnection:
         """Returns the protocol object for a client that the Sentinel listener has accepted."""
         session = Session(cluster_view=False, user=self._user, authenticated=self._user.open)
-        return SentinelConnection(self, SentinelClient(session, self._records))
+        return SentinelConnection(self, SentinelClient(session, self._records, self._version))
 
     @property
     def client_count(self) -> int:

@@ -18,7 +18,6 @@ from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.system import client_key
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import Meter
-from respkv.resp.encoder import encode_checked
 from respkv.shard.cross_shard import commands
 from respkv.shard.cross_shard.coordinator import TransactionCoordinator
 from respkv.shard.cross_shard.messages import CHUNK_ARGUMENTS
@@ -54,6 +53,7 @@ class CrossShardTransaction:
         self.ownership = ownership
         self.suspender = local.db.suspender
         self.tunables = local.db.tunables
+        self.encode = local.encode
         self.used: set[int] = set()
         self.user = local.script_host.user
         self._local = local
@@ -264,7 +264,7 @@ class _ClientShards:
             reply = last_pass(strategy.merge_pass(args, parts, replies, slot_of, suspender.check))
             if protocol is None or isinstance(reply, RespError):
                 return reply
-            return encode_checked(reply, protocol, suspender.check)
+            return self.transaction.encode(reply, protocol, suspender.check)
 
         return merge
 

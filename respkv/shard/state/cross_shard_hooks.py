@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from respkv.keyspace.db import Db
+from respkv.keyspace.suspension import Check
 from respkv.reply import Reply, RespError
 from respkv.scripting import Ended
 from respkv.shard.state.reply_budget import Admit
@@ -20,12 +21,14 @@ class LocalShard(NamedTuple):
         script_host: gives Lua scripts access to this shard and to others.
         run: executes a command or internal operation, and returns its reply.
         publish: executes PUBLISH or SPUBLISH as a script does.
+        encode: encodes a reply in a RESP version.
     """
 
     db: Db
     script_host: ScriptHost
     run: Callable[[list[bytes]], Reply]
     publish: Callable[[list[bytes]], Reply]
+    encode: Callable[[Reply, int, Check], bytes]
 
 
 class EarlierCommandFailed(Ended):

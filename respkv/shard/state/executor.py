@@ -20,7 +20,7 @@ from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.orphans import remove_orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MISS, Observed
-from respkv.keyspace.suspension import CheckedList, ReadTooSlow
+from respkv.keyspace.suspension import Check, CheckedList, ReadTooSlow
 from respkv.keyspace.system import SystemRecord, decision_key
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import NULL_ARRAY, Reply, RespError
@@ -144,14 +144,15 @@ class Executor:
             seed=random.getrandbits(63),
             may_split_slots=settings.may_split_slots,
             require_version=settings.require_version,
+            short_doubles=lambda: settings.short_doubles,
         )
-        self.context.encode = encode_checked
+        self.context.encode = self._encode
         self.scripts = self.context.scripts = Scripts(db, self._run_in_script, settings, clock)
         self.index_access = self.context.indexes = IndexAccess(
             shared.indexes, self.scripts.host, settings.script_server
         )
         self.migration = MigrationOps(db, self.scripts, settings)
-        self._local = LocalShard(db, self.scripts.host, self.run_command, self._publish)
+        self._local = LocalShard(db, self.scripts.host, self.run_command, self._publish, self._encode)
         self._db = db
         self._now = clock.now
         self._written_bytes_max = db.tunables.entry_written_bytes_max
@@ -506,6 +507,9 @@ class Executor:
         if transaction.is_pipeline:  # the coordinator sends each of its commands as a transaction of its own
             self._wait_queues.serve(self._db, self.run_bounded)
         return replies + counts if counts else replies
+
+    def _encode(self, reply: Reply, protocol: int, check: Check) -> bytes:
+        return encode_checked(reply, protocol, check, self._settings.short_doubles)
 
     def _publish(self, args: list[bytes]) -> Reply:
         return self._settings.script_server.publish(args, self._db)

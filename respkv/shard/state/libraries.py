@@ -19,6 +19,7 @@ from respkv.keyspace.system import TYPE, library_key
 from respkv.reply import RespError
 from respkv.scripting import has_lua, require_lua
 from respkv.scripting.header import require_name, split_header
+from respkv.shard.state.settings import MachineSettings
 from respkv.storage.errors import Damaged
 from respkv.system.clock import Clock
 
@@ -62,8 +63,9 @@ def _name_of(code: bytes) -> bytes:
 class Libraries:
     """Loads, stores and caches the function libraries of the shard that `db` belongs to."""
 
-    def __init__(self, db: Db, clock: Clock) -> None:
+    def __init__(self, db: Db, settings: MachineSettings, clock: Clock) -> None:
         self._db = db
+        self._settings = settings
         self._clock = clock
         self._engine: ScriptEngine | None = None
         self._compiled: dict[bytes, Library] = {}  # by code; survives a reload from the records
@@ -81,7 +83,9 @@ class Libraries:
         return self._readable()
 
     def _readable(self) -> dict[bytes, Library]:
-        if self._engine is not None and self._engine.is_exhausted:  # resets the local variables that exhausted it
+        engine = self._engine
+        if engine is not None and (engine.is_exhausted or engine.redis_version != self._settings.redis_version):
+            # The libraries' local variables hold that memory, and may depend on the version.
             self._engine, self._by_name, self._compiled = None, None, {}
         if self._by_name is None:
             libraries, self._unreadable = {}, set()
@@ -124,7 +128,9 @@ class Libraries:
             require_lua()
             from respkv.scripting.engine import ScriptEngine
 
-            self._engine = ScriptEngine(self._clock.now, tunables=self._db.tunables)
+            self._engine = ScriptEngine(
+                self._clock.now, tunables=self._db.tunables, redis_version=self._settings.redis_version
+            )
         return self._engine
 
     def _compile(self, code: bytes) -> Library:

@@ -121,7 +121,7 @@ class Scripts:
     def __init__(
         self, db: Db, run_command: Callable[[list[bytes], Db], Reply], settings: MachineSettings, clock: Clock
     ) -> None:
-        self.libraries = Libraries(db, clock)
+        self.libraries = Libraries(db, settings, clock)
         self.running: Running | None = None
         self.host = ScriptHost(run_command, db, clock, settings.require_version)
         self._settings = settings
@@ -140,12 +140,15 @@ class Scripts:
             require_lua()
             from respkv.scripting.engine import ScriptEngine
 
-            self._engine = ScriptEngine(self._now, tunables=self._db.tunables)
+            self._engine = ScriptEngine(
+                self._now, tunables=self._db.tunables, redis_version=self._settings.redis_version
+            )
         return self._engine
 
-    def _discard_exhausted_engine(self) -> None:
-        """Discards the Lua engine if earlier scripts have exhausted its memory. Scripts are recompiled when needed."""
-        if self._engine is not None and self._engine.is_exhausted:
+    def _discard_unusable_engine(self) -> None:
+        """Discards the Lua engine if its memory is exhausted or the Redis version has changed."""
+        engine = self._engine
+        if engine is not None and (engine.is_exhausted or engine.redis_version != self._settings.redis_version):
             self._engine = self._texts = None
 
     # -- the script cache
@@ -153,7 +156,7 @@ class Scripts:
     def compile(self, body: bytes) -> bytes:
         """Compiles and caches a script, and returns its SHA-1. Raises RespError if it is invalid."""
         sha = sha1(body, usedforsecurity=False).hexdigest().encode()
-        self._discard_exhausted_engine()
+        self._discard_unusable_engine()
         text = self._cache().get(sha) or CachedScript(TEXT_BYTES + len(body))
         if text.function is None:
             text.compile(body, self.engine)
@@ -209,7 +212,7 @@ class Scripts:
         Raises RespError (NOSCRIPT) if the script is unknown.
         """
         sha = sha.lower()
-        self._discard_exhausted_engine()
+        self._discard_unusable_engine()
         text = self._cache().get(sha)
         if text is None:
             raise errors.no_script()

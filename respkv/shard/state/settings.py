@@ -15,11 +15,12 @@ from respkv.search.jobs import Compute, compute_inline
 from respkv.shard.state.cross_shard_hooks import CrossShardHooks
 from respkv.shard.state.restriction import Restriction
 from respkv.shard.state.script_calls import NoServer, ScriptServer
+from respkv.version import REDIS_VERSION
 
 
 @dataclass(slots=True, kw_only=True)
 class MachineSettings:
-    """The callbacks through which a state machine reaches its node, and the thresholds that CONFIG SET changes."""
+    """The callbacks through which a state machine reaches its node, and the values that CONFIG SET changes."""
 
     shard: int
     """The shard's number, for log events."""
@@ -53,6 +54,10 @@ class MachineSettings:
     """Commands that take at least this long are reported for the slow log."""
     busy_s: float = 0.0
     """Commands that wait for a script get BUSY once it has run for this long. 0 disables the limit."""
+    redis_version: str = REDIS_VERSION
+    """The Redis version that the node reports."""
+    short_doubles: bool = False
+    """Whether that version prints short doubles (`respkv.doubles`)."""
 
     @classmethod
     def offline(cls) -> MachineSettings:

@@ -263,6 +263,7 @@ SETTABLE = {
     "tls-auth-clients", "tls-protocols", "tls-ciphers", "cluster-follow-clients", "busy-reply-threshold",
     "lua-time-limit", "snapshot-bytes-per-second", "verify-interval-s", "max-data-bytes", "tls-cluster",
     "ordered-pipelines",
+    "redis-version",
 }  # fmt: skip
 
 

@@ -329,7 +329,8 @@ class BatchedRoute:
             return None, 0.0
         if type(reply) is RespError:
             self._timekeeper.failed(args, reply)
-        encoded = encode(reply, session.protocol)  # timed too, so that a large reply ends the client's time slice
+        # Timed too, so that a large reply ends the client's time slice.
+        encoded = encode(reply, session.protocol, connection.writer.short_doubles)
         if len(encoded) > LARGE_REPLY_BYTES:
             encoded = self._admitted(connection, args, encoded)
         ended_at = self._now()
