@@ -23,7 +23,7 @@ FIRST_VERSION: Final = 1  # fixed membership; the peer messages and files of com
 MEMBERSHIP_VERSION: Final = 2  # online membership changes
 DOCUMENTS_VERSION: Final = 3  # JSON documents and index definitions
 REPAIR_VERSION: Final = 4  # records that mark a key as unreadable
-BLOOM_VERSION: Final = 5  # Bloom filters
+BLOOM_VERSION: Final = 5  # Bloom filters, and `redis-version` in the map
 NEWEST_VERSION: Final = BLOOM_VERSION
 MIGRATION_SLOTS_MAX: Final = 1024
 

@@ -313,6 +313,7 @@ def _write_each_pair(
     parts: list[bytes], pairs: Iterable[tuple[Any, Any]], header: bytes, protocol: int, short: bool
 ) -> None:
     """Encodes each pair as `header` and its two items. Short fields, values, members and scores are inlined."""
+    is_resp2 = protocol == 2
     for name, value in pairs:
         kind = type(value) if type(name) is bytes and (length := len(name)) < 4096 else None
         if kind is bytes and len(value) < 4096:
@@ -320,7 +321,7 @@ def _write_each_pair(
         elif kind is not float:
             parts.append(header)
             _write_items(parts, (name, value), protocol, short)
-        elif protocol == 2:
+        elif is_resp2:
             text = short_double(value) if short else b"%.17g" % value
             parts += (header, BULK_HEADERS[length], name, CRLF, BULK_HEADERS[len(text)], text, CRLF)
         elif short:
