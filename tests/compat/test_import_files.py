@@ -190,7 +190,9 @@ def test_a_server_without_psync_is_scanned(sources: Sources, new: Connection, pr
     fill(old, "")
     if program != "redis":
         run(old, "HSETEX hash EX 9999 FIELDS 1 a 1; ACL SETUSER default -psync")
-    assert "not one point in time" in cli("import", old.url, "--url", new.url)
+    output = cli("import", old.url, "--url", new.url)
+    assert "not one point in time" in output
+    assert ("`redis-version 8." in output) == old.info("server")["redis_version"].startswith("8.")
     assert_same(old, new)
     assert new("FCALL", "one", 0) == 1
     assert new("PEXPIRETIME", "s") == old("PEXPIRETIME", "s")

@@ -10,15 +10,17 @@ from unittest.mock import Mock, patch
 import pytest
 
 from respkv.admin.client import Address
+from respkv.admin.transfer.comparing import _is_same_dump
+from respkv.admin.transfer.definitions import libraries_in
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Write
 from respkv.admin.transfer.rewriting import for_client
-from respkv.admin.transfer.source import CannotContinue, KeyState
+from respkv.admin.transfer.source import CannotContinue, KeyState, _state
 from respkv.cli import transfer
 from respkv.keyspace.rdb import modules
 from respkv.resp.encoder import encode_commands
-from tests.support.module_values import DOCUMENT_PAYLOADS, module_payload, number_fields
+from tests.support.module_values import module_payload, number_fields
 from tests.support.packed import payload, plain
 from tests.support.running import respkv
 from tests.support.wire import HOST, Wire
@@ -32,6 +34,7 @@ SERIES = module_payload(1, number_fields(1), modules.id_of("TSDB-TYPE", 0))
 VALKEY_FILTER = module_payload(1, number_fields(1), modules.id_of("bloomfltr", 0))
 LIBRARY = payload(0xF5, plain(b"#!lua name=lib\nredis.register_function('one', function() return 1 end)"), 16)
 WORDS = {"STRING": STRING, "TEMPLATE": TEMPLATE, "SERIES": SERIES, "LIBRARY": LIBRARY, "LONG": b"k" * 70_000}
+WORDS["VALKEY_FILTER"] = VALKEY_FILTER
 
 
 def rdb_file(head: bytes = b"REDIS0015", **payloads: bytes) -> bytes:
@@ -116,6 +119,13 @@ def test_newer_payloads_in_the_stream_are_replayed(port: int, target: Wire) -> N
     assert target.pipeline("MGET a b", "FCALL one 0") == [[b"new", b"new"], 1]
 
 
+def test_the_newer_payloads_of_a_running_source_are_copied_and_compared() -> None:
+    info = b"master_replid:id\r\nmaster_repl_offset:1\r\nrole:master"
+    assert _state(Address(HOST, 0), [[info, STRING, -1]], [0]).values == {0: (0, payload(0, plain(b"new"), 15))}
+    assert _is_same_dump(b"a", STRING, payload(0, plain(b"new")))
+    assert len(libraries_in(LIBRARY)) == 1
+
+
 def test_a_newer_payload_with_a_wrong_checksum_is_refused(run: Run) -> None:
     assert "checksum" in run(encode_commands([[b"RESTORE", b"a", b"0", STRING.replace(b"new", b"now")]]), 1)
 
@@ -175,6 +185,37 @@ def test_an_unsupported_value_is_skipped_only_on_request(port: int, run: Run, ta
     assert target("KEYS *") == [b"b"]
 
 
+# --- Bloom filters ---
+
+
+@pytest.mark.parametrize("text", ["BF.ADD f a", "BF.MADD f a", "BF.INSERT f CAPACITY 7 ITEMS a", "BF.RESERVE f 0.1 7"])
+def test_a_new_filter_has_the_parameters_of_the_source(port: int, target: Wire, text: str) -> None:
+    target("BF.INSERT model CAPACITY 7 ERROR 0.1 EXPANSION 5 ITEMS a")
+    assert follow(port, text, skips=False, f=target("DUMP model")).copy_count == 1
+    assert follow(port, "BF.ADD f b; BF.MADD f ITEMS c; BF.INSERT f error 0.2 items SEED").copy_count == 0
+    target("BF.MADD model b ITEMS c SEED")
+    assert target("DUMP f") == target("DUMP model")
+
+
+@pytest.mark.parametrize("prefix", ["", "DEL a b;"], ids=["pipeline", "transaction"])
+def test_a_filter_that_cannot_grow_is_copied_unless_it_is_full(port: int, target: Wire, prefix: str) -> None:
+    target.pipeline("BF.RESERVE full 0.001 1 NONSCALING", "BF.RESERVE limited 1e-9 5000 EXPANSION 32768")
+    assert follow(port, f"{prefix} BF.MADD full a b c").copy_count == 0
+    assert follow(port, f"{prefix} BF.MADD limited {' '.join(map(str, range(5001)))}").copy_count == 1
+
+
+def test_an_addition_to_a_filter_of_valkey_creates_no_partial_filter(port: int, run: Run, target: Wire) -> None:
+    created = "BF.INSERT f CAPACITY 100 TIGHTENING 0.5 SEED s ITEMS a; BF.ADD f b"
+    assert follow(port, "RESTORE f 0 VALKEY_FILTER; BF.ADD f a").skip_count == 2
+    assert target("DBSIZE") == 0
+    follow(port, created, f=VALKEY_FILTER)
+    with pytest.raises(CannotContinue, match="module type bloomfltr"):
+        follow(port, created, skips=False, f=VALKEY_FILTER)
+    run(rdb_file(f=VALKEY_FILTER) + encode_commands(commands("BF.ADD f a")), skips_unsupported=True)
+    run(encode_commands(commands(created)), skips_unsupported=True)
+    assert target("DBSIZE") == 0
+
+
 # --- the versions of the target ---
 
 
@@ -185,9 +226,12 @@ def test_a_newer_source_gets_advice_on_the_reported_version(run: Run, version: s
     assert (f"set `redis-version {version}`" in output) == (version == "8.10.1")
 
 
-def test_a_type_that_the_cluster_version_lacks_is_refused_before_any_write(run: Run, target: Wire) -> None:
-    data = rdb_file(a=STRING, b=DOCUMENT_PAYLOADS[0])
-    with patch("respkv.admin.transfer.target.copying.query_node", return_value=Mock(membership=Mock(version=2))):
-        assert "the type ReJSON-RL needs cluster version 3" in run(data, 1)
+@pytest.mark.parametrize(("command", "version"), [("JSON.SET b $ 1", 3), ("BF.ADD b item", 5)])
+def test_a_type_that_the_cluster_version_lacks_is_refused_before_any_write(
+    run: Run, target: Wire, command: str, version: int
+) -> None:
+    data, node = encode_commands(commands(f"SET a 1; {command}")), Mock(membership=Mock(version=version - 1))
+    with patch("respkv.admin.transfer.target.copying.query_node", return_value=node):
+        assert f"needs cluster version {version}" in run(data, 1)
     assert target("DBSIZE") == 0
     assert "2 keys copied" in run(data)

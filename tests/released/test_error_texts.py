@@ -34,6 +34,7 @@ RELEASED = {
     "DUPLICATE_FIELD": "Duplicate field in schema - x",
     "NO_SUCH_ALIAS": "Alias does not exist",
     "NO_SUCH_INDEX": "x: no such index",
+    "FILTER_FULL": "non scaling filter is full",  # added after 0.5.0
 }
 
 

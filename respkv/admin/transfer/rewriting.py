@@ -119,12 +119,23 @@ def is_replayable(command: Sequence[bytes]) -> bool:
 
     False for SORT, which also reads the keys that match its patterns, and whose order depends on the server. Also false
     for XADD and XTRIM with MINID and either DELREF or ACKED: with those options, Redis 8.8 replicates `MINID ~` as
-    `MINID =` with a wrong threshold.
+    `MINID =` with a wrong threshold. And false for BF.RESERVE, which may use the source's default expansion.
     """
     if command[0] in (b"XADD", b"XTRIM"):
         options = set(map(bytes.upper, command[2:8]))
         return b"MINID" not in options or options.isdisjoint((b"DELREF", b"ACKED"))
-    return command[0] != b"SORT"
+    return command[0] not in (b"SORT", b"BF.RESERVE")
+
+
+def without_filter_creation(command: list[bytes]) -> list[bytes]:
+    """Makes an addition to a Bloom filter fail if the filter is missing. Other commands are returned unchanged.
+
+    A new filter depends on the source's module and its defaults, such as `bf-error-rate`, so it has to be copied.
+    """
+    if command[0] not in (b"BF.ADD", b"BF.MADD", b"BF.INSERT"):
+        return command
+    first = 3 + len(_insert_options(command)) if command[0] == b"BF.INSERT" else 2
+    return [b"BF.INSERT", command[1], b"NOCREATE", b"ITEMS", *command[first:]]
 
 
 def other_databases(command: Sequence[bytes]) -> list[int]:

@@ -8,6 +8,7 @@ replaying a write might give another result than it had at the source, its keys 
 - A key or hash field may have expired at the target before the write arrived (`respkv.admin.transfer.live.deadlines`).
 - The key has moved to another master, and the replication streams of two masters have no order between them.
 - The target rejected the write, or the write also names a key that is stale.
+- The write creates a Bloom filter, whose parameters may come from the source's configuration.
 - The target did not confirm a SWAPDB of the key's database.
 
 A stale key is copied again, in all databases, together with the replication offset at which it was read. Writes to it
@@ -32,7 +33,7 @@ from respkv.admin.transfer.live.deadlines import NEVER, Deadlines
 from respkv.admin.transfer.live.protocol import interpreting
 from respkv.admin.transfer.live.replication import Replication, Write
 from respkv.admin.transfer.live.skipping import Skipping, is_unsupported
-from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases
+from respkv.admin.transfer.rewriting import is_replayable, keys_of, other_databases, without_filter_creation
 from respkv.admin.transfer.source import CannotContinue, KeyState, Redirect, read_keys, unknown_master
 from respkv.admin.transfer.target.connection import Target, TargetUnavailable, has_database
 from respkv.admin.transfer.target.indexes import changes_indexes, replay_index_change
@@ -297,7 +298,9 @@ class Following:
         try:
             has_transactions = any(group.needs_transaction for group in groups) and target.has_transactions()
             for group in groups:
-                commands = [(planned.write.database, planned.write.command, planned) for planned in group.writes]
+                commands = [
+                    (each.write.database, without_filter_creation(each.write.command), each) for each in group.writes
+                ]
                 if has_transactions and group.needs_transaction:
                     target.add_transaction(commands)
                 else:
