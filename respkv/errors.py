@@ -20,6 +20,7 @@ from respkv.reply import RespError
 _QUOTED_BYTES_MAX = 128
 _INDEX_NOT_READY = "TRYAGAIN index "
 _UNKNOWN_INDEX = "Unknown Index name"
+_FOUNDING_REMEDY = "a new cluster adopts it once all nodes are connected; if one is lost, run `respkv change upgrade`"
 
 
 def quoted(text: bytes, bytes_max: int = _QUOTED_BYTES_MAX) -> str:
@@ -102,12 +103,12 @@ def unsupported_command(name: bytes) -> RespError:
 def needs_documents(*, is_new: bool) -> RespError:
     """The error for JSON and search below cluster version 3. A cluster that `is_new` raises its version by itself."""
     remedy = "upgrade every node, then run `respkv change upgrade` (or send CLUSTER CHANGE UPGRADE)"
+    return KnownError.NEEDS_DOCUMENTS.error(_FOUNDING_REMEDY if is_new else remedy)
+
+
+def needs_version(version: int, feature: str, *, is_new: bool = False) -> RespError:
     if is_new:
-        remedy = "a new cluster adopts it once all nodes are connected; if one is lost, run `respkv change upgrade`"
-    return KnownError.NEEDS_DOCUMENTS.error(remedy)
-
-
-def needs_version(version: int, feature: str) -> RespError:
+        return generic(f"{feature} needs cluster version {version}; {_FOUNDING_REMEDY}")
     return KnownError.NEEDS_VERSION.error(feature, str(version))
 
 

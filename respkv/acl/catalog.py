@@ -76,7 +76,7 @@ def _foreign() -> dict[str, frozenset[str]]:
 
 
 def _is_baseline(spec: Spec) -> bool:
-    """Whether Redis 7.0 has the command. The `since` of a JSON or search command is the version of its module."""
+    """Whether Redis 7.0 has the command. The `since` of a module's command is the version of that module."""
     return not spec.cluster_version and tuple(map(int, spec.since.split("."))) < (7, 1)
 
 

@@ -67,7 +67,7 @@ slow stream write: xgroup|create xgroup|createconsumer xgroup|delconsumer xgroup
 slow transaction: exec
 """
 
-_NEWER_CATEGORIES: Final = frozenset(("array", "bloom", "cms", "cuckoo", "tdigest", "timeseries", "topk"))
+_NEWER_CATEGORIES: Final = frozenset(("array", "cms", "cuckoo", "tdigest", "timeseries", "topk"))
 _NEWER_MODULES: Final = (
     "bf.",
     "cf.",

@@ -40,13 +40,9 @@ class Capabilities(Service):
             return True
         return all(self._versions.get(peer, 0) >= MEMBERSHIP_VERSION for peer in self._others())
 
-    def has_documents(self) -> bool:
-        """Returns whether JSON documents and search indexes are allowed."""
-        return self._maps.current.version >= DOCUMENTS_VERSION
-
-    def expects_documents(self) -> bool:
-        """Returns whether the cluster is new, and as far as is known will allow documents once all nodes connect."""
-        return self._maps.is_new and all(version >= DOCUMENTS_VERSION for version in self._versions.values())
+    def expects_version(self, version: int) -> bool:
+        """Returns whether the cluster is new, and as far as is known will reach `version` once all nodes connect."""
+        return self._maps.is_new and all(supported >= version for supported in self._versions.values())
 
     def has_version(self, version: int) -> bool:
         """Returns whether the cluster version is at least `version`."""
@@ -59,9 +55,9 @@ class Capabilities(Service):
         """
         if self.has_version(version):
             return
-        if version <= REPAIR_VERSION and not self.has_documents():  # up to there, all features are of JSON or search
-            raise errors.needs_documents(is_new=self.expects_documents())
-        raise errors.needs_version(version, feature)
+        if version <= REPAIR_VERSION and not self.has_version(DOCUMENTS_VERSION):  # a feature of JSON or search
+            raise errors.needs_documents(is_new=self.expects_version(DOCUMENTS_VERSION))
+        raise errors.needs_version(version, feature, is_new=self.expects_version(version))
 
     def has_markers(self) -> bool:
         """Returns whether replicas may store markers for unreadable keys."""

@@ -13,8 +13,8 @@ from respkv.keyspace.values import HASH, LIST, SET, SORTED_SET, STRING
 from tests.compat.targets import LIST_KEY, Command
 from tests.support.packed import intset, listpack, payload, plain, ziplist, zipmap
 
-# Hashes, sets, streams and scripts have separate tests, and redis-server has JSON and search only with modules.
-ELSEWHERE = ("hash", "set", "stream", "scripting", "json", "search")
+# Hashes, sets, streams and scripts have separate tests, and redis-server has the other groups only with modules.
+ELSEWHERE = ("hash", "set", "stream", "scripting", "json", "search", "bloom")
 DATA_COMMANDS = sorted(
     name
     for name, spec in COMMANDS.items()

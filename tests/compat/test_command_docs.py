@@ -189,7 +189,7 @@ def test_command_docs_match_redis_7_0(both: tuple[Docs, Docs], version: Version)
         pytest.skip(f"redis-server is {version}: all facts are compared with 7.0 only, others in the next test")
     theirs, ours = both
     common = {name for name, fields in ours.fields.items() if _version(dict(fields)[b"since"]) <= LAST}
-    common -= {name for name in common if dict(ours.fields[name])[b"group"] in (b"json", b"search")}  # from modules
+    common -= {name for name in common if dict(ours.fields[name])[b"group"] in (b"json", b"search", b"bloom")}
     assert common <= set(theirs.fields)
     whole = {name: not ours.is_later(name) for name in common}
     assert {name: ours.of(name, whole=whole[name]) for name in common} == {

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.parametrize("version", peers_since(3), ids=str)
 NEWER_FORMAT = "written by a newer version of respkv (format {}; this version reads up to {})"
 
 
+@pytest.mark.campaign
 def test_a_cluster_can_roll_back_until_its_version_is_raised(
     version: Version, released: Program, tmp_path: Path
 ) -> None:
@@ -51,7 +52,6 @@ def test_a_cluster_can_roll_back_until_its_version_is_raised(
         assert NEWER_FORMAT.format(NEWEST_VERSION, version.cluster_version) in old.startup_error()
 
 
-@pytest.mark.campaign
 def test_a_single_node_keeps_its_version_until_it_is_raised(
     version: Version, released: Program, tmp_path: Path
 ) -> None:
@@ -59,6 +59,7 @@ def test_a_single_node_keeps_its_version_until_it_is_raised(
     with single(data) as node:
         assert node.info()["cluster_version"] == str(version.cluster_version)
         assert node.operate("change", "upgrade", "--yes").returncode == 0
+        assert node.call("BF.ADD", "filter", "item") == 1
     with pytest.raises(AssertionError, match="written by a newer version"):
         released.python("-m", "respkv", "check", str(data))
 

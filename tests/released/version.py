@@ -124,6 +124,7 @@ LATEST = VERSIONS[-1]
 VERSION_1_PEERS = [version for version in VERSIONS if version.interoperates and version.cluster_version == 1]
 VERSION_2_PEERS = [version for version in VERSIONS if version.cluster_version == 2]
 VERSION_3_PEERS = [version for version in VERSIONS if version.cluster_version == 3]
+VERSION_4_PEERS = [version for version in VERSIONS if version.cluster_version == 4]
 
 
 def peers_since(cluster_version: int) -> list[Version]:

@@ -1,7 +1,7 @@
 """MODULE, and the modules that HELLO and INFO report.
 
-respkv loads no modules, but clients look for Redis's JSON and search modules before they use those commands. The
-versions are those that Redis Stack bundles with the Redis version that respkv reports.
+respkv loads no modules, but clients look for Redis's modules before they use their commands. The versions are those
+that Redis Stack bundles with the Redis version that respkv reports.
 """
 
 from __future__ import annotations
@@ -10,20 +10,25 @@ from functools import partial
 from typing import Final
 
 from respkv import errors
-from respkv.commands.core.table import command
+from respkv.commands.core.table import GROUP_VERSIONS, command
 from respkv.peers.capabilities import Capabilities
 from respkv.reply import Reply
 from respkv.server.commands.containers import container, declare_help
 from respkv.server.dispatch.call import Call
 
-_VERSIONS: Final = {"ReJSON": 20803, "search": 21005}
-MODULE_GROUPS: Final = {b"rejson": "json", b"search": "search"}
+_VERSIONS: Final = {"ReJSON": 20803, "search": 21005, "bf": 20802}
+MODULE_GROUPS: Final = {b"rejson": "json", b"search": "search", b"bf": "bloom"}
 """The group of each module's commands, by its lower-case name."""
 
 
 def _available(capabilities: Capabilities) -> dict[str, int]:
     """Returns the version of each module whose commands a client can use, or can wait for in a new cluster."""
-    return _VERSIONS if capabilities.has_documents() or capabilities.expects_documents() else {}
+    available = {}
+    for name, version in _VERSIONS.items():
+        needed = GROUP_VERSIONS[MODULE_GROUPS[name.lower().encode()]]
+        if capabilities.has_version(needed) or capabilities.expects_version(needed):
+            available[name] = version
+    return available
 
 
 def listed_modules(capabilities: Capabilities) -> Reply:
@@ -52,7 +57,7 @@ _module = partial(command, kind="server", group="server", since="4.0.0")
     arity=2,
     flags="admin noscript",
     tips="nondeterministic_output_order",
-    summary="List the built-in modules, `ReJSON` and `search`",
+    summary="List the built-in modules, `ReJSON`, `search` and `bf`",
     complexity="O(N) for N modules",
 )
 def module_list(call: Call, capabilities: Capabilities) -> Reply:

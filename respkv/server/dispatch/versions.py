@@ -36,7 +36,7 @@ class VersionCheck:
 
     def hold_if_founding(self, call: Call) -> bool:
         """Delays the command and returns True if the cluster is about to allow it."""
-        if not self._capabilities.expects_documents():
+        if not self._capabilities.expects_version(call.spec.cluster_version):
             return False
         if self._deadline is None:
             self._deadline = self._now() + self._timeout_s

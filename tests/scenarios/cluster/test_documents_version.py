@@ -1,4 +1,4 @@
-"""JSON and search commands need cluster version 3, on every route. `tests/released` has the mixed clusters."""
+"""JSON and search need cluster version 3 on every route, and Bloom filters 5. `tests/released` has mixed clusters."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from respkv.cluster.map import MEMBERSHIP_VERSION, NEWEST_VERSION
+from respkv.cluster.map import MEMBERSHIP_VERSION, NEWEST_VERSION, REPAIR_VERSION
 from respkv.control.membership.reports import VERSIONED_MARK_REQUEST
 from respkv.control.planning import planner
 from respkv.shard.replica.shard_count import marked_version
@@ -27,14 +27,18 @@ def start_without_c(sim: Sim) -> None:
     sim.run(10)
 
 
+def raise_version(sim: Sim, version: int, dead: list[str]) -> None:
+    request = partial(planner.upgrade, dead=dead, version=version)
+    sim.act("a", lambda: sim["a"].server.changes.submit(request, lambda _outcome: None))
+    sim.run_until(lambda: all(sim[name].core.maps.current.version == version for name in "abc" if name not in dead))
+
+
 @pytest.fixture
 def sim() -> Iterator[Sim]:
     """A cluster at version 2 with two shards, which `a` and `b` lead."""
     with Sim(nodes=3, shards=2, start=False) as sim:
         start_without_c(sim)
-        request = partial(planner.upgrade, dead=["c"], version=MEMBERSHIP_VERSION)
-        sim.act("a", lambda: sim["a"].server.changes.submit(request, lambda _outcome: None))
-        sim.run_until(lambda: sim.world.cluster_map.version == MEMBERSHIP_VERSION)
+        raise_version(sim, MEMBERSHIP_VERSION, dead=["c"])
         sim.rejoin("c")
         sim.transfer(0, "a")
         sim.transfer(1, "b")
@@ -72,7 +76,20 @@ def test_every_route_refuses_the_commands_until_the_version_is_raised(sim: Sim) 
     assert [sim[name].core.maps.current.version for name in "abc"] == [NEWEST_VERSION] * 3
     for name in "ac":
         assert [reply for reply in send_on_every_route(sim, name) if isinstance(reply, Exception)] == []
-    assert len(sim.call("c", "MODULE LIST")) == 2
+    assert len(sim.call("c", "MODULE LIST")) == 3
+
+
+@pytest.mark.slow
+def test_version_4_refuses_only_bloom_filters(sim: Sim) -> None:
+    raise_version(sim, REPAIR_VERSION, dead=[])
+    commands = ["BF.ADD k 1", "BF.EXISTS k 1", "EVAL return(redis.call('BF.ADD',KEYS[1],2)) 1 k"]
+    for name in "ac":
+        *refusals, _, queued, executed = sim.send(name, *commands, "MULTI", "BF.ADD k 3", "EXEC").replies(6)
+        assert all("needs cluster version 5; upgrade every node" in error(reply) for reply in [*refusals, queued])
+        assert error(executed).startswith("EXECABORT")
+    assert [module[1] for module in sim.call("c", "MODULE LIST")] == [b"ReJSON", b"search"]
+    sim.operate("UPGRADE")
+    assert sim.send("c", *commands).replies(3) == [1, 1, 1]
 
 
 @pytest.fixture(scope="module")
@@ -109,16 +126,19 @@ def test_the_version_is_raised_only_after_every_directory_is_marked(sim: Sim) ->
 def test_a_new_cluster_delays_the_commands_until_its_nodes_are_connected() -> None:
     with Sim(nodes=3, start=False, cluster_timeout_ms=30_000) as sim:
         start_without_c(sim)
-        assert len(sim.call("a", "MODULE LIST")) == 2
+        assert len(sim.call("a", "MODULE LIST")) == 3
         waiting = sim.send("a", "JSON.SET k $ 1", "JSON.GET k")
+        adding = sim.send("a", "BF.ADD filter item")
         sim.run(1)
         sim.start("c")
         assert waiting.replies(2) == [b"OK", b"1"]
+        assert adding.replies(1) == [1]
 
 
 @pytest.mark.slow
 def test_a_new_cluster_that_lacks_a_node_says_so() -> None:
     with Sim(nodes=3, start=False) as sim:
         start_without_c(sim)
-        assert "once all nodes are connected" in error(sim.call("a", "JSON.SET k $ 1"))
+        for command in ("JSON.SET k $ 1", "BF.ADD k item"):
+            assert "once all nodes are connected" in error(sim.call("a", command))
         assert sim.call("a", "SET k 1") == b"OK"

@@ -1,4 +1,4 @@
-"""How clients discover the JSON and search commands, and the refusal of those that respkv lacks."""
+"""How clients discover the commands of Redis's modules, and the refusal of those that respkv lacks."""
 
 from __future__ import annotations
 
@@ -12,17 +12,21 @@ FT.SUGADD FT.SUGDEL FT.SUGGET FT.SUGLEN FT.SYNDUMP FT.SYNUPDATE _FT.DEBUG
 """
 
 
-def test_module_list_hello_and_info_name_both_modules(sim: Sim, wire: Wire) -> None:
+def test_module_list_hello_and_info_name_all_modules(sim: Sim, wire: Wire) -> None:
     client = sim.client("a", decode_responses=True)
     versions = {module["name"]: module["ver"] for module in client.module_list()}
-    assert list(versions) == ["ReJSON", "search"]
+    assert list(versions) == ["ReJSON", "search", "bf"]
     assert versions["search"] >= 20810  # what redisvl requires
     assert {module["name"]: module["ver"] for module in client.info("modules")["modules"]} == versions
     assert pairs(wire("HELLO"))[b"modules"] == wire("MODULE LIST")
 
 
 def test_commands_are_listed_by_module_and_by_category(wire: Wire) -> None:
-    for module, category, command in (("ReJSON", "json", b"json.set"), ("search", "search", b"ft.search")):
+    for module, category, command in (
+        ("ReJSON", "json", b"json.set"),
+        ("search", "search", b"ft.search"),
+        ("bf", "bloom", b"bf.add"),
+    ):
         assert command in wire(f"COMMAND LIST FILTERBY MODULE {module}")
         assert command in wire(f"ACL CAT {category}")
 

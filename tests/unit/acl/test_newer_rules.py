@@ -46,8 +46,10 @@ def test_rules_select_json_and_search_commands_and_survive_the_record(rules: str
         assert [args[0] for args in calls if user.check(resolve(args), args, 0) is None] == allowed.encode().split()
 
 
-@pytest.mark.parametrize("rules", ["-@all +@json", "+@all -@search", "-@all +@read", "+@all -@json +json.get"])
-def test_json_and_search_commands_are_described_by_category(rules: str) -> None:
+@pytest.mark.parametrize(
+    "rules", ["-@all +@json", "+@all -@search", "-@all +@read", "+@all -@json +json.get", "-@all +@bloom -bf.add"]
+)
+def test_module_commands_are_described_by_category(rules: str) -> None:
     assert described(rules) == b"off resetchannels " + rules.encode()
 
 
