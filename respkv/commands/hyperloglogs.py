@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from functools import partial
+from itertools import repeat
 from typing import Final
 
 from respkv import errors
@@ -61,7 +62,7 @@ def pfadd(db: Db, args: list[bytes], ctx: Context) -> Reply:
     key = args[1]
     value = _value(db, key)
     try:
-        updates = map(hyperloglog.hash_element, args[2:])
+        updates = map(hyperloglog.hash_element, args[2:], repeat(db.suspender.check))
         found = hyperloglog.updated(value or EMPTY, updates, db.encodings.hyperloglog_bytes)
     except Corrupted:
         raise errors.corrupted_hyperloglog() from None

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from respkv.keyspace.hyperloglog import murmur64
+from respkv.keyspace.suspension import Check
 
 BITMAP_BYTES_MAX: Final = 512 << 20
 """The largest bitmap that DUMP can return."""
@@ -46,9 +47,9 @@ class MalformedFilter(FilterError):
         super().__init__("the Bloom filter's header is invalid")
 
 
-def hashes_of(item: bytes) -> Hashes:
-    first = murmur64(item, _SEED)
-    return first, murmur64(item, first)
+def hashes_of(item: bytes, check: Check = lambda: None) -> Hashes:
+    first = murmur64(item, _SEED, check)
+    return first, murmur64(item, first, check)
 
 
 class Layer(msgspec.Struct, array_like=True, gc=False):

@@ -28,11 +28,13 @@ import re
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import reduce
-from itertools import accumulate, islice, repeat
+from itertools import accumulate, chain, islice, repeat
 from math import floor, inf, sqrt
 from operator import sub
 from struct import iter_unpack, unpack
 from typing import Final
+
+from respkv.keyspace.suspension import Check, in_chunks
 
 REGISTERS: Final = 1 << 14
 HEADER_BYTES: Final = 16
@@ -41,6 +43,7 @@ BYTES_MAX: Final = HEADER_BYTES + 2 * REGISTERS
 """The maximum length of a valid value: each sparse run has at most two bytes and at least one register."""
 EMPTY: Final = b"HYLL\1\0\0\0" + bytes(7) + b"\x80" + b"\x7f\xff"
 
+_CHECKED_BYTES: Final = 1024
 _SEED: Final = 0xADC83B19
 _FACTOR: Final = 0xC6A4A7935BD1E995
 _MASK: Final = (1 << 64) - 1
@@ -69,12 +72,13 @@ class Corrupted(Exception):
     """The value does not encode valid HyperLogLog registers."""
 
 
-def murmur64(data: bytes, seed: int = _SEED) -> int:
-    """MurmurHash64A by Austin Appleby. The default seed is that of Redis's HyperLogLogs."""
+def murmur64(data: bytes, seed: int, check: Check) -> int:
+    """MurmurHash64A by Austin Appleby. It calls `check` periodically if `data` is long."""
     size = len(data)
     rest = size & 7
     found = seed ^ (size * _FACTOR & _MASK)
-    for (word,) in iter_unpack("<Q", memoryview(data)[: size - rest]):
+    words = iter_unpack("<Q", data[: size - rest])
+    for (word,) in words if size < _CHECKED_BYTES else chain.from_iterable(in_chunks(words, check)):
         word = word * _FACTOR & _MASK
         found = (found ^ ((word ^ word >> 47) * _FACTOR & _MASK)) * _FACTOR & _MASK
     if rest:
@@ -83,9 +87,9 @@ def murmur64(data: bytes, seed: int = _SEED) -> int:
     return found ^ found >> 47
 
 
-def hash_element(element: bytes) -> tuple[int, int]:
+def hash_element(element: bytes, check: Check = lambda: None) -> tuple[int, int]:
     """Hashes an element to `(register, least)`: adding the element raises that register to at least `least`."""
-    found = murmur64(element)
+    found = murmur64(element, _SEED, check)
     rest = found >> 14 | 1 << _HASH_BITS
     return found & REGISTERS - 1, (rest & -rest).bit_length()
 

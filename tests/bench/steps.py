@@ -46,6 +46,12 @@ FAMILIES = {
         "bitfield": "BITFIELD @f <INCRBY u8 # 1>",
     },
     "hyperloglog": {"pfadd": "PFADD @p <#>", "pfmerge": "PFMERGE @q <@p>2000", "pfcount": "PFCOUNT <@p#>"},
+    "bloom": {
+        "bf-madd": "BF.RESERVE @f 0.01 72500000 ; BF.MADD @f <#>200000",
+        "bf-mexists": "BF.MEXISTS @f <#>200000",
+        "bf-copy": "COPY @f @g",
+        "bf-restore": "DUMP @f ; RESTORE @h 0 DUMPED",
+    },
     "hashes": {
         "hset": "HSET @h <f# #>",
         "hgetall": "HGETALL @h",

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from respkv.keyspace.bloom import HEADER_CURSOR, Content, Hashes, Header, Layer, hashes_of
 from respkv.keyspace.collections.bloom_pages import BITS_PAGE_BYTES, Bits, FilterRoot, SmallFilter
-from respkv.keyspace.collections.pages import Page
 from respkv.keyspace.collections.tree import count_items
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.system import COLLECTION_ID_BYTES
@@ -16,6 +15,7 @@ from respkv.keyspace.values import BLOOM
 
 _PAGE_BITS: Final = 8 * BITS_PAGE_BYTES
 _ZEROS: Final = bytes(BITS_PAGE_BYTES)
+_PREFETCHED_ITEM_BYTES_MAX: Final = 64 << 10  # a prefetch cannot be suspended while it hashes
 _DIGESTED_BYTES: Final = 8 * BITS_PAGE_BYTES
 
 
@@ -67,7 +67,7 @@ class BloomValue(Collection):
     # --- items
 
     def __contains__(self, item: bytes) -> bool:
-        return self._is_in(self.header.layers, hashes_of(item))
+        return self._is_in(self.header.layers, hashes_of(item, self._db.pages.check))
 
     def _is_in(self, layers: list[Layer], hashes: Hashes) -> bool:
         for layer in reversed(layers):  # the last ones have the most items
@@ -81,7 +81,7 @@ class BloomValue(Collection):
 
     def add(self, item: bytes) -> bool:
         """Adds an item and returns whether it is new. Raises `FilterError` if the filter is full and cannot grow."""
-        hashes, layers = hashes_of(item), self.root.header.layers
+        hashes, layers = hashes_of(item, self._db.pages.check), self.root.header.layers
         layer = layers[-1]
         if layer.items >= layer.capacity:
             if self._is_in(layers, hashes):
@@ -89,15 +89,31 @@ class BloomValue(Collection):
             layer = self._grow()
         elif layer.start and self._is_in(layers[:-1], hashes):
             return False
-        is_new = False
-        for position in layer.positions(hashes):
-            at, bit = divmod(position, _PAGE_BITS)
-            if not self._data(at)[bit >> 3] >> (bit & 7) & 1:
-                page, is_new = self._changing(at), True
-                page.data[bit >> 3] |= 1 << (bit & 7)
-                page.note(bit)
+        root, positions = self.root, layer.positions(hashes)
+        is_new = self._set_in_root(root, positions) if type(root) is SmallFilter else self._set_in_pages(positions)
         layer.items += is_new
         return is_new
+
+    def _set_in_root(self, root: SmallFilter, positions: Iterable[int]) -> bool:
+        """Works like `_set_in_pages`, at half its cost."""
+        data = root.data
+        if missing := [bit for bit in positions if not data[bit >> 3] >> (bit & 7) & 1]:
+            self._change()
+            for bit in missing:
+                data[bit >> 3] |= 1 << (bit & 7)
+            root.note(*missing)
+        return bool(missing)
+
+    def _set_in_pages(self, positions: Iterable[int]) -> bool:
+        """Sets bits, and returns whether any was clear."""
+        has_changed = False
+        for position in positions:
+            at, bit = position // _PAGE_BITS, position % _PAGE_BITS
+            if not self._data(at)[bit >> 3] >> (bit & 7) & 1:
+                page, has_changed = self._changing(at), True
+                page.data[bit >> 3] |= 1 << (bit & 7)
+                page.note(bit)
+        return has_changed
 
     def _grow(self) -> Layer:
         root = self.root
@@ -155,25 +171,29 @@ class BloomValue(Collection):
         return data
 
     def _changing(self, at: int) -> Any:
-        """Returns the page with index `at`, and marks it as changed."""
-        self._change()
-        root = self.root
-        if isinstance(root, SmallFilter):
+        """Returns the page with index `at`, which `_data` has just read, and marks it as changed."""
+        if not self._is_open:
+            self._change()
+        root: Any = self.root
+        if type(root) is SmallFilter:
             return root
         top = root.tops[0]
-        if top.counts[at]:
-            page: Page = self._db.pages.child(root, 0, top, at)
-        else:
-            page = self._db.pages.empty(root, top, at)
+        if is_new := not top.counts[at]:
+            self._db.pages.empty(root, top, at)
             self._db.retain(self.key, BITS_PAGE_BYTES)
-        count_items([(top, at)], not top.counts[at])
-        return page
+        count_items([(top, at)], is_new)
+        return root.newer[at + 1]
 
     def uncached_for_items(self, items: Iterable[bytes]) -> Iterator[bytes]:
         """Yields the stored keys of the pages that `items` may need, and that the page cache lacks."""
-        layers = self.header.layers
-        positions = (bit for hashes in map(hashes_of, items) for layer in layers for bit in layer.positions(hashes))
-        return self._uncached(position // _PAGE_BITS for position in positions)
+
+        def indexes() -> Iterator[int]:
+            for hashes in (hashes_of(item) for item in items if len(item) <= _PREFETCHED_ITEM_BYTES_MAX):
+                for layer in self.header.layers:
+                    self._db.pages.check()
+                    yield from (position // _PAGE_BITS for position in layer.positions(hashes))
+
+        return self._uncached(indexes())
 
     def uncached_for_bytes(self, start: int, stop: int) -> Iterator[bytes]:
         return self._uncached(at for at, _, _ in _spans(max(start, 0), min(stop, self.header.bitmap_bytes)))

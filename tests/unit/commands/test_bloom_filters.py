@@ -1,6 +1,7 @@
 """The BF commands. Sizes, bitmaps and error texts are those of Redis 8.8."""
 
 import struct
+from unittest.mock import Mock
 
 import pytest
 
@@ -156,6 +157,14 @@ def test_a_payload_of_another_format_is_refused_by_name(shard: OneShard, at, val
     body[at] = value
     assert reason in shard([b"RESTORE", b"k", b"0", rdb.with_footer([body]), b"REPLACE"]).text
     assert shard("BF.EXISTS k a")
+
+
+@pytest.mark.parametrize("name", ["BF.ADD", "BF.EXISTS", "PFADD"])
+def test_hashing_a_long_item_can_be_suspended(shard: OneShard, name):
+    shard("BF.ADD BF a")
+    shard.db.pages.check = shard.db.suspender.check = check = Mock()
+    shard(f"{name} {name[:2]} {'x' * 200_000}")
+    assert check.call_count > 10
 
 
 @pytest.mark.slow
