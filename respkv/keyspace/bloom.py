@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from respkv.errors import KnownError
 from respkv.keyspace.hyperloglog import murmur64
 from respkv.keyspace.suspension import Check
 
@@ -120,7 +121,7 @@ class Header(msgspec.Struct, array_like=True, gc=False):
     def next_layer(self) -> Layer:
         """The layer to append once the last one is full. Raises `FilterError`."""
         if not self.scales:
-            raise FilterError("non scaling filter is full")
+            raise FilterError(KnownError.FILTER_FULL)
         if len(self.layers) >= LAYERS_MAX:
             raise FilterError(f"the Bloom filter would have more than {LAYERS_MAX} layers; use a higher expansion")
         last = self.layers[-1]
