@@ -121,11 +121,14 @@ class PackedTable(Mapping[bytes, int]):
     def put(self, key: bytes, entry: int, expire_ms: int) -> int:
         """Sets the entry and expiry of `key`, and returns by how much `expiring` has changed."""
         packing = self.packing
-        leaf = self.leaves[self.index_of(key)] if self._only is None else self._only
+        if key is packing.key:  # as for a delta, whose chain was just read
+            leaf, row = packing.leaf, packing.row
+        else:
+            leaf, row = self.leaves[self.index_of(key)] if self._only is None else self._only, -1
         if packing.readers:
             preserve(packing.readers, leaf)
         size = leaf.size
-        change = leaf.put(key, entry, expire_ms)
+        change = leaf.put(key, entry, expire_ms, row)
         self.expiring += change
         if leaf.size != size:
             packing.key = None

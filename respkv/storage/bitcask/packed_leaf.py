@@ -107,10 +107,10 @@ class PackedLeaf:
         location = self.locations[row]
         return location if location & SIZE_MASK else _chain_at(self._chains, location)
 
-    def put(self, key: bytes, entry: int, expire_ms: int) -> int:
-        """Sets the entry and expiry of `key`, and returns by how much `expiring` has changed."""
-        signature = chr(hash(key) & SIGNATURE_MASK)
-        row = self.find(key) if signature in self._signatures else -1
+    def put(self, key: bytes, entry: int, expire_ms: int, row: int) -> int:
+        """Sets the entry and expiry of `key`, whose `row` is -1 if unknown. Returns the change of `expiring`."""
+        if row < 0 and (signature := chr(hash(key) & SIGNATURE_MASK)) in self._signatures:
+            row = self.find(key)
         if row < 0:  # `entry` is then no chain, because a delta needs a base
             self._signatures += signature
             self.names += key
