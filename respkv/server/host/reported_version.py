@@ -4,7 +4,7 @@ A shard's leader runs scripts and formats some replies, so all nodes must use on
 differ. They use the last `redis-version` that all members had. Each node's report has its option, and the coordinator
 stores a unanimous value in the cluster map, where it outlasts restarts and the absence of members.
 
-A node does not wait for that map once it has all reports, so a restarted cluster does not begin with its old version.
+A node does not wait for that map once it has all reports, so a restarted cluster need not elect a leader first.
 A single node uses its own option, and so does a founder until the cluster has its first map.
 """
 

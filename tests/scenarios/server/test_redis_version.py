@@ -35,6 +35,7 @@ def warnings(sim: Sim) -> str:
     return " ".join(find_warnings([NodeStatus(name, name, info=sim.info(name)) for name in sim.running]))
 
 
+@pytest.mark.slow
 def test_a_rolling_change_takes_effect_with_the_last_node() -> None:
     with Sim() as sim:
         for name in "abc":
@@ -83,6 +84,7 @@ def test_blocked_and_concurrent_clients_get_short_doubles() -> None:
         assert [wire.reply() for wire in writers] == [wire.reply()[2] for wire in blocked] == [b"3.14"] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_the_scores_of_a_search_are_short_doubles(shards: int) -> None:
     with Sim(shards=shards, redis_version=NEW) as sim, sim.connect("c") as wire:
