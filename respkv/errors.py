@@ -83,7 +83,7 @@ class KnownError(StrEnum):
 # --- the command and its arguments ---
 
 
-def unknown_command(args: Sequence[bytes]) -> RespError:
+def unknown_command(args: Sequence[bytes], missing_type: str = "") -> RespError:
     """The error for an unknown command. `args` is the whole command, including its name."""
     shown, shown_bytes = "", 0
     for arg in args[1:]:
@@ -92,6 +92,8 @@ def unknown_command(args: Sequence[bytes]) -> RespError:
         cut = arg.split(b"\0", 1)[0][: _QUOTED_BYTES_MAX - shown_bytes]
         shown += f"'{quoted(cut)}' "
         shown_bytes += len(cut) + 3
+    if missing_type:  # after Redis's text, by which clients detect a missing module
+        shown += f"(respkv does not support {missing_type})"
     return KnownError.UNKNOWN_COMMAND.error(f"'{quoted(args[0])}', with args beginning with: {shown}")
 
 

@@ -10,6 +10,7 @@ dropped, because it can neither allow nor deny a command of respkv.
 
 from typing import Final
 
+from respkv.commands.core.missing_types import missing_type_of
 from respkv.commands.core.table import find
 
 FOREIGN: Final = """
@@ -68,26 +69,11 @@ slow transaction: exec
 """
 
 _NEWER_CATEGORIES: Final = frozenset(("array", "cms", "cuckoo", "tdigest", "timeseries", "topk"))
-_NEWER_MODULES: Final = (
-    "bf.",
-    "cf.",
-    "cms.",
-    "ft.",
-    "_ft.",
-    "json.",
-    "search.",
-    "tdigest.",
-    "timeseries.",
-    "topk.",
-    "ts.",
-)
+_NEWER_MODULES: Final = ("bf.", "ft.", "_ft.", "json.", "search.", "timeseries.")
 _NEWER_COMMANDS: Final = frozenset({
-    "arcount", "ardel", "ardelrange", "arget", "argetrange", "argrep", "arinfo", "arinsert", "arlastitems", "arlen",
-    "armget", "armset", "arnext", "arop", "arring", "arscan", "arseek", "arset", "client|import-source", "clusterscan",
-    "cluster|cancelslotmigrations", "cluster|flushslot", "cluster|getslotmigrations", "cluster|migrateslots",
-    "cluster|migration", "cluster|syncslots", "commandlog", "hotkeys", "trimslots", "vadd", "vcard", "vdim", "vemb",
-    "vgetattr", "vinfo", "vismember", "vlinks", "vrandmember", "vrange", "vrem", "vsetattr", "vsim", "xcfgset",
-    "xidmprecord",
+    "client|import-source", "clusterscan", "cluster|cancelslotmigrations", "cluster|flushslot",
+    "cluster|getslotmigrations", "cluster|migrateslots", "cluster|migration", "cluster|syncslots", "commandlog",
+    "hotkeys", "trimslots", "xcfgset", "xidmprecord",
 })  # fmt: skip
 
 
@@ -102,4 +88,4 @@ def is_unimplemented(name: str) -> bool:
     if name.startswith(_NEWER_MODULES):
         spec = find(command.encode())
         return spec is None or (bool(spec.subcommands) and find(name.encode()) is None)
-    return name in _NEWER_COMMANDS or command in _NEWER_COMMANDS
+    return name in _NEWER_COMMANDS or command in _NEWER_COMMANDS or bool(missing_type_of(command.encode()))

@@ -25,6 +25,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from respkv import errors
 from respkv.commands.core.fanout import FanOut
+from respkv.commands.core.missing_types import missing_type_of
 from respkv.commands.core.reads import DeclaredReads
 from respkv.commands.core.routing import Routing
 from respkv.keyspace.collections.data_types import DATA_TYPES
@@ -368,7 +369,7 @@ def resolve(args: Sequence[bytes]) -> Spec:
     if spec is None:
         if name[:5].lower().startswith(_DOCUMENT_PREFIXES):  # MODULE LIST makes clients expect all of them
             raise errors.unsupported_command(name)
-        raise errors.unknown_command(args)
+        raise errors.unknown_command(args, missing_type_of(name))
     if spec.subcommands and len(args) > 1:
         child = spec.subcommands.get(args[1]) or spec.subcommands.get(args[1].lower())
         if child is None:

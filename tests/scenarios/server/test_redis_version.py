@@ -106,5 +106,6 @@ def test_the_commands_of_missing_types_are_unknown(version: str) -> None:
     with Sim(nodes=1, redis_version=version) as sim, sim.connect("a") as wire:
         for name in ("CF.ADD", "CMS.INCRBY", "TOPK.ADD", "TDIGEST.ADD", "TS.ADD", "VADD", "ARSET"):
             assert str(wire(f"{name} k 1")).startswith(f"ERR unknown command '{name}'")
+            assert "(respkv does not support " in str(wire(f"{name} k 1"))
             assert "Unknown Redis command" in str(wire(f"EVAL redis.call('{name}','k',1) 0"))
             assert wire(f"COMMAND INFO {name}") == [None]
