@@ -32,7 +32,7 @@ _INSERT_OPTIONS: Final[dict[bytes, tuple[Callable[[bytes], float], Callable[[flo
 
 _bloom = partial(command, keys=(1, 1, 1), group="bloom", since="1.0.0")
 _read = partial(_bloom, flags="readonly module fast", access="RO access")
-_write = partial(_bloom, flags="write denyoom module", access="RW access update")
+_write = partial(_bloom, flags="write denyoom module", access="RW insert")
 _PER_ITEM: Final = "O(K) for each item, for K hashes in all layers"
 
 
@@ -270,6 +270,7 @@ def bf_scandump(db: Db, args: list[bytes], ctx: Context) -> Reply:
 @_write(
     "BF.LOADCHUNK",
     arity=4,
+    access="RW update",
     summary="Write a chunk of BF.SCANDUMP to a Bloom filter",
     complexity="O(N) for N bytes",
     syntax="key iterator:integer data",
