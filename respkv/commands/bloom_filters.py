@@ -249,6 +249,17 @@ def bf_info(db: Db, args: list[bytes], ctx: Context) -> Reply:
     return ByProtocol([number], {name: number})
 
 
+@_read("BF.DEBUG", arity=2, summary="Describe each layer of a Bloom filter", syntax="key")
+def bf_debug(db: Db, args: list[bytes], ctx: Context) -> Reply:
+    header = _existing(db, args[1]).header
+    lines = [b"size:%d" % header.items]
+    for layer in header.layers:
+        size = layer.stop - layer.start
+        numbers = size, 8 * size, layer.hash_count, layer.capacity, layer.items, layer.error_rate
+        lines.append(b"bytes:%d bits:%d hashes:%d hashwidth:64 capacity:%d size:%d ratio:%g" % numbers)
+    return lines
+
+
 @_read(
     "BF.SCANDUMP",
     arity=3,

@@ -40,6 +40,8 @@ def test_an_add_creates_a_filter_and_keeps_its_expiry(shard: OneShard):
         ("BF.INSERT k NOCREATE CAPACITY 5 ITEMS items", [True]),
     ])  # fmt: skip
     assert list(shard("BF.INFO k").values()) == [100, 240, 1, 3, 2]
+    layer = b"bytes:144 bits:1152 hashes:8 hashwidth:64 capacity:100 size:3 ratio:0.005"
+    assert shard("BF.DEBUG k") == [b"size:3", layer]
     shard(f"BF.MADD k {items(0, 3000)}")  # it outgrows one page
     assert (shard("TTL k"), shard("BF.EXISTS k a")) == (100, True)
 
