@@ -339,6 +339,10 @@ class Statistics(Protocol):
     def stored_bytes(self, key: bytes) -> int:
         """The disk space used by the current records of `key`."""
 
+    def estimate_bytes(self, buckets: Sequence[int]) -> Iterator[int]:
+        """Yields numbers that add up to about the `stored_bytes` of all keys in `buckets`. Each takes a bounded time to
+        find, and writes are allowed in between. Without `has_keys_in_memory`, it may miss rare large values."""
+
     # --- memory
 
     def index_bytes(self, buckets: range | None = None) -> int:

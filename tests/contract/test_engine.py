@@ -486,6 +486,16 @@ def test_maintenance_frees_deleted_data_without_further_writes(engine: Engine) -
     assert engine.file_bytes < len(LARGE)
 
 
+def test_estimated_bytes_are_exact_for_few_keys_or_equal_ones(engine: Engine) -> None:
+    put_every_kind(engine)
+    stored_bytes = sum(engine.stored_bytes(key) for _, keys in engine.scan(ALL) for key in keys)
+    assert sum(engine.estimate_bytes(ALL)) == stored_bytes
+    with entry(engine) as batch:
+        batch.clear(b"0")
+    put(engine, *(b"%d:%03d" % (number % 2, number) for number in range(600)))
+    assert sum(engine.estimate_bytes([1])) == 300 * engine.stored_bytes(b"1:001")
+
+
 @pytest.mark.slow
 def test_measured_data_is_exact_despite_writes_during_the_count(engine: Engine) -> None:
     def stored_bytes() -> int:

@@ -1,8 +1,9 @@
 """Estimates how much of a change is done, from the cluster map and the nodes' reports. In doubt, it estimates low.
 
-The *size* of a step is the number of keys that it copies, where a page counts as several. Steps are weighed once by
-their slots and once by their sizes, each times the replicas that receive them, and the lower result counts. Slots alone
-run ahead if the data is skewed. Sizes alone ignore the fixed cost of a step, and earlier releases do not report them.
+The *size* of a step is the number of keys that it copies, where pages and large values count as several. Steps are
+weighed once by their slots and once by their sizes, each times the replicas that receive them, and the lower result
+counts. Slots alone run ahead if the data is skewed. Sizes alone ignore the fixed cost of a step, and earlier releases
+do not report them.
 """
 
 from __future__ import annotations

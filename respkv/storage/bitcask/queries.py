@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import accumulate, chain
@@ -23,6 +23,7 @@ from respkv.storage.bitcask.frozen import FrozenView
 from respkv.storage.bitcask.keydir import Keydir, offset_of
 from respkv.storage.bitcask.reading import BitcaskReader
 from respkv.storage.bitcask.table import Positions, walk
+from respkv.storage.columns import SIZE_MASK
 from respkv.storage.engine import SCAN_KEYS_MAX, StoredRecord
 from respkv.storage.errors import OnDamage
 from respkv.storage.fetching import Pool
@@ -125,6 +126,18 @@ class KeydirQueries(BitcaskReader):
 
     def bucket_size(self, bucket: int) -> int:
         return len(self.buckets[bucket])
+
+    def estimate_bytes(self, buckets: Sequence[int]) -> Iterator[int]:
+        """Yields the size of the records of each leaf of `buckets`, or slightly more."""
+        for bucket in filter(self.buckets.__getitem__, buckets):
+            table = self.buckets[bucket]
+            for leaf in walk(table):
+                if self.buckets[bucket] is not table:  # it was cleared, so its files may be gone
+                    break
+                sizes = [entry & SIZE_MASK for entry in leaf.values()]
+                if SIZE_MASK in sizes:
+                    sizes = [self._file_of(at).sizes.bound(at) for entry in leaf.values() for at in links(entry)]
+                yield sum(sizes)
 
     def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, keys) for each non-empty bucket. A large bucket is yielded in ascending ranges of key hashes,

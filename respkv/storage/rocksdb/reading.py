@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import Final, Literal
 
@@ -27,6 +28,7 @@ from respkv.tunables import Tunables
 
 _HEADS_MAX: Final = 256
 _HEAD_KEYS_BYTES: Final = 256 << 10  # fewer heads are cached if their keys are long
+_SAMPLED_HEADS: Final = 128
 
 
 class RocksDBReader:
@@ -295,6 +297,20 @@ class RocksDBReader:
 
     def bucket_size(self, bucket: int) -> int:
         return self._metadata.keys.by_bucket[bucket]
+
+    def estimate_bytes(self, buckets: Sequence[int]) -> Iterator[int]:
+        """Extrapolates from the first keys, except the largest, which may be an outlier."""
+        sizes: list[int] = []
+        for bucket in filter(self.bucket_size, buckets):
+            with self._database.cursor(rows.position(rows.HEADS, bucket + 1)) as cursor:
+                heads = islice(cursor.rows(rows.position(rows.HEADS, bucket)), _SAMPLED_HEADS - len(sizes))
+                found = [rows.decode_head(head).stored_bytes(row_key[rows.KEY_AT :]) for row_key, head in heads]
+            sizes += found
+            yield sum(found)
+            if len(sizes) == _SAMPLED_HEADS:
+                others = max(0, sum(map(self.bucket_size, buckets)) - len(sizes))
+                yield others * (sum(sizes) - max(sizes)) // (len(sizes) - 1)
+                return
 
     def keys_in(self, bucket: int) -> list[bytes]:
         return list(self._keys.keys(range(bucket, bucket + 1)))

@@ -8,6 +8,7 @@ import pytest
 
 from respkv.control.planning import slot_plans
 from respkv.keyspace.hash_slot import slot_of
+from respkv.storage.engine import hash_of
 from respkv.tunables import Tunables
 from tests.scenarios.cluster.changes import progress
 from tests.sim import cold
@@ -15,6 +16,7 @@ from tests.sim.cluster import Sim
 
 TUNABLES = Tunables(page_items_max=8)
 FEW = {f"key{number}": 1 for number in range(40)}
+HUGE = f'"{"x" * (1 << 20)}"'
 
 
 def last_tag(sim: Sim) -> str:
@@ -55,6 +57,41 @@ def test_an_uncached_large_collection_counts_by_its_pages(engine: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+@pytest.mark.parametrize("command", ["SET {}", "JSON.SET {} $", "HSET {} field"])
+@pytest.mark.ci_cases(3)
+def test_an_uncached_huge_value_counts_by_its_bytes(engine: str, command: str) -> None:
+    with Sim(nodes=1, engine=engine) as sim:
+        sim.client("a").mset(FEW)
+        sim.client("a").execute_command(*command.format(last_tag(sim)).split(), HUGE)
+        cold.evict(sim)
+        sim.operate("ADD-SHARD 1", wait=False)
+        run_to_step(sim, -1)
+        assert progress(sim).percent < 5
+
+
+@pytest.mark.slow
+def test_a_huge_value_that_the_sample_misses_holds_the_percentage_back() -> None:
+    with Sim(nodes=1, engine="rocksdb") as sim:
+        tag = last_tag(sim)
+        *small, huge = sorted((f"{tag}{number}".encode() for number in range(200)), key=hash_of)
+        sim.client("a").mset({f"key{number}": 1 for number in range(400)} | dict.fromkeys(small, 1) | {huge: HUGE})
+        sim.operate("ADD-SHARD 1", wait=False)
+        run_to_step(sim, -1)
+        assert progress(sim).percent < 15
+
+
+@pytest.mark.slow
+def test_overwritten_values_do_not_count() -> None:
+    with Sim(nodes=1) as sim:
+        sim.client("a").set("key0", HUGE)
+        sim.client("a").mset(FEW)
+        sim.operate("ADD-SHARD 1", wait=False)
+        run_to_step(sim, -1)
+        assert progress(sim).percent >= 70
+
+
+@pytest.mark.slow
 def test_even_data_keeps_its_percentage_through_a_restart() -> None:
     with Sim(nodes=1) as sim:
         sim.client("a").mset({f"key{number}": 1 for number in range(1000)})
@@ -71,4 +108,13 @@ def test_a_new_replica_counts_by_the_keys_of_its_shard() -> None:
         sim.join()
         sim.operate("REPLICAS 2", wait=False)
         run_to_step(sim, -1)
-        assert progress(sim).percent == 10
+        assert progress(sim).percent == 9  # the 90 keys also have 2 KiB
+
+
+def test_a_new_replica_counts_by_the_bytes_of_its_shard() -> None:
+    with Sim(nodes=1, shards=2) as sim:
+        sim.client("a").mset(dict.fromkeys(sim.keys_of_shard(0, 10), 1) | dict.fromkeys(sim.keys_of_shard(1, 1), HUGE))
+        sim.join()
+        sim.operate("REPLICAS 2", wait=False)
+        run_to_step(sim, -1)
+        assert progress(sim).percent < 5
