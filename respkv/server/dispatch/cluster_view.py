@@ -55,7 +55,7 @@ class ViewRouter:
     def __init__(self, router: SlotRouter) -> None:
         self.has_several_shards = False
         self._router = router
-        self._shard_of_slot = router.shard_of_slot
+        self._topology = router.topology
         self._generation = 0
         self._replicated: list[int] = []
         self._mastered: set[int] = set()
@@ -72,7 +72,7 @@ class ViewRouter:
     def observe(self) -> None:
         """Records changes of leaders and slot owners. Call it periodically."""
         router = self._router
-        if self._shard_of_slot is not router.shard_of_slot:
+        if self._topology is not router.topology:
             self._observe_moved_slots()
         for shard in router.topology.owning_shards:
             leader = router.reachable_leader(shard)
@@ -99,8 +99,10 @@ class ViewRouter:
             self._lost_in.setdefault(shard, 0)
 
     def _observe_moved_slots(self) -> None:
-        before, self._shard_of_slot = self._shard_of_slot, self._router.shard_of_slot
-        for source, target in sorted(set(zip(before, self._shard_of_slot, strict=True))):
+        before, after = self._topology, self._router.topology
+        self._topology = after
+        owners = {(before.slots[end], after.slots[end]) for end in before.arc_ends + after.arc_ends}
+        for source, target in sorted(owners):
             if source != target and source in self._mastered:
                 self._lose(target)
             elif source in self._lost_in:
