@@ -1,4 +1,4 @@
-"""Formats a double as Redis 8 does. Such a *short double* is `3.14` where Redis 7.0 prints `3.1400000000000001`.
+"""Formats a short double.
 
 Redis chooses the digits with Grisu2 (Loitsch, "Printing Floating-Point Numbers Quickly and Accurately with Integers",
 2010). `repr` cannot replace that: Grisu2 rounds to 64 bits, so it sometimes misses the shortest or the closest digits.

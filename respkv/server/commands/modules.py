@@ -1,7 +1,7 @@
 """MODULE, and the modules that HELLO and INFO report.
 
 respkv loads no modules, but clients look for Redis's modules before they use their commands. The versions are those
-that Redis Stack bundles with the Redis version that respkv reports.
+that Redis Stack bundles with the Redis version that respkv reports by default.
 """
 
 from __future__ import annotations
