@@ -25,8 +25,8 @@ _PLACEHOLDERS: Final = [b"%d" % n for n in range(100)]
 _DIFFERENT: Final = re.compile(rb"[^\0]+(?:\0{1,%d}[^\0]+)*" % _COMMAND_BYTES)
 
 
-def filter_edit(name: bytes, before: Side, after: Side, _logged: dict[bytes, Any]) -> list[Command] | None:
-    """Returns a list, so that nothing is sent if a page is lost."""
+def filter_edit(name: bytes, before: Side, after: Side, logged: dict[bytes, Any]) -> list[Command] | None:
+    """`logged` is from `ShardUpdate.fields`. The result is a list, so that nothing is sent if a page is lost."""
     old, new = cast("BloomValue", before.value), cast("BloomValue", after.value)
     command_count = (new.header.items - old.header.items) * (new.header.layers[-1].hash_count + 2)
     if not isinstance(new.root, FilterRoot) or command_count * _COMMAND_BYTES > new.header.bitmap_bytes:
@@ -35,13 +35,20 @@ def filter_edit(name: bytes, before: Side, after: Side, _logged: dict[bytes, Any
     if placeholder is None:
         return None
     commands = list(_counting(name, old.header, new, placeholder))
-    for page in after.pages():
-        start = (parse_page_key(page.key)[1] - 1) * BITS_PAGE_BYTES
-        earlier = old.read(start, min(start + BITS_PAGE_BYTES, max(start, old.header.bitmap_bytes)))
-        difference = int.from_bytes(earlier, "little") ^ int.from_bytes(page.data, "little")
-        for run in _DIFFERENT.finditer(difference.to_bytes(BITS_PAGE_BYTES, "little")):
-            commands += _copying(name, new, start + run.start(), start + run.end())
+    for page_key, bits in logged.items():
+        start = (parse_page_key(page_key)[1] - 1) * BITS_PAGE_BYTES
+        spans = [(bit // 8, bit // 8 + 1) for bit in bits]
+        if after.compared is None or page_key in after.compared:
+            difference = (_page_at(old, start) ^ _page_at(new, start)).to_bytes(BITS_PAGE_BYTES, "little")
+            spans += (run.span() for run in _DIFFERENT.finditer(difference))
+        for first, end in spans:
+            commands += _copying(name, new, start + first, start + end)
     return commands
+
+
+def _page_at(value: BloomValue, start: int) -> int:
+    """The page at offset `start` of the bitmap, as a number; 0 beyond its end."""
+    return int.from_bytes(value.read(start, min(start + BITS_PAGE_BYTES, value.header.bitmap_bytes)), "little")
 
 
 def _counting(name: bytes, earlier: Header, new: BloomValue, placeholder: bytes) -> Iterator[Command]:

@@ -29,7 +29,7 @@ from respkv.keyspace.system import (
     library_key,
     parse_page_key,
 )
-from respkv.keyspace.values import HASH, SET, SORTED_SET, TREE_FLAG
+from respkv.keyspace.values import BLOOM, HASH, SET, SORTED_SET, TREE_FLAG
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
 from respkv.shard.protocol.entry import Row, rows_of
 from respkv.storage.engine import Engine
@@ -79,6 +79,7 @@ class ShardUpdate:
         earlier: those of them that can be edited.
         collections: the keys of the large collections among `earlier`, by collection id.
         fields: by key, the last value that a page's deltas have given each field or member; None if it was removed.
+            For a Bloom filter, the bits that deltas have set in each written page.
         pages: the records of each page before the first write that `fields` does not describe; none for a new page.
     """
 
@@ -233,6 +234,11 @@ class Mirror:
                 return
             if isinstance(words[0], bytes) and int not in map(type, words):  # an integer is a field's expiry
                 shard.fields[key].update(zip(words[::2], words[1::2], strict=True))
+                return
+        if row.encoded[0] == BLOOM:
+            bits = shard.fields[key].setdefault(row.key, [])
+            if row.field < 0 and row.value and list not in map(type, words := decode(row.value)):
+                bits += words
                 return
         if is_lost(engine, row.key):  # it has no earlier state to compare with
             shard.earlier.pop(key, None)
