@@ -23,9 +23,10 @@ from respkv.keyspace.suspension import Check
 BITMAP_BYTES_MAX: Final = 512 << 20
 """The largest bitmap that DUMP can return."""
 LAYERS_MAX: Final = 1075
-"""Each layer halves the error rate, and needs one more hash. A double cannot be halved more often than this."""
+"""Each layer halves the error rate, and a double cannot be halved more often than this."""
 HEADER_CURSOR: Final = 1
 
+_HASHES_MAX: Final = 1075  # for the smallest error rate
 _ERROR_RATE_MAX: Final = 0.25
 _LN2: Final = 0.693147180559945  # the digits that Redis uses
 _LN2_SQUARED: Final = 0.480453013918201
@@ -158,7 +159,7 @@ class Header(msgspec.Struct, array_like=True, gc=False):
                 and 0 < bits == 8 * size
                 and not exponent
                 and 0 < error_rate < 1
-                and 0 <= hash_count - 1 < _LN2 * bits_per_item <= hash_count <= LAYERS_MAX
+                and 0 <= hash_count - 1 < _LN2 * bits_per_item <= hash_count <= _HASHES_MAX
                 and 0 < capacity <= _COUNT_MAX
                 and own_items <= _COUNT_MAX
             ):
@@ -166,7 +167,7 @@ class Header(msgspec.Struct, array_like=True, gc=False):
             header.layers.append(Layer(start, start + size, capacity, error_rate, bits_per_item, hash_count, own_items))
             start += size
             check_size(start)
-        if not (header.layers and header.items == items and header.scales <= expansion < 1 << 32):
+        if not header.layers or header.items != items or expansion >> 32 or (header.scales and not expansion):
             raise MalformedFilter
         return header
 

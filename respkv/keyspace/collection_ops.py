@@ -1,4 +1,4 @@
-"""`CollectionOps`: looks up, creates and replaces hashes, lists, sets, sorted sets, streams and documents."""
+"""`CollectionOps`: looks up, creates and replaces the values of all types but strings."""
 
 from __future__ import annotations
 
@@ -106,15 +106,18 @@ class CollectionOps(WriteTxn):
 
     def set_collection(self, kind: type[Collection], key: bytes, items: Any, expire_at_ms: int = NO_EXPIRY) -> None:
         """Replaces `key` with a collection of type `kind` that holds `items`: a list's elements, a set's members, a
-        dict of hash values or scores, a stream's content, or a JSON value. Without items the key is deleted, unless it
-        is a stream or a document."""
+        dict of hash values or scores, a JSON value, or the content of a stream or Bloom filter. Without items the key
+        is deleted, unless the type `may_be_empty`."""
         is_member_list = kind is SetValue and type(items) is list
         page = kind.page_of(key, checked(items, self.suspender.check) if is_member_list else items)
         if len(page) or kind.may_be_empty:
             self._put_root(key, page, expire_at_ms)
             if len(page) >= CHUNK_ITEMS:
                 self.suspender.check()
-            self.retain(key, _item_bytes(page) if isinstance(page, Fields | Items | Document) else size_of(items))
+            if isinstance(page, Fields | Items | Document):
+                self.retain(key, _item_bytes(page))
+            else:
+                self.retain(key, size_of(items) + page.memory_bytes)
         else:
             self.delete(key)
 
@@ -125,8 +128,8 @@ class CollectionOps(WriteTxn):
             self._changes.retain(key, size)
 
     def before_parsing(self, text_bytes: int, suspender: Suspender | None = None) -> None:
-        """Call this before each step of work on a large JSON document, with the size of the text that it parses. It
-        may suspend the caller, and announces a slow step if that text is large, as a very long string is.
+        """Call this before each step of work on a large document or Bloom filter, with the size of its input. It
+        may suspend the caller, and announces a slow step if that input is large, as a very long string is.
 
         Work outside the shard's executions passes its own `suspender`.
         """

@@ -87,7 +87,7 @@ class BloomValue(Collection):
             if self._is_in(layers, hashes):
                 return False
             layer = self._grow()
-        elif layer.start and self._is_in(layers[:-1], hashes):
+        elif len(layers) > 1 and self._is_in(layers[:-1], hashes):
             return False
         root, positions = self.root, layer.positions(hashes)
         is_new = self._set_in_root(root, positions) if type(root) is SmallFilter else self._set_in_pages(positions)
@@ -125,6 +125,7 @@ class BloomValue(Collection):
         else:
             self.root = self.page_of(self.key, (root.header, bytes(root.data)))
             self._db.open_collection(self.key, self.root)
+        self._db.retain(self.key, self.root.memory_bytes)
         return self.header.layers[-1]
 
     # --- the bitmap

@@ -302,6 +302,7 @@ class PageCache(Generations):
             root = self._newer[key] = self._convert_to_tree(batch, key, root, pieces)
         assert isinstance(root, Root)
         if root.version is None:
+            self.check()
             name = page_key(root.collection_id, 0)
             batch.changes[name] = Record(TYPE, 0, key)
         for order, top in enumerate(root.tops):

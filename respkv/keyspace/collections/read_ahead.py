@@ -51,7 +51,7 @@ def range_lookups(engine: Reader, root: Root, node: TreeNode, start: int, stop: 
     for number, count in zip(node.numbers, node.counts, strict=True):
         if stop <= 0:
             break
-        if start < count:
+        if count and start < count:
             if node.height:
                 lookups.append(partial(_look_up_node, engine, root, number, start, stop))
             elif not _is_cached(root, number):

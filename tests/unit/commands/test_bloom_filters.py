@@ -5,8 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from respkv.commands.core.table import resolve
 from respkv.keyspace import rdb
 from respkv.keyspace.bloom import Header
+from respkv.keyspace.collections.read_ahead import range_lookups
 from respkv.keyspace.values import BLOOM
 from respkv.reply import OK, ByProtocol, RespError, Simple
 from tests.support.one_shard import OneShard
@@ -117,6 +119,17 @@ def test_the_largest_filter_stores_only_the_bits_that_are_set(shard: OneShard):
     assert shard.engine.written_bytes - before < 1000
     shard.db.pages.clear()
     assert shard("BF.MEXISTS k a b c d") == [True, True, True, False]
+
+
+def test_the_root_of_a_sparse_filter_counts_toward_the_entry_and_only_stored_pages_are_prefetched(shard: OneShard):
+    args = [b"BF.RESERVE", b"k", b"0.01", b"389000000"]
+    with shard.batch():
+        resolve(args).fn(shard.db, args, shard.context)
+        assert shard.db.batch.put_bytes > 250_000
+    shard("BF.ADD k a")
+    shard.db.pages.clear()
+    root = shard.db.pages.applied(b"k")
+    assert len(range_lookups(shard.engine, root, root.tops[0], 0, len(root))) == 8
 
 
 def test_chunks_copy_a_filter_and_a_misplaced_one_changes_nothing(shard: OneShard):
