@@ -175,7 +175,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     cross_shard_copy_bytes_max: int = 64 << 20
     """The limit on the values that one command may copy from other shards."""
 
-    migration_part_rows: int = 256
+    migration_part_rows: int = 512
     """Clients wait while a part is read or written, but each part costs every replica a sync."""
     migration_large_key_bytes: int = 1 << 20
     """A larger key gets a part of its own or, if it is a string, one part per chunk."""
@@ -183,7 +183,7 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Reading or writing a part of this size may block the event loop for longer than a heartbeat."""
     migration_probed_pages_max: int = 1024
     """Page numbers up to this one are looked up one by one. Collections with higher ones need a scan of all pages."""
-    migration_delete_keys: int = 256
+    migration_delete_keys: int = 512
     """A request that drops or purges keys deletes about this many."""
 
     # --- the server and the node
