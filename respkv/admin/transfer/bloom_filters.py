@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from hashlib import sha256
-from itertools import chain
 
 from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.splitting import LARGE_BYTES, Command, Split
 from respkv.keyspace import rdb
 from respkv.keyspace.bloom import HEADER_CURSOR, Content
-from respkv.keyspace.values import STRING
 
 
 def load_chunk(name: bytes, start: int, chunk: bytes) -> Command:
@@ -29,8 +27,9 @@ def loading_filter(name: bytes, content: Content) -> Iterator[Command]:
 
 
 def split_filter(name: bytes, value: rdb.Value) -> Split:
-    """The payload is a placeholder, because that of an empty filter would have the whole bitmap."""
-    return rdb.dump(STRING, b""), chain([("DEL", name)], loading_filter(name, value.content))
+    """A command creates the key, because even the payload of an empty filter has the whole bitmap."""
+    commands = loading_filter(name, value.content)
+    return next(commands), commands
 
 
 def is_same_filter(source: Pipeline, target: Pipeline, name: bytes) -> bool:

@@ -15,7 +15,8 @@ _ARGUMENTS_MAX: Final = 1000
 ADDING: Final = {LIST: "RPUSH", SET: "SADD", HASH: "HSET", SORTED_SET: "ZADD"}
 
 Command = Sequence[Any]
-Split = tuple[bytes, Iterator[Command]]
+Split = tuple[bytes | Command, Iterator[Command]]
+"""The payload or command that creates the key, and the commands that add the rest."""
 
 
 def split_string(name: bytes, value: rdb.Value) -> Split:

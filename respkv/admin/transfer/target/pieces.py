@@ -60,7 +60,12 @@ def restoring(name: bytes, expire_ms: int, payload: bytes, *, replaces: bool) ->
     # A collection must not expire while it is incomplete, nor stay for ever if the copy is interrupted.
     # A string is written by one SET, and has no expiry between that and PEXPIREAT.
     provisional_ms = expire_ms and max(expire_ms, SYSTEM_CLOCK.unix_ms() + _COPY_MS_MAX)
-    yield "RESTORE", name, provisional_ms, first, "ABSTTL", *options
+    if isinstance(first, bytes):
+        yield "RESTORE", name, provisional_ms, first, "ABSTTL", *options
+    else:
+        yield from [("DEL", name), first] if replaces else [first]
+        if provisional_ms:
+            yield "PEXPIREAT", name, provisional_ms
     yield from rest
     if expire_ms:
         yield "PEXPIREAT", name, expire_ms

@@ -65,6 +65,16 @@ def test_a_large_key_is_restored_in_chunks(shard: OneShard, commands: list[list[
     assert isinstance(shard(pieces[0]), RespError)  # the key already exists
 
 
+def test_an_incomplete_filter_has_an_expiry(shard: OneShard) -> None:
+    shard("BF.RESERVE key 0.01 500000")
+    shard([b"BF.LOADCHUNK", b"key", b"400001", Random(1).randbytes(400_000)])
+    payload = shard("DUMP key")
+    *pieces, _expiry = restoring(b"key", NOW_MS + 5000, payload, replaces=True)
+    assert not any(isinstance(shard(as_sent(piece)), RespError) for piece in pieces)
+    assert shard("PTTL key") > 5000
+    assert shard("DUMP key") == payload
+
+
 def test_a_small_key_is_one_command() -> None:
     payload = rdb.dump(STRING, b"value")
     assert list(restoring(b"key", 0, payload, replaces=True)) == [("RESTORE", b"key", 0, payload, "ABSTTL", "REPLACE")]
