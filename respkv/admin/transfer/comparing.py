@@ -23,7 +23,8 @@ from respkv.admin.transfer.large import call_both
 from respkv.admin.transfer.pipeline import Pipeline, checked
 from respkv.admin.transfer.target.unsupported import unsupported_name
 from respkv.keyspace import rdb
-from respkv.keyspace.collections.data_types import TYPE_CODES
+from respkv.keyspace.collections.data_types import TYPE_CODES, type_name
+from respkv.keyspace.values import BLOOM
 from respkv.printable import printable
 from respkv.system.clock import SYSTEM_CLOCK
 
@@ -31,6 +32,7 @@ _SCAN_COUNT: Final = 1000
 _BATCH_BYTES: Final = 16 << 20
 _LARGE_BYTES: Final = 1 << 20
 _ABSENT: Final = (None, b"none")  # the replies of DUMP and TYPE for a missing key
+_FILTER_TYPE: Final = type_name(BLOOM).encode()
 _VALUE_BYTES_MAX: Final = 1 << 62
 _TTL_SLACK_MS: Final = 5000
 
@@ -140,8 +142,7 @@ def batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes],
     """Yields `(keys, is_large)`: batches whose values fit in memory together, and each large key alone."""
     batch: list[bytes] = []
     batch_bytes = 0
-    for name, size in zip(names, server.ask([("MEMORY", "USAGE", name) for name in names]), strict=True):
-        value_bytes = size if isinstance(size, int) else 0  # the key is gone, or the command was denied
+    for name, value_bytes in _sizes(server, names).items():
         if value_bytes > _LARGE_BYTES:
             yield [name], True
             continue
@@ -152,6 +153,18 @@ def batches(server: Pipeline, names: list[bytes]) -> Iterator[tuple[list[bytes],
         batch_bytes += value_bytes
     if batch:
         yield batch, False
+
+
+def _sizes(server: Pipeline, names: list[bytes]) -> dict[bytes, int]:
+    """Estimates the size of each key's DUMP payload; 0 if the key is gone, or the command is denied.
+
+    In respkv, MEMORY USAGE omits the pages of a Bloom filter that have no set bit.
+    """
+    replies = server.ask([command for name in names for command in (("MEMORY", "USAGE", name), ("TYPE", name))])
+    sizes = {name: size if isinstance(size, int) else 0 for name, size in zip(names, replies[::2], strict=True)}
+    filters = [name for name, kind in zip(names, replies[1::2], strict=True) if kind == _FILTER_TYPE]
+    infos = zip(filters, server.ask([("BF.INFO", name, "SIZE") for name in filters]), strict=True)
+    return sizes | {name: info[0] for name, info in infos if isinstance(info, list)}
 
 
 def _different(source: Pipeline, target: Pipeline, names: list[bytes], *, large: bool) -> Iterator[tuple[bytes, str]]:
