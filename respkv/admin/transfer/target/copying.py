@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from mmap import ACCESS_READ, mmap
@@ -19,6 +20,7 @@ from respkv.admin.transfer.target.indexes import declarations_at
 from respkv.admin.transfer.target.restorer import OnExisting, Restorer
 from respkv.admin.transfer.target.tally import Tally
 from respkv.admin.transfer.target.unsupported import Unsupported, out_of_range, unsupported_reason
+from respkv.cluster.map import MEMBERSHIP_VERSION
 from respkv.errors import KnownError
 from respkv.keyspace import rdb
 from respkv.keyspace.collections.data_types import DATA_TYPES
@@ -27,6 +29,7 @@ from respkv.tunables import DEFAULT_TUNABLES, Tunables
 Admit = Callable[[Item], bool]
 """A predicate that decides whether an item is restored. It may be called twice for one item."""
 _PROGRESS_INTERVAL_KEYS: Final = 1000
+_FOUNDING_TRIES: Final = 5
 
 
 def copy_file(
@@ -92,7 +95,7 @@ def copy_file(
         on_foreign_indexes = on_foreign_indexes or unsupported.warn_of_foreign_indexes
         check(data, inspect, (lambda _conversion: None) if only_database else on_foreign_indexes)
         unsupported.report()
-        _check_cluster_version(nodes[0], module_types)
+        _check_cluster_version(nodes[0], module_types, tunables)
         with Target[Position](nodes, tunables) as target:
             on_existing: OnExisting = "replace" if replaces else "keep" if keeps_existing else "fail"
             restorer = Restorer(target, tally, on_existing, unsupported.warn)
@@ -115,10 +118,14 @@ def _unsupported(key: Key) -> str:
     return unsupported_reason(key.name, key.unsupported_type)
 
 
-def _check_cluster_version(node: Address, type_codes: set[int]) -> None:
+def _check_cluster_version(node: Address, type_codes: set[int], tunables: Tunables) -> None:
     """Raises TargetError if the target reports a cluster version that does not allow one of the types."""
     if not type_codes or (cluster := query_node(node).membership) is None:
         return
+    for _ in range(_FOUNDING_TRIES):  # a new cluster serves clients shortly before it raises its version
+        if cluster.version < MEMBERSHIP_VERSION:
+            time.sleep(tunables.import_retry_s)
+            cluster = query_node(node).membership or cluster
     version, name = max((DATA_TYPES[code].cluster_version, DATA_TYPES[code].name) for code in type_codes)
     if cluster.version < version:
         raise TargetError(KnownError.NEEDS_VERSION.format(f"the type {name}", version), "ERR")
