@@ -12,9 +12,12 @@ from typing import Final
 
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.commands.core.table import resolve, spec_keys
+from respkv.errors import KnownError
 from respkv.keyspace.rdb import with_known_version
 from respkv.reply import RespError
 
+EXPIRY_COMMANDS: Final = (b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT", b"PERSIST")
+MOVING_COMMANDS: Final = (b"RENAME", b"RENAMENX", b"MOVE", b"COPY")
 _DROPPED: Final = frozenset(
     (
         *(b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH"),
@@ -136,6 +139,15 @@ def without_filter_creation(command: list[bytes]) -> list[bytes]:
         return command
     first = 3 + len(_insert_options(command)) if command[0] == b"BF.INSERT" else 2
     return [b"BF.INSERT", command[1], b"NOCREATE", b"ITEMS", *command[first:]]
+
+
+def error_in(reply: object) -> Exception | None:
+    """The error in the reply to a replayed write, unless the write had the same error at the source.
+
+    An addition to a Bloom filter that cannot grow ends its array with an error. A full filter was full there too.
+    """
+    last = reply[-1] if isinstance(reply, list) and reply else reply
+    return last if isinstance(last, Exception) and KnownError.of(last) is not KnownError.FILTER_FULL else None
 
 
 def other_databases(command: Sequence[bytes]) -> list[int]:

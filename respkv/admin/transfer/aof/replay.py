@@ -24,6 +24,8 @@ from respkv.admin.transfer.aof.scratch import FROZEN_MS, ScratchShard
 from respkv.admin.transfer.declarations import CREATE, not_imported
 from respkv.admin.transfer.files import Declaration, FileError, Item, Library, Output, Writer
 from respkv.admin.transfer.rewriting import (
+    EXPIRY_COMMANDS,
+    MOVING_COMMANDS,
     for_client,
     keys_of,
     other_databases,
@@ -54,7 +56,8 @@ _USING_THE_CLOCK: Final = (b"XCLAIM", b"XAUTOCLAIM", b"XGROUP", b"XREADGROUP")  
 _SCRIPTS: Final = (b"EVAL", b"EVALSHA", b"FCALL")
 _RELATIVE_EXPIRY: Final = (b"EXPIRE", b"PEXPIRE", b"SETEX", b"PSETEX", b"HEXPIRE", b"HPEXPIRE")
 _EXPIRY_OPTIONS_AT: Final = {b"SET": 3, b"GETEX": 2}
-_VALKEY_FILTER: Final = "module type bloomfltr"
+_MAYBE_EMPTIED: Final = [b"written by " + name for name in (b"VREM", b"ARDEL", b"ARDELRANGE", b"FT.SUGDEL")]
+"""The reasons of the placeholders whose key may be gone: no DEL is logged when its last element is removed."""
 _USE_RDB: Final = "load the file in the server that wrote it, run SAVE, and import the RDB file"
 
 
@@ -110,7 +113,7 @@ class _Replay:
         self._placeholder = os.urandom(16)  # followed by the reason
         self._stored_in = list(range(DATABASES_MAX))  # by database; SWAPDB changes this instead of rewriting keys
         self._aliased: dict[bytes, bytes] = {}  # the original name of each alias
-        self._has_valkey_filters = False  # a server has one Bloom filter module, so all BF commands are then Valkey's
+        self._maybe_placeholders: set[tuple[int, bytes]] = set()  # by stored database and name
         self._aux: dict[bytes, bytes] = {}
         self._at = 0  # the offset of the current item
         self._batch: list[list[bytes]] = []
@@ -169,9 +172,33 @@ class _Replay:
                 self._add(database, list(map(_as_bytes, command)))
 
     def _set_placeholder(self, database: int, key: bytes, unsupported_type: str, expire_ms: int) -> None:
-        self._has_valkey_filters |= unsupported_type == _VALKEY_FILTER
+        self._maybe_placeholders.add((self._stored_in[database], key))
         expiry = [b"PXAT", b"%d" % expire_ms] if expire_ms else []
         self._add(database, [b"SET", key, self._placeholder + f"of {unsupported_type}".encode(), *expiry])
+
+    def _placeholder_reason(self, database: int, key: bytes) -> bytes:
+        """The reason in the key's placeholder; empty if it has none."""
+        if (place := (self._stored_in[database], key)) in self._maybe_placeholders:
+            self._flush()
+            if (value := self._shard.string(place[0], self._stored_name(key))).startswith(self._placeholder):
+                return value.removeprefix(self._placeholder)
+            self._maybe_placeholders.remove(place)
+        return b""
+
+    def _update_placeholders(self, database: int, command: list[bytes]) -> None:
+        """Follows a placeholder that `command` moves, and deletes those of emptied keys whose names it reuses."""
+        name, keys = command[0], keys_of(command)
+        if name in EXPIRY_COMMANDS or (name in (b"SET", b"MSETEX") and b"XX" in map(bytes.upper, command[3:])):
+            return
+        moves_placeholder = False
+        if name in MOVING_COMMANDS and keys:
+            moves_placeholder = bool(self._placeholder_reason(database, keys[0]))
+            database, keys = (other_databases(command) or [database])[0], keys[-1:]
+        for key in keys:
+            if self._placeholder_reason(database, key) in _MAYBE_EMPTIED:
+                self._add(database, [b"DEL", key])
+            if moves_placeholder:
+                self._maybe_placeholders.add((self._stored_in[database], key))
 
     def _replay(self, database: int, command: list[bytes]) -> None:
         name = command[0]
@@ -184,12 +211,12 @@ class _Replay:
         others = list(map(_checked_database, other_databases(command)))
         if max([0 if name in _GLOBAL else database, *others]) >= DATABASES_MAX:
             self._replay_out_of_range(database, others, command)
-        elif changes_indexes(command):
+            return
+        if self._maybe_placeholders:
+            self._update_placeholders(database, command)
+        if changes_indexes(command):
             self._change_indexes(command)
-        elif name.startswith(b"BF.") and (self._has_valkey_filters or writes_unsupported_type(command)):
-            self._has_valkey_filters = True
-            self._replay_unknown(database, command)
-        elif name not in COMMANDS:
+        elif name not in COMMANDS or (name.startswith(b"BF.") and self._writes_unsupported_filter(database, command)):
             self._replay_unknown(database, command)
         elif name == b"RESTORE" and (unsupported_type := files.unsupported_type_in(command[1], command[3])):
             self._set_placeholder(database, command[1], unsupported_type, int(_with_absolute_ttl(command)[2]))
@@ -208,6 +235,9 @@ class _Replay:
             self._flush(min([SYSTEM_CLOCK.unix_ms(), *(at_ms - 1 for at_ms in expiries)]))
         else:
             self._add(0 if name in _GLOBAL else database, _with_absolute_ttl(command))
+
+    def _writes_unsupported_filter(self, database: int, command: list[bytes]) -> bool:
+        return writes_unsupported_type(command) or bool(self._placeholder_reason(database, command[1]))
 
     def _change_indexes(self, command: list[bytes]) -> None:
         """Executes a search command, or records it as unsupported. Indexes stay in database 0 after a SWAPDB."""
@@ -245,6 +275,7 @@ class _Replay:
         reason = "for an unsupported type" if command[0] in COMMANDS else "which respkv does not have"
         self._unsupported.add("command", f"named {name}, {reason}", command[min(1, len(command) - 1)])
         if len(command) > 1:
+            self._maybe_placeholders.add((self._stored_in[database], command[1]))
             self._add(database, [b"SET", command[1], self._placeholder + f"written by {name}".encode(), b"KEEPTTL"])
 
     def _stored_name(self, key: bytes) -> bytes:

@@ -13,6 +13,8 @@ from typing import Final
 import respkv.commands  # noqa: F401 - fills the table
 from respkv.admin.transfer.declarations import Command, declarations_of
 from respkv.admin.transfer.dumping import live_keys
+from respkv.admin.transfer.rewriting import error_in
+from respkv.keyspace.values import STRING
 from respkv.reply import RespError
 from respkv.shard.protocol.entry import columns_of, decode_entry, encode_entry, written
 from respkv.shard.protocol.operations import SWEEP_OP
@@ -61,9 +63,9 @@ class ScratchShard:
         except CommandAborted as aborted:
             return aborted.position, aborted.reply
         for index, reply in enumerate(result.replies):
-            if isinstance(reply, RespError):
+            if isinstance(error := error_in(reply), RespError):
                 machine.discard_execution()
-                return index, reply
+                return index, error
         entry = decode_entry(encode_entry(FROZEN_MS, [], [written(result.changes.batch.columns())]))
         machine.apply(machine.applied + 1, 1, FROZEN_MS, columns_of(entry.writes), result)
         return None
@@ -83,6 +85,12 @@ class ScratchShard:
         """The key's expiry as a Unix time; 0 if it has none or is absent."""
         self._machine.db.now_ms = FROZEN_MS
         return max(0, self._machine.db.database(database).expire_at_ms(key))
+
+    def string(self, database: int, key: bytes) -> bytes:
+        """The key's value; empty if it has another type or is absent."""
+        self._machine.db.now_ms = FROZEN_MS
+        db = self._machine.db.database(database)
+        return (db.string(key) or b"") if db.type_of(key) == STRING else b""
 
     def libraries(self) -> bytes:
         """The shard's function libraries, as the payload of FUNCTION DUMP."""

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from respkv.admin.client import Address
 from respkv.admin.transfer.files import unsupported_type_in
 from respkv.admin.transfer.live.replication import Write
-from respkv.admin.transfer.rewriting import other_databases, writes_unsupported_type
+from respkv.admin.transfer.rewriting import EXPIRY_COMMANDS, MOVING_COMMANDS, other_databases, writes_unsupported_type
 from respkv.admin.transfer.source import CannotContinue, key_positions
 from respkv.admin.transfer.target.indexes import changes_indexes
 from respkv.admin.transfer.target.unsupported import out_of_range, unsupported_name
@@ -25,9 +25,7 @@ from respkv.commands.core.table import COMMANDS, resolve
 from respkv.printable import printable
 
 _GLOBAL: Final = (b"FLUSHALL", b"FUNCTION", b"SCRIPT", b"SWAPDB")  # they do not depend on the selected database
-_EXPIRY: Final = (b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT", b"PERSIST")
 _REPLACING: Final = (b"SET", b"SETEX", b"PSETEX", b"GETSET", b"MSET", b"MSETEX", b"RESTORE", b"JSON.SET", b"JSON.MSET")
-_MOVING: Final = (b"RENAME", b"RENAMENX", b"MOVE", b"COPY")
 
 
 class Remainder(NamedTuple):
@@ -124,7 +122,7 @@ class Skipping:
         if all(map(unsupported_name, keys)):
             self._report(keys[0], unsupported_name(keys[0]))
             return self._skip()
-        if name in _MOVING:
+        if name in MOVING_COMMANDS:
             return self._reduce_move(write, keys[0], keys[-1])
         if name == b"RESTORE" and (unsupported_type := unsupported_type_in(keys[0], command[3])):
             self.add(database, keys[0], f"of {unsupported_type}")
@@ -138,7 +136,7 @@ class Skipping:
             return Remainder(write._replace(command=[name, *(key for key in keys if not unsupported_name(key))]))
         spec, existing = resolve(command), {key for key in skipped if known.get(key, True)}
         only_adds = "denyoom" in spec.flags and name not in _REPLACING
-        if name in _EXPIRY or (len(keys) == 1 and existing and only_adds):
+        if name in EXPIRY_COMMANDS or (len(keys) == 1 and existing and only_adds):
             return self._skip()
         uses = [(command[at], access) for at, access in keys_and_access(spec, command)]
         read = [key for key, access in uses if key in existing and "access" in access]

@@ -20,7 +20,8 @@ import hiredis
 from respkv.admin.client import Address, ClientError, Outcome, error_code, is_transient, outcome_of
 from respkv.admin.overview import gather, own_address, query_node
 from respkv.admin.transfer.pipeline import Pipeline, checked
-from respkv.errors import KnownError, busy_key
+from respkv.admin.transfer.rewriting import error_in
+from respkv.errors import busy_key
 from respkv.tunables import Tunables
 
 _BATCH_BYTES: Final = 1 << 20
@@ -81,12 +82,6 @@ def _cause(reply: Any) -> Any:
         if error_code(reply) == "EXECABORT"
         else reply
     )
-
-
-def _is_rejection(reply: Any) -> bool:
-    """BF.INSERT ends its array with an error if the filter cannot grow. A full filter was full at the source too."""
-    last = reply[-1] if isinstance(reply, list) and reply else reply
-    return isinstance(last, hiredis.ReplyError) and KnownError.of(last) is not KnownError.FILTER_FULL
 
 
 def nodes_of(address: Address) -> list[Address]:
@@ -330,8 +325,8 @@ class Target(Generic[T]):
                 self._rejected += sent.queued or [sent.tag]
             elif sent.queued:
                 results = zip(sent.queued, reply, strict=True)
-                self._rejected += [each for each, result in results if _is_rejection(result)]
-            elif sent.may_fail and _is_rejection(reply):
+                self._rejected += [each for each, result in results if error_in(result)]
+            elif sent.may_fail and error_in(reply):
                 self._rejected.append(sent.tag)
             if not sent.packed.startswith(_PREPARING):
                 self._tries_left, self._give_up_at = _TRIES, None
