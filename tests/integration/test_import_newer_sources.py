@@ -10,16 +10,18 @@ from unittest.mock import Mock, patch
 import pytest
 
 from respkv.admin.client import Address
-from respkv.admin.transfer.comparing import _is_same_dump
+from respkv.admin.transfer.comparing import _is_same_dump, batches
 from respkv.admin.transfer.definitions import libraries_in
 from respkv.admin.transfer.files import FileError
 from respkv.admin.transfer.live.following import Following
 from respkv.admin.transfer.live.replication import Write
+from respkv.admin.transfer.pipeline import Pipeline
 from respkv.admin.transfer.rewriting import for_client
 from respkv.admin.transfer.source import CannotContinue, KeyState, _state
 from respkv.cli import transfer
 from respkv.keyspace.rdb import modules
 from respkv.resp.encoder import encode_commands
+from respkv.tunables import Tunables
 from tests.support.module_values import module_payload, number_fields
 from tests.support.packed import payload, plain
 from tests.support.running import respkv
@@ -170,6 +172,27 @@ def test_a_supported_type_can_reuse_a_skipped_name(port: int, target: Wire, text
     assert target("GET a") == b"new"
 
 
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        ("RPUSH a x", "list"),
+        ("APPEND a x", "string"),
+        ("SET a x NX", "string"),
+        ("SET a x XX", "string"),
+        ("RESTORE a 0 STRING", "string"),
+        ("BF.ADD a x", "MBbloom--"),
+        ("SADD b x; RENAMENX b a", "set"),
+        ("SELECT 1; SADD a x; MOVE a 0", "set"),
+        ("SWAPDB 0 1; SELECT 1; SADD a x; SWAPDB 0 1", "set"),
+        ("PERSIST a; SET b 1; RENAME a b; RENAME b a", ""),
+    ],
+)
+def test_a_log_can_reuse_the_name_of_an_emptied_key(run: Run, target: Wire, text: str, kind: str) -> None:
+    output = run(encode_commands(commands(f"VADD a VALUES 1 1 e; VREM a e; {text}")), skips_unsupported=True)
+    assert ("1 key written by VREM" in output) == (not kind)
+    assert target(f"SCAN 0 COUNT 1000 TYPE {kind or 'string'}")[1] == ([b"a"] if kind else [])
+
+
 @pytest.mark.parametrize("text", ["RENAME LONG a", "SUNIONSTORE a b LONG", "LMOVE LONG a LEFT LEFT", "SWAPDB 0 20"])
 def test_a_write_that_takes_skipped_data_to_a_copied_key_ends_the_import(port: int, text: str) -> None:
     with pytest.raises(CannotContinue, match=f"the source ran {text.split(maxsplit=1)[0]}"):
@@ -216,6 +239,26 @@ def test_an_addition_to_a_filter_of_valkey_creates_no_partial_filter(port: int, 
     assert target("DBSIZE") == 0
 
 
+def test_a_log_skips_only_the_additions_to_an_unsupported_filter(run: Run, target: Wire) -> None:
+    newer = module_payload(1, number_fields(1), modules.id_of("MBbloom--", 9))
+    log = commands("BF.ADD f a; RENAME f g; BF.ADD g b; MOVE g 1; BF.ADD f c; SELECT 1; BF.MADD g d")
+    assert "1 key copied" in run(rdb_file(f=newer) + encode_commands(log), skips_unsupported=True)
+    assert target("BF.MEXISTS f a c") == [0, 1]
+
+
+def test_a_log_with_a_filter_that_cannot_grow_is_refused_unless_it_is_full(run: Run, target: Wire) -> None:
+    limited = f"BF.RESERVE f 1e-9 5000 EXPANSION 32768; BF.MADD f {' '.join(map(str, range(5001)))}"
+    assert "would exceed 512 MiB" in run(encode_commands(commands(limited)), 1)
+    run(encode_commands(commands("BF.RESERVE f 0.001 1 NONSCALING; BF.MADD f a b; BF.ADD f c")))
+    assert target("BF.MEXISTS f a b c") == [1, 0, 0]
+
+
+def test_a_sparse_filter_is_batched_by_the_size_of_its_bitmap(port: int, target: Wire) -> None:
+    target.pipeline("BF.RESERVE large 0.01 100000000", "BF.ADD small a", "SET a 1")
+    with Pipeline(Address(HOST, port)) as server:
+        assert list(batches(server, [b"a", b"large", b"small"])) == [([b"large"], True), ([b"a", b"small"], False)]
+
+
 # --- the versions of the target ---
 
 
@@ -235,3 +278,10 @@ def test_a_type_that_the_cluster_version_lacks_is_refused_before_any_write(
         assert f"needs cluster version {version}" in run(data, 1)
     assert target("DBSIZE") == 0
     assert "2 keys copied" in run(data)
+
+
+@pytest.mark.parametrize(("versions", "status"), [([1, 1, 5], 0), ([1] * 10, 1)], ids=["new", "old"])
+def test_an_import_waits_for_a_new_cluster_to_raise_its_version(run: Run, versions: list[int], status: int) -> None:
+    nodes = [Mock(membership=Mock(version=version)) for version in versions]
+    with patch("respkv.admin.transfer.target.copying.query_node", side_effect=nodes):
+        run(encode_commands(commands("JSON.SET a $ 1")), status, tunables=Tunables(import_retry_s=0.001))
