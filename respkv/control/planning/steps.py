@@ -31,7 +31,7 @@ def next_step(cluster_map: ClusterMap, view: ReportView) -> ClusterMap | str:
     if change.migration is not None:
         if reason := migration.waiting_reason(cluster_map, change.migration, view):
             return blocked_by(cluster_map, view) or reason
-        return _end_migration(cluster_map, change, view)
+        return replace(cluster_map, change=replace(change, migration=None))
     if refounded := _follow_founder(cluster_map, change, view):
         return refounded
     if change.shard is not None and (reason := why_not_at_target(cluster_map, view, change.shard)):
@@ -43,13 +43,6 @@ def next_step(cluster_map: ClusterMap, view: ReportView) -> ClusterMap | str:
     if transfers := migration.pending_transfers(cluster_map):
         return blocked_by(cluster_map, view) or migration.begin(cluster_map, transfers[0])
     return _refill_reason(cluster_map, view) or _finish(cluster_map, change)
-
-
-def _end_migration(cluster_map: ClusterMap, change: Change, view: ReportView) -> ClusterMap:
-    """Begins the next migration in the same map if possible, because clients wait while their node stores a map."""
-    ended = replace(cluster_map, change=replace(change, migration=None))
-    following = next_step(ended, view)
-    return ended if isinstance(following, str) or following.copying is None else following
 
 
 def _move_replicas(cluster_map: ClusterMap, change: Change, pending: list[int], view: ReportView) -> ClusterMap | str:

@@ -187,17 +187,6 @@ def test_the_percentage_rises_and_never_exceeds_the_share_of_the_slots_that_have
         assert seen[-1] in (0, 99)  # 0 if there was nothing to do
 
 
-def test_one_map_ends_a_migration_and_begins_the_next() -> None:
-    cluster = Cluster(3, 1, 3)
-    cluster.submit(add(1))
-    first = cluster.until_copying()
-    cluster.hand_over()
-    cluster.settle()
-    assert cluster.step() is None
-    assert cluster.map.copying is not None
-    assert cluster.map.copying.id == cluster.map.revision == first.id + 2
-
-
 def test_a_migration_counts_in_full_only_when_the_source_has_dropped_its_keys() -> None:
     cluster = Cluster(3, 1, 3)
     cluster.submit(add(1))
