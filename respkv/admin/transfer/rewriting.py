@@ -11,6 +11,7 @@ from itertools import takewhile
 from typing import Final
 
 import respkv.commands  # noqa: F401 - fills the table
+from respkv.commands.core.missing_types import missing_type_of
 from respkv.commands.core.table import resolve, spec_keys
 from respkv.errors import KnownError
 from respkv.keyspace.rdb import with_known_version
@@ -40,14 +41,6 @@ _DROPPED_STREAM_OPTIONS: Final = {b"LIMIT": 2, b"IDMPAUTO": 2, b"IDMP": 3}
 
 A master replicates a trim with its exact result, so a replica ignores LIMIT.
 """
-_UNSUPPORTED_PREFIXES: Final = (b"CF.", b"CMS.", b"TDIGEST.", b"TOPK.", b"TS.", b"FT.SUG")
-_UNSUPPORTED_NAMES: Final = frozenset(
-    (
-        *(b"VADD", b"VREM", b"VSETATTR"),
-        *(b"ARDEL", b"ARDELRANGE", b"ARINSERT", b"ARMSET", b"ARRING", b"ARSEEK", b"ARSET"),
-        b"BF.LOAD",  # valkey-bloom
-    )
-)
 
 
 def for_client(command: list[bytes]) -> list[bytes] | None:
@@ -109,7 +102,7 @@ def writes_unsupported_type(command: Sequence[bytes]) -> bool:
     """Whether the command is known to write only keys of an unsupported type, and to create at most its first."""
     if command[0] == b"BF.INSERT":  # valkey-bloom replicates the creation of a filter with its seed
         return b"SEED" in _insert_options(command)
-    return command[0] in _UNSUPPORTED_NAMES or command[0].startswith(_UNSUPPORTED_PREFIXES)
+    return bool(missing_type_of(command[0])) or command[0].startswith(b"FT.SUG") or command[0] == b"BF.LOAD"  # Valkey's
 
 
 def _insert_options(command: Sequence[bytes]) -> list[bytes]:
