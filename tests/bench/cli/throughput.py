@@ -12,7 +12,7 @@ from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import application_report, machine, redis_benchmark, summary
+from tests.bench import application_report, machine, redis_benchmark
 from tests.bench.applications import ApplicationBench, choose_workloads
 from tests.bench.cli.common import (
     BUILD,
@@ -112,44 +112,6 @@ def tables(json_file: ResolvedExistingFile = BUILD / "bench.json", /) -> int:
         print(application_report.to_markdown(json.loads(json_file.read_text())))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise SystemExit(f"{json_file} is not a report of `python -m tests.bench`: {error!r}") from error
-    return 0
-
-
-@app.command(name="summary")
-def summarize(
-    local: ResolvedExistingFile,
-    slow: ResolvedExistingFile,
-    uncached: ResolvedExistingFile,
-    /,
-    *,
-    chart: Path,
-) -> int:
-    """Compare two kinds of disk in a table and a chart, from three reports of one commit.
-
-    Parameters
-    ----------
-    local
-        The report of the application workloads on the local disk.
-    slow
-        The same on a slow volume.
-    uncached
-        The report of `cold` on that volume.
-    chart
-        The SVG file to write.
-    """
-    require_file_path("--chart", chart)
-    try:
-        reports = [json.loads(path.read_text()) for path in (local, slow, uncached)]
-        comparisons = summary.compare(*reports)
-        print(summary.headline_table(comparisons))
-    except KeyError as error:
-        raise SystemExit(f"a report lacks {error}; give complete reports, in the order that --help shows") from error
-    except (ValueError, TypeError) as error:
-        raise SystemExit(f"the reports cannot be combined: {error}") from error
-    summary.draw_chart(comparisons, chart)
-    for report in reports:
-        for note in report["notes"]:
-            print(f"Note: {note}")
     return 0
 
 

@@ -9,14 +9,13 @@ import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
-from xml.etree import ElementTree
 
 import pytest
 
 from tests.bench import floor, redis_benchmark
 from tests.bench.application_report import build_report, cpu_table, to_markdown
 from tests.bench.applications import choose_cpu_rows, choose_rows, choose_workloads
-from tests.bench.cli.throughput import compare_default_tests, summarize
+from tests.bench.cli.throughput import compare_default_tests
 from tests.bench.driver import Load, Sample
 from tests.bench.plan import COMMANDS, Cell, Row, choose_cells, one_by_one, parse_options
 from tests.bench.processes import cpu_seconds
@@ -283,63 +282,3 @@ def test_a_short_run_still_fills_the_list_for_lrange() -> None:
 def test_invalid_options_for_the_default_tests_are_rejected(options: dict, message: str) -> None:
     with pytest.raises(SystemExit, match=message):
         compare_default_tests(**options)
-
-
-# ---- the summary of both disks ----
-
-
-def cold_report(*notes: str, **machine: str) -> dict:
-    def rounds(*rates: int) -> list[dict]:
-        return [{"per_s": rate} for rate in rates]
-
-    samples = {
-        name: {"bitcask": rounds(rate, 4 * rate, 2 * rate), "redis": rounds(1000, 2000, 8000)}
-        for name, rate in {"get": 100, "hgetall": 200, "hincrby": 300}.items()
-    }
-    return {"machine": MACHINE | machine, "samples": samples, "notes": notes}
-
-
-def run_summary(directory: Path, slow: dict, cold: dict) -> str:
-    """Returns the chart."""
-    paths = [directory / name for name in ("local", "slow", "cold")]
-    for path, report in zip(paths, (application_report({}), slow, cold), strict=True):
-        path.write_text(json.dumps(report))
-    summarize(*paths, chart=directory / "chart.svg")
-    return (directory / "chart.svg").read_text()
-
-
-@pytest.mark.slow
-def test_the_table_and_the_chart_follow_the_reports(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    pytest.importorskip("matplotlib")
-    slow = application_report({"incr": 1.5, "cluster-put": 2.0, "bullmq": None})
-    slow["workloads"]["cluster-put"]["ratios"]["redis"]["rounds"] = [1.0, 9.0, 3.0]
-    chart = run_summary(tmp_path, slow, cold_report("kvrocks, loading: not found"))
-    assert [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()[2:]] == [
-        "| One node, cached data | Local disk | 500 | 0.50 | 500 `INCR` | 0.50 |",
-        "| One node, cached data | Slow volume | 500 | 0.50 | 1,500 `INCR` | 1.50 |",
-        "| One node, uncached data | Slow volume | 200 | 0.10 | 600 `HINCRBY` | 0.30 |",
-        "| Three nodes, cached data | Local disk | 500 | 0.50 | 500 `SET` | 0.50 |",
-        "| Three nodes, cached data | Slow volume | 500 | 0.50 | 2,000 `SET` | 3.00 |",
-        "Note: kvrocks, loading: not found",
-    ]
-    assert {"Slow volume", "BullMQ jobs", "HINCRBY", "Lock and unlock"} <= set(ElementTree.XML(chart).itertext())
-    assert run_summary(tmp_path, slow, cold_report()) == chart
-    slow["workloads"]["zadd"]["ratios"]["redis"]["rounds"] = [0.6]
-    assert run_summary(tmp_path, slow, cold_report()) != chart
-
-
-@pytest.mark.parametrize(
-    ("slow", "cold", "message"),
-    [
-        ({}, cold_report(commit="other"), "differ in their commit"),
-        ({}, cold_report(cpu="other"), "differ in their cpu"),
-        ({}, cold_report("redis, get, round 2: refused"), "cold data failed: redis, get"),
-        ({}, {"machine": MACHINE, "notes": []}, "lacks 'samples'"),
-        ({"workloads": {}}, cold_report(), "get was not measured on the slow volume"),
-        ({"machine": MACHINE | {"fdatasync_per_s": "5000"}}, cold_report(), "local disk first"),
-    ],
-)
-def test_mixed_or_incomplete_reports_get_no_chart(slow: dict, cold: dict, message: str, tmp_path: Path) -> None:
-    with pytest.raises(SystemExit, match=message):
-        run_summary(tmp_path, application_report({}) | slow, cold)
-    assert not (tmp_path / "chart.svg").exists()
