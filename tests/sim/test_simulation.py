@@ -5,6 +5,7 @@ Each test runs `python -m tests.sim` in its own process, which fixes the order o
 
 from __future__ import annotations
 
+import os
 import random
 import subprocess
 import sys
@@ -92,9 +93,10 @@ FAMILIES = {
 }
 
 
-def simulate(*arguments: str) -> str:
-    """Returns the output of a run, which must succeed."""
-    result = subprocess.run([sys.executable, "-m", "tests.sim", *arguments], capture_output=True, text=True)
+def simulate(*arguments: str, hash_seed: str = "0") -> str:
+    """Returns the output of a run, which must succeed. With another `hash_seed`, the process restarts itself."""
+    command = [sys.executable, "-m", "tests.sim", *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, env=os.environ | {"PYTHONHASHSEED": hash_seed})
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
@@ -147,7 +149,7 @@ def test_new_seeds_combine_the_families_on_both_engines() -> None:
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11])
 def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
-    traces = {simulate("replay", str(seed)).splitlines()[-1] for _ in range(2)}
+    traces = {simulate("replay", str(seed), hash_seed="random").splitlines()[-1] for _ in range(2)}
     assert len(traces) == 1
     assert traces.pop().endswith("the same twice")
 
