@@ -13,6 +13,17 @@ from tests.compat.targets import LocalTarget, SocketTarget, StringsTarget
 from tests.support.cluster import NodeProcess, TestCluster, running_redis
 from tests.support.running import stable_cluster
 
+SHARED_SERVERS = {"shared_cluster", "shared_single", "redis_port"}
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Runs the files that share servers last, because those use CPU time until the package ends, even while idle."""
+    own = {at: item for at, item in enumerate(items) if item.path.parent == Path(__file__).parent}
+    sharing = {item.path for item in own.values() if SHARED_SERVERS.intersection(item.fixturenames)}
+    for at, item in zip(own, sorted(own.values(), key=lambda item: item.path in sharing), strict=True):
+        items[at] = item
+
 
 @pytest.fixture(scope="package")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestCluster]:
