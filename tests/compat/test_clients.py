@@ -81,6 +81,7 @@ def test_multi_key_commands_span_shards(client: redis.Redis) -> None:
     assert client.randomkey() is None
 
 
+@pytest.mark.ci_cases(3)
 def test_scan_returns_every_stable_key_during_concurrent_writes(client: redis.Redis) -> None:
     keys = {f"stay:{number}".encode() for number in range(1000)}
     client.mset(dict.fromkeys(keys, b""))
@@ -115,6 +116,7 @@ def test_a_scan_can_continue_on_another_node(cluster: TestCluster) -> None:
         client.close()
 
 
+@pytest.mark.ci_cases(3)
 def test_pipelines_reply_in_order_and_read_their_own_writes(client: redis.Redis) -> None:
     pipeline = client.pipeline(transaction=False)
     expected: list[object] = []
@@ -237,6 +239,7 @@ def test_expiry_is_consistent_across_nodes(cluster: TestCluster) -> None:
 # --- asyncio ---
 
 
+@pytest.mark.ci_cases(1)
 def test_asyncio_clients_work_concurrently(node: NodeProcess) -> None:
     async def one(client: redis.asyncio.Redis, name: int) -> None:
         for number in range(20):

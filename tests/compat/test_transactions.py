@@ -97,6 +97,7 @@ def test_threads_on_every_node_lose_no_update(cluster: TestCluster) -> None:
         assert client.get("n") == b"120"
 
 
+@pytest.mark.ci_cases(3)
 def test_a_transaction_handles_large_values(client: redis.Redis) -> None:
     assert client.pipeline().set("{t}long", LONG).get("{t}long").strlen("{t}long").execute() == [
         True, LONG, len(LONG),

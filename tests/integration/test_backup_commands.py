@@ -296,6 +296,7 @@ def test_a_standby_is_refused(source, cli, url, target):
     assert target.dbsize() == 1
 
 
+@pytest.mark.ci_cases(1)
 def test_the_copy_of_a_killed_process_is_removed_but_not_that_of_a_running_one(source, cli, file, tmp_path):
     (tmp_path / "tmp/respkv-replay-killed/0").mkdir(parents=True)
     catalog, period = Catalog(archive_at(source.path)), only_period(source.path)
@@ -306,6 +307,7 @@ def test_the_copy_of_a_killed_process_is_removed_but_not_that_of_a_running_one(s
     cli("restore", source.path, "--to", file)
 
 
+@pytest.mark.ci_cases(1)
 def test_the_target_is_checked_before_and_after_the_replay(source, cli, url, target, monkeypatch):
     write = restore.Restore.write
     replays = Mock(side_effect=lambda: target.set("meanwhile", 1))

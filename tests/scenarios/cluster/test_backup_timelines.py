@@ -43,7 +43,7 @@ def with_next_command(found: LogPage, command: bytes) -> LogPage:
     return replace(found, entries=[known, (command, index, term), *rest])
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.ci_cases(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_restores_are_consistent_under_faults(seed):
