@@ -7,6 +7,7 @@ imported on demand: `respkv server` normally starts without importing `respkv.cl
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -35,6 +36,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
         from respkv.cli import commands
 
+        if argv is None:  # the process is ours
+            gc.freeze()  # otherwise later imports and the exit scan these modules again
         status = commands.run(words)
         sys.stdout.flush()
     except ConfigError as error:
