@@ -117,7 +117,7 @@ class CollectionOps(WriteTxn):
             if isinstance(page, Fields | Items | Document):
                 self.retain(key, _item_bytes(page))
             else:
-                self.retain(key, size_of(items) + page.memory_bytes)
+                self.retain(key, max(size_of(items), page.memory_bytes))  # an empty filter may have a large root
         else:
             self.delete(key)
 
