@@ -254,15 +254,6 @@ def test_only_a_keydir_with_many_keys_is_packed(tmp_path: Path, is_loaded: bool)
             assert cask.packed_count == packed_count
 
 
-def test_clearing_replaces_only_the_dicts_that_have_keys() -> None:
-    keydir = Keydir(4, int)
-    keydir.put(2, b"2", locate(1, 0, 20), 5000)
-    before = list(keydir.buckets)
-    keydir.clear()
-    assert [old is new for old, new in zip(before, keydir.buckets, strict=True)] == [True, True, False, True]
-    assert keydir.buckets == keydir.deadlines.tables == [{}] * 4
-
-
 def test_tables_that_are_cleared_during_the_packing_are_not_packed() -> None:
     keydir = Keydir(4, None, tunables=Tunables(keydir_unpacked_keys_max=10))
     for key in (b"%d" % number for number in range(4000)):

@@ -167,7 +167,6 @@ class Deadlines:
 
     def clear(self, buckets: range) -> list[dict[bytes, Any]]:
         """Removes the deadlines of `buckets`, and returns the dicts that held them, for the caller to free."""
-        buckets = range(buckets.start, min(buckets.stop, self._end))
         span = slice(buckets.start, buckets.stop)
         tables = list(filter(None, self.tables[span]))
         self.count -= sum(map(len, tables))

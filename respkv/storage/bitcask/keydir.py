@@ -129,16 +129,12 @@ class Keydir:
     def clear(self, key: bytes = b"") -> None:
         """Removes every key at once, or every key in the group of `key`. `discard` frees the memory later."""
         group = self.group_of(key) if key else range(len(self.buckets))
-        tables = self.buckets[group.start : group.stop]
-        leaves = leaves_of(tables)
+        leaves = leaves_of(self.buckets[group.start : group.stop])
         if self._has_packed_tables:
             self.packing.size -= sum(len(leaf) for leaf in leaves if not isinstance(leaf, dict))
         self._discarded += leaves
         self._discarded += self.deadlines.clear(group)
-        if leaves or self._has_packed_tables:
-            # Empty dicts stay, because replacing all of them takes milliseconds.
-            for bucket in group if self._has_packed_tables else compress(group, tables):
-                self.buckets[bucket] = {}
+        self.buckets[group.start : group.stop] = [{} for _ in group]  # in place: other objects refer to the list
 
     def discard(self) -> bool:
         """Frees part of the memory that `clear` left. Returns False when nothing is left to free."""
