@@ -140,7 +140,9 @@ class ShardHandle:
         self.prefetcher = Prefetcher(state)
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
-        self.inflight = inflight = InFlightBatches(shard, leadership, send=send, wake=wake, screen=self._screen)
+        self.inflight = inflight = InFlightBatches(
+            shard, leadership, send=send, wake=wake, screen=self._screen, is_observed=state.is_observed
+        )
         self.throttle = IndexThrottle(batcher, inflight, leadership, state, send=send, peer_knows=peer_knows)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
         self.reads = reads = Reads(

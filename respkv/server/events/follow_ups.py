@@ -4,7 +4,7 @@ A *follow-up* is such work: sending a message to other nodes, or loading a new s
 starts it when the script's entry is applied. If the client had its reply by then, its next command could overtake it.
 
 The client's node holds the reply. If that node forwarded the script, the leader tells it to when it proposes the entry,
-and so before either a response or the log can deliver the reply. Only the script's caller waits, which may serve the
+and so before its response, for which the reply to a script waits. Only the script's caller waits, which may serve the
 unpipelined scripts of several clients. A hold also ends with the shard's leader or after a timeout. A node of release
 0.5.0 holds nothing.
 """

@@ -156,7 +156,7 @@ class ForwardClient:
         if response.parts:
             attach_parts(content, response.parts)
         forward = inflight.forwards.get(request)
-        if forward is None:
+        if forward is None or (status != APPLIED and inflight.complete_if_logged(request)):
             return
         if status == APPLIED:
             require_count(content, len(forward.batch.sinks))

@@ -41,6 +41,8 @@ learns its outcome from the leader's response, from the local log, or by an outc
 | LOG_OR_QUERY      | the log cannot tell                               | QUERY                                |
 
 The log cannot tell once it is replaced by a snapshot or removed, or if the replies were too large for the entry.
+Entries can overtake the invalidations, events and holds that precede a response. While writes are observed, and for
+scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome.
 A batch that another node forwarded here is refused instead of queued again, so that its sender retries it.
 """
 
@@ -125,6 +127,7 @@ class ForwardedBatch:
     awaiting: Awaiting
     lateness: Lateness = Lateness.ON_TIME
     is_overtaken: bool = False  # a later batch that had to follow it may have been applied
+    logged_replies: list[Any] | None = None  # it was applied, but awaits the response
 
     @property
     def batches(self) -> list[ClientBatch]:
@@ -194,6 +197,7 @@ class InFlightBatches:
     """Holds the batches of one shard that have no outcome yet, and makes their transitions.
 
     `screen` returns None to queue a new batch, or the indexes that it waits for (`respkv.shard.pipeline.throttle`).
+    `is_observed` returns whether writes cause invalidations or keyspace events.
 
     Attributes:
         queue: the batches that wait to be proposed or forwarded, oldest first.
@@ -210,10 +214,12 @@ class InFlightBatches:
         send: Send,
         wake: Callable[[], None],
         screen: Callable[[ClientBatch], set[bytes] | None] = lambda _batch: None,
+        is_observed: Callable[[], bool] = lambda: False,
     ) -> None:
         self.queue: list[ClientBatch] = []
         self.held: dict[ClientBatch, set[bytes]] = {}
         self._screen = screen
+        self._is_observed = is_observed
         self.proposals: dict[int, Proposal] = {}
         self.forwards: dict[int, ForwardedBatch] = {}
         self.pending_bytes = 0
@@ -384,15 +390,26 @@ class InFlightBatches:
     def complete_forwarded(self, request: int, encoded: bytes) -> None:
         """Completes the forwarded batch number `request`, whose entry was applied and holds the `encoded` replies.
 
-        If its replies were too large for the entry, the batch keeps waiting for the leader's response.
+        If its replies were too large for the entry, or must not overtake the leader's response, it waits for that.
         """
         forward = self.forwards[request]
         replies = decode_replies(encoded, len(forward.batch.sinks))
-        if replies is None:
+        if replies is None or (forward.awaiting is Awaiting.RESPONSE_OR_LOG and self._needs_response(forward.batch)):
+            forward.logged_replies = replies
             self._overtake_earlier(forward)
             self._advance([forward], _ON_LOG_LOST)
         else:
             self.complete(self.remove_forwarded(request).batch, replies)
+
+    def _needs_response(self, batch: ClientBatch) -> bool:
+        commands = (args for run in batch.runs if isinstance(run, Ops) for args in run.commands)
+        return self._is_observed() or any(map(runs_scripts, commands))
+
+    def complete_if_logged(self, request: int) -> bool:
+        """Completes a batch that only awaits its response with the replies from the log. Returns whether it did."""
+        if (replies := self.forwards[request].logged_replies) is not None:
+            self.complete(self.remove_forwarded(request).batch, replies)
+        return replies is not None
 
     def reported_possibly_applied(self, request: int, replies: list[Any] | None) -> None:
         """Handles a batch that a query did not rule out, and completes it if the query has found its `replies`."""
@@ -442,7 +459,8 @@ class InFlightBatches:
             self._fail_unknown(request)
 
     def _fail_unknown(self, request: int) -> None:
-        self.fail(self.remove_forwarded(request).batch, errors.timeout("the reply was lost when a link broke"))
+        if not self.complete_if_logged(request):
+            self.fail(self.remove_forwarded(request).batch, errors.timeout("the reply was lost when a link broke"))
 
     # -- events of the local log
 
@@ -509,6 +527,8 @@ class InFlightBatches:
             self.queue.remove(batch)
             self.fail(batch, not_applied())
         for request in [r for r, forward in self.forwards.items() if forward.batch.deadline <= now]:
+            if self.complete_if_logged(request):
+                continue
             forward = self.forwards[request]
             self._overtake_earlier(forward)
             if forward.is_overdue or not self._keep_forwarded(forward):

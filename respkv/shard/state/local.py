@@ -110,6 +110,9 @@ class LocalState:
         self._observer = observer
         self.refresh()
 
+    def is_observed(self) -> bool:
+        return self._observer is not None
+
     def track_usage(self, usage: Usage | None) -> None:
         """Records key accesses in `usage` from now on, for an LRU or LFU policy. None stops recording."""
         self._usage = usage
