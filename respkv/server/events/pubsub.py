@@ -19,7 +19,7 @@ over all nodes.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import msgspec
@@ -153,9 +153,13 @@ class Messaging(Service):
         if self._sources() <= {sender} and all(peer != sender for peer, _ in self._after_drain):
             call()
             return
-        self._after_drain.append((sender, call))
+        self._after_drain.append((sender, cache(call)))  # it runs only once
         if len(self._after_drain) == 1:
             self._drain()
+
+    def waiting_calls(self, peer: str) -> list[Callable[[], object]]:
+        """Returns the calls that handle those messages of `peer` that wait for a drain. They may be made early."""
+        return [call for sender, call in self._after_drain if sender == peer]
 
     def _drain(self) -> None:
         """Drains the links for the calls that wait so far. A sender's own link is in order already."""

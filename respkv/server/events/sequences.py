@@ -11,7 +11,8 @@ the shards of an execution that publishes send them ahead instead, as the parts 
    proves the commit, so the node delivers all parts by rank.
 
 If the wait times out, a late part is delivered with its own shard's `DeliverSequence`, so a shard's events always keep
-their log order. The feed still reports every changed key, so no cache depends on a sequence.
+their log order. A sender's earlier messages then stop waiting for a drain, so that the sequence does not pass them.
+The feed still reports every changed key, so no cache depends on a sequence.
 
 A shard's next sequence replaces the parts of an execution that did not commit. An idle shard sends an empty one.
 """
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -91,6 +92,7 @@ class PushSequences(Service):
         self._channels = channels
         self._tracking = tracking
         self._parts: dict[tuple[str, int], list[SequencePart]] = {}  # of one sequence, by sender and shard
+        self._earlier: dict[tuple[str, int], list[Callable[[], object]]] = {}  # what waited when those began
 
     # -- as a leader
 
@@ -174,14 +176,19 @@ class PushSequences(Service):
         if isinstance(message, DeliverSequence):
             self._deliver(message.sequence)
             self._parts.pop((peer, message.shard), None)  # those of an earlier sequence, which was aborted
+            self._earlier.pop((peer, message.shard), None)
         elif (parts := self._parts.get((peer, message.shard))) and parts[0].sequence == message.sequence:
             parts.append(message)
         else:
             self._parts[peer, message.shard] = [message]
+            self._earlier[peer, message.shard] = self._messaging.waiting_calls(peer)
 
     def _deliver(self, sequence: int) -> None:
         sources = [source for source, parts in self._parts.items() if parts[0].sequence == sequence]
         due = [part for source in sources for part in self._parts.pop(source)]
+        for source in sources:
+            for call in self._earlier.pop(source):
+                call()
         for part in sorted(due, key=lambda part: (part.rank, part.message is not None)):
             if part.message is None:
                 self._tracking.changed(part.shard, part.keys, whole=part.flushed)
@@ -192,3 +199,4 @@ class PushSequences(Service):
 
     def link_down(self, peer: str) -> None:
         self._parts = {source: parts for source, parts in self._parts.items() if source[0] != peer}
+        self._earlier = {source: self._earlier[source] for source in self._parts}

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from respkv.raft.messages import APPEND
-from respkv.server.events.peer_messages import DELIVER_SEQUENCE, DRAIN_LINKS
+from respkv.server.events.peer_messages import DELIVER_SEQUENCE, DRAIN_LINKS, PUBLISH
 from tests.scenarios.server.pushes import (
     OUTCOME,
     PUBLISH_BETWEEN,
@@ -211,3 +211,13 @@ def test_a_single_node_delivers_a_sequence_when_it_has_space_for_the_entry(shard
         remove_limit(sim["a"].disk)
         assert subscriber.replies(3) == pushes
         assert is_silent(subscriber, 0.5)
+
+
+def test_a_sequence_does_not_pass_an_earlier_message_after_a_stalled_link():
+    with Sim(shards=2) as sim:
+        key, client = sim.keys_of_shard(0)[0], listen(sim, "c")
+        stall = sim.hold_from(PUBLISH, "a", "c")
+        sim.connect("a").pipeline("PUBLISH news first", *atomically("MULTI", ["PUBLISH news second", f"SET {key} 1"]))
+        stall.release()
+        assert client.replies(2) == [message("first"), message("second")]
+        assert is_silent(client, 0.5)
