@@ -35,6 +35,7 @@ class Request:
     commands: list[Command] = field(default_factory=list)
     keys: list[bytes] = field(default_factory=list)  # those that it writes
     outcome: Outcome = "unknown"
+    is_overdue: bool = False  # its reply came after the cluster timeout, so it may have stopped waiting for its message
 
     def __str__(self) -> str:
         shown = (b" ".join(word.strip() for word in each if word != APPEND_SCRIPT) for each in self.commands)
@@ -76,7 +77,8 @@ class Session:
                 for problem in self._check_value(read, key, numbers_in(value)):
                     yield f"{read.reader} has read {key.decode()} = {numbers_in(value)}, {problem}, of {self.writer}"
         for subscriber, numbers in self.deliveries:
-            for problem in (*self._check_effects(numbers), *self._check_order(numbers)):
+            timely = [number for number in numbers if not self.requests[number].is_overdue]
+            for problem in (*self._check_effects(numbers), *self._check_order(timely)):
                 yield f"{subscriber} has received the messages {numbers}, {problem}, of {self.writer}"
 
     def _check_effects(self, numbers: list[int]) -> Iterator[str]:
@@ -131,9 +133,11 @@ class Writer(ClientTask):
         try:
             while len(session.requests) < REQUESTS_MAX and not self.should_stop:
                 session.in_flight = self._pipeline(session)
+                deadline = self.world.now + self.world.timeout_ms / 1000
                 yield from self.send_in_packets([each for request in session.in_flight for each in request.commands])
                 for request in session.in_flight:
                     self._complete(session, request, (yield from self.replies(len(request.commands)))[-1])
+                    request.is_overdue = bool(request.keys) and self.world.now >= deadline
                 session.in_flight = []
                 yield self.think_s()
         finally:
