@@ -95,7 +95,7 @@ class BloomValue(Collection):
         return is_new
 
     def _set_in_root(self, root: SmallFilter, positions: Iterable[int]) -> bool:
-        """Works like `_set_in_pages`, at half its cost."""
+        """Works like `_set_in_pages`, without looking up a page for each bit."""
         data = root.data
         if missing := [bit for bit in positions if not data[bit >> 3] >> (bit & 7) & 1]:
             self._change()
