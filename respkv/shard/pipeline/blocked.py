@@ -8,6 +8,9 @@ connection to a peer, this node therefore registers its unserved clients again, 
 because this node was silent (`respkv.server.host.waiter_nodes`). Its own log, or else a leader's last reply, tells it
 which clients were served. A node without a replica registers its clients again every few seconds.
 
+Log entries can overtake the leader's invalidations and keyspace events. While writes are observed, a reply from the log
+therefore waits for the leader's own report, or else for a broken link, a new term or the cluster timeout.
+
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
 served (`SteppedDown`).
@@ -25,6 +28,7 @@ meanwhile is answered when the script ends.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
 from functools import partial
@@ -126,6 +130,7 @@ class BlockedClients:
         self._send = send
         self._node = node
         self._clients: dict[int, BlockedClient] = {}
+        self._logged: dict[int, tuple[BlockedClient, Reply, float]] = {}  # served clients, with reply and deadline
         self._number = random.getrandbits(48)  # random, to differ from the numbers used before a restart
         self._changes = 0  # counts the events in which a leader may have lost its waiters
         self._registered_at = 0.0
@@ -133,7 +138,7 @@ class BlockedClients:
 
     def __len__(self) -> int:
         """The number of clients, and of pops and pushes that a stopping node must wait for."""
-        return len(self._clients) + len(self.undelivered)
+        return len(self._clients) + len(self._logged) + len(self.undelivered)
 
     # -- calls from clients
 
@@ -313,15 +318,20 @@ class BlockedClients:
     # -- outcomes
 
     def served(self, number: int, reply: Reply) -> None:
-        """Delivers the reply of a served client. Both the leader and the log may report it; the first report counts."""
-        blocked = self._clients.get(number)
-        if blocked is not None:
-            self._end(blocked, reply)
+        """Delivers the reply of a served client. If it is reported several times, the first report counts."""
+        if number in self._logged:
+            self._deliver(*self._logged.pop(number)[:2])
+        elif (blocked := self._remove(number)) is not None:
+            self._deliver(blocked, reply)
 
     def _end(self, blocked: BlockedClient, reply: Reply) -> None:
-        if self._clients.pop(blocked.number, None) is None:
-            return
-        self.unresolved.pop(blocked.number, None)
+        self.served(blocked.number, reply)
+
+    def _remove(self, number: int) -> BlockedClient | None:
+        self.unresolved.pop(number, None)
+        return self._clients.pop(number, None)
+
+    def _deliver(self, blocked: BlockedClient, reply: Reply) -> None:
         if blocked.is_abandoned:
             self._undo_pop(blocked, reply)
         else:
@@ -378,10 +388,18 @@ class BlockedClients:
         machine = self._state.reader
         assert machine is not None
         machine.wait_queues.note(machine.applied, (origin.node, -origin.request), origin.replies)
-        if origin.node == self._node:
-            replies = decode_replies(origin.replies, 1)
-            if replies is not None:  # a reply too large for the log comes from the leader instead
-                self.served(-origin.request, replies[0])
+        if origin.node != self._node or (replies := decode_replies(origin.replies, 1)) is None:
+            return  # a reply too large for the log comes from the leader instead
+        if not self._state.is_observed():
+            self.served(-origin.request, replies[0])
+        elif (blocked := self._remove(-origin.request)) is not None:
+            self._logged[blocked.number] = blocked, replies[0], self._batcher.now() + self._batcher.timeout_s
+
+    def deliver_logged(self, until: float) -> None:
+        """Delivers the replies from the log that await the leader's report, if their deadline is at most `until`."""
+        for blocked, reply, deadline in list(self._logged.values()):
+            if deadline <= until:
+                self._end(blocked, reply)
 
     def retry_restores(self) -> None:
         """Retries the pushes of `push_back` that were refused, such as with OOM or MISCONF. Call it periodically."""
@@ -393,6 +411,7 @@ class BlockedClients:
     def register_again(self) -> None:
         """Registers all waiting clients again, after a leader change or a broken connection to a peer."""
         self._changes += 1
+        self.deliver_logged(math.inf)
         for blocked in [
             blocked for blocked in self._clients.values() if blocked.known >= 0 and not blocked.is_withdrawing
         ]:

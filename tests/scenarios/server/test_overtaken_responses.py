@@ -4,9 +4,15 @@ import pytest
 
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED
-from respkv.shard.protocol.messages import FORWARDED
+from respkv.shard.protocol.messages import FORWARDED, SERVED
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, subscribe, tracking
 from tests.sim.cluster import Sim
+
+FAULTS = {
+    "broken link": lambda sim: sim.disconnect("a", "c"),
+    "new leader": lambda sim: sim.isolate("a"),
+    "timeout": lambda sim: sim.run(sim.handle("c").timeout_s),
+}
 
 
 def overtake(sim, client, *commands):
@@ -39,14 +45,61 @@ def test_only_the_reply_to_a_script_waits_if_no_client_tracks_keys():
         assert not is_silent(client, 0.5)
 
 
-@pytest.mark.parametrize("fault", ["broken link", "new leader", "timeout"])
+@pytest.mark.parametrize("fault", FAULTS)
 def test_the_reply_comes_from_the_log_if_the_response_does_not_arrive(fault):
     with Sim(shards=1) as sim, tracking(sim, "c"):
         client = sim.connect("c")
         overtake(sim, client, "INCR k")
-        if fault == "broken link":
-            sim.disconnect("a", "c")
-        elif fault == "new leader":
-            sim.isolate("a")
+        FAULTS[fault](sim)
         assert client.reply() == 1
         assert sim.call("b", "GET k") == b"1"
+
+
+def serve_through_log(sim, client, *commands):
+    """Blocks the client on `queue`. Returns the hold of the leader's messages, once only the log has served it."""
+    client.send(*commands)
+    sim.run(0.1)
+    hold = sim.hold(CHANGED, FORWARDED, SERVED, sources="a", targets="c")
+    sim.call("a", "RPUSH queue job next")
+    sim.run_until(lambda: b"queue" in sim.replica("c").engine)
+    return hold
+
+
+def test_the_invalidation_of_a_move_that_has_blocked_precedes_the_next_reply():
+    with Sim(shards=1) as sim:
+        client = tracking(sim, "c", "k")
+        hold = serve_through_log(sim, client, "BLMOVE queue k LEFT LEFT 0", "PING")
+        assert is_silent(client, 0.2)
+        hold.release()
+        *first, last = client.replies(3)
+        assert invalidation("k") in first and b"job" in first and last == b"PONG"
+
+
+def test_the_log_answers_a_blocked_client_at_once_if_no_client_tracks_keys():
+    with Sim(shards=1) as sim:
+        client = sim.connect("c")
+        serve_through_log(sim, client, "BLPOP queue 0")
+        assert not is_silent(client, 0.01)
+
+
+@pytest.mark.parametrize("timeout", [0, 0.5])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_blocked_client_gets_its_element_once_if_the_leader_does_not_report_it(fault, timeout):
+    with Sim(shards=1) as sim, tracking(sim, "c"):
+        client = sim.connect("c")
+        serve_through_log(sim, client, f"BLPOP queue {timeout}")
+        assert is_silent(client, 0.5)
+        FAULTS[fault](sim)
+        assert not is_silent(client, sim.handle("c").timeout_s - 1)
+        assert client.reply() == [b"queue", b"job"]
+        assert sim.call("b", "LRANGE queue 0 -1") == [b"next"]
+
+
+def test_an_element_whose_reply_waits_is_pushed_back_if_its_client_disconnects():
+    with Sim(shards=1) as sim, tracking(sim, "c"):
+        with sim.connect("c") as client:
+            hold = serve_through_log(sim, client, "BLPOP queue 0")
+        sim.run(0.1)
+        hold.release()
+        sim.run(0.5)
+        assert sim.call("b", "LRANGE queue 0 -1") == [b"job", b"next"]
