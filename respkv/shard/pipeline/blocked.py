@@ -8,8 +8,9 @@ connection to a peer, this node therefore registers its unserved clients again, 
 because this node was silent (`respkv.server.host.waiter_nodes`). Its own log, or else a leader's last reply, tells it
 which clients were served. A node without a replica registers its clients again every few seconds.
 
-Log entries can overtake the leader's invalidations and keyspace events. While writes are observed, a reply from the log
-therefore waits for the leader's own report, or else for a broken link, a new term or the cluster timeout.
+Log entries can overtake the leader's invalidations and its responses to the client's earlier commands. While writes are
+observed, or the registration is unanswered, a reply from the log therefore waits for the leader's own report, or else
+for a broken link, a new term or the cluster timeout.
 
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
@@ -214,7 +215,10 @@ class BlockedClients:
         """
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
-            if not blocked.is_withdrawing:
+            if blocked.number in self._logged:
+                if is_stale:  # the leader's report may be lost
+                    self._end(blocked, None)
+            elif not blocked.is_withdrawing:
                 self.unresolved.pop(blocked.number, None)
                 if is_stale:
                     self._register(blocked)
@@ -390,10 +394,12 @@ class BlockedClients:
         machine.wait_queues.note(machine.applied, (origin.node, -origin.request), origin.replies)
         if origin.node != self._node or (replies := decode_replies(origin.replies, 1)) is None:
             return  # a reply too large for the log comes from the leader instead
-        if not self._state.is_observed():
-            self.served(-origin.request, replies[0])
-        elif (blocked := self._remove(-origin.request)) is not None:
+        if (blocked := self._remove(-origin.request)) is None:
+            return
+        if self._state.is_observed() or blocked.known < 0:
             self._logged[blocked.number] = blocked, replies[0], self._batcher.now() + self._batcher.timeout_s
+        else:
+            self._deliver(blocked, replies[0])
 
     def deliver_logged(self, until: float) -> None:
         """Delivers the replies from the log that await the leader's report, if their deadline is at most `until`."""

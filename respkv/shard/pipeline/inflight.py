@@ -42,7 +42,8 @@ learns its outcome from the leader's response, from the local log, or by an outc
 
 The log cannot tell once it is replaced by a snapshot or removed, or if the replies were too large for the entry.
 Entries can overtake the invalidations, events and holds that precede a response. While writes are observed, and for
-scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome.
+scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome. So do those of
+a client's batches that follow one in that state.
 A batch that another node forwarded here is refused instead of queued again, so that its sender retries it.
 """
 
@@ -402,6 +403,9 @@ class InFlightBatches:
             self.complete(self.remove_forwarded(request).batch, replies)
 
     def _needs_response(self, batch: ClientBatch) -> bool:
+        for other in self.forwards.values():
+            if other.awaiting is Awaiting.RESPONSE and not other.batch.senders.isdisjoint(batch.senders):
+                return True  # a client's batches complete in order
         commands = (args for run in batch.runs if isinstance(run, Ops) for args in run.commands)
         return self._is_observed() or any(map(runs_scripts, commands))
 

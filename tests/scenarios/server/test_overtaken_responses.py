@@ -5,7 +5,7 @@ import pytest
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED
 from respkv.shard.protocol.messages import FORWARDED, SERVED
-from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, subscribe, tracking
+from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
 
 FAULTS = {
@@ -71,8 +71,7 @@ def test_the_invalidation_of_a_move_that_has_blocked_precedes_the_next_reply():
         hold = serve_through_log(sim, client, "BLMOVE queue k LEFT LEFT 0", "PING")
         assert is_silent(client, 0.2)
         hold.release()
-        *first, last = client.replies(3)
-        assert invalidation("k") in first and b"job" in first and last == b"PONG"
+        assert client.replies(3) in ([b"job", invalidation("k"), b"PONG"], [invalidation("k"), b"job", b"PONG"])
 
 
 def test_the_log_answers_a_blocked_client_at_once_if_no_client_tracks_keys():
@@ -103,3 +102,51 @@ def test_an_element_whose_reply_waits_is_pushed_back_if_its_client_disconnects()
         hold.release()
         sim.run(0.5)
         assert sim.call("b", "LRANGE queue 0 -1") == [b"job", b"next"]
+
+
+DELAYING = {"script": ["EVAL", SET_AND_PUBLISH, 1, "k"], "large reply": "GETDEL large"}
+
+
+def share_delayed_batch(sim, cause, command):
+    """Sends `command` in a batch that awaits its response because of another client. Returns a client and the hold."""
+    sim.call("a", ["SET", "large", "x" * 100_000])
+    client, other = sim.connect("c"), sim.connect("c")
+    hold = sim.hold(FORWARDED, SERVED, sources="a", targets="c")
+    other.send(DELAYING[cause])
+    client.send(command)
+    sim.run(0.2)
+    return client, hold
+
+
+def forward_next_batch(sim):
+    sim.send("c", ["SET", "filler", "x" * 500])  # a smaller batch would wait for the one in flight
+    sim.run(0.2)
+
+
+@pytest.mark.parametrize("cause", DELAYING)
+@pytest.mark.parametrize("blocks", [False, True])
+def test_a_pop_behind_a_delayed_reply_is_pushed_back_if_its_client_disconnects(cause, blocks):
+    with Sim(shards=1) as sim:
+        client, hold = share_delayed_batch(sim, cause, "INCR counter")
+        with client:
+            if not blocks:
+                sim.call("a", "RPUSH queue job")
+            client.send("BRPOP queue 0")
+            forward_next_batch(sim)
+            if blocks:
+                sim.call("a", "RPUSH queue job")
+            assert is_silent(client, 0.3)
+            assert sim.call("a", "LLEN queue") == 0
+        release_later(sim, hold)
+        sim.run(0.5)
+        assert sim.call("a", "LRANGE queue 0 -1") == [b"job"]
+
+
+@pytest.mark.parametrize("cause", DELAYING)
+def test_a_pop_gets_its_element_if_it_times_out_while_its_reply_is_delayed(cause):
+    with Sim(shards=1) as sim:
+        sim.call("a", "RPUSH queue job")
+        client, hold = share_delayed_batch(sim, cause, "BRPOP queue 0.1")
+        forward_next_batch(sim)
+        hold.release()
+        assert client.reply() == [b"queue", b"job"]
