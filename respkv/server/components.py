@@ -363,7 +363,11 @@ class ServerComponents:
         )
 
     def _make_runner(self) -> CommandRunner:
-        self.order = Order(self.router, self.notifier.reports_writes)
+        self.order = Order(
+            self.router,
+            self.notifier.reports_writes,
+            lambda args: self.messaging.has_subscribers and self.hooks.script_may_publish(args),
+        )
         general = GeneralRoute(
             order=self.order,
             cross_shard=self.cross_shard_route,

@@ -35,7 +35,7 @@ _CACHES = (*CACHE_TASKS, "caching reader", "caching reader")
 
 @mutation("PUBLISH overtakes the connection's writes", tasks=MESSAGE_TASKS, **_CALM)
 def message_overtakes_write(replace: Replace) -> None:
-    replace(Call, "run_after_writes", lambda _self, handler: handler())
+    replace(Call, "defer_message", lambda _self, handler: handler())
 
 
 @mutation("a message overtakes the one before it", seed=1, tasks=MESSAGE_TASKS, **_CALM)

@@ -26,7 +26,7 @@ class PipelineBatch(QueuedReplies):
     __slots__ = ("_written", "commands", "connection", "expected_bytes", "is_muted", "protocol", "replies")
 
     def __init__(self, connection: Connection, size: int, replies: list[bytes], commands: list[list[bytes]]) -> None:
-        self.pending = 0
+        self.pending = self.pending_messages = 0
         self.expected_bytes = 0
         self.is_tentative = False
         self._written = 0  # how many replies `_write_ready` has written and cleared

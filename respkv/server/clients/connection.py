@@ -114,16 +114,16 @@ class Connection(asyncio.Protocol):
     `announce_stall` is called before it is executed.
 
     Attributes:
-        after_writes: the commands that wait for earlier writes (`respkv.server.dispatch.order`), with their batches.
         batchable: the client's commands may take the batched route.
         chunk: received bytes that will be executed in this loop iteration.
         closing: no further command is executed.
+        deferred_messages: those that wait for earlier commands (`respkv.server.dispatch.order`), with their batches.
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
         half_closed: the client has closed its side but is still owed replies.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
         is_parked: a read waits for the disk, and must run before any further event of this connection.
         is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).
-        publishing: the number of its messages that wait in `after_writes`, or for the other nodes.
+        publishing: the number of its messages that wait in `deferred_messages`, or for the other nodes.
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class Connection(asyncio.Protocol):
         self._limits = limits
         self.parser = Parser(limits, authenticated=self.session.authenticated)
         self.reply_queue = ReplyQueue()
-        self.after_writes: list[tuple[object, Callable[[], None]]] = []
+        self.deferred_messages: list[tuple[object, Callable[[], None]]] = []
         self.publishing = 0
         self.flow = FlowControl()
         self.transport: asyncio.Transport | None = None
@@ -193,7 +193,7 @@ class Connection(asyncio.Protocol):
         self.transport = self.flow.transport = None
         if self.blocked is not None:
             self.blocked.cancel()
-        if self.is_held and self.reply_queue and not self.after_writes:
+        if self.is_held and self.reply_queue and not self.deferred_messages:
             self.reply_queue.clear()  # a cancelled command never completes, and its batch refers to this connection
 
     def data_received(self, data: bytes) -> None:
@@ -337,7 +337,7 @@ class Connection(asyncio.Protocol):
 
     def enqueue(self, batch: QueuedReplies) -> None:
         """Writes the replies of a batch if it is complete and next in order. Otherwise the batch joins the queue."""
-        if batch.pending or self.reply_queue:
+        if batch.pending or self.reply_queue or self.deferred_messages:
             if self.reply_queue.add(batch) or self.executor.is_congested(batch):
                 self.flow.pause(BUSY)
             if not batch.pending:
@@ -351,7 +351,7 @@ class Connection(asyncio.Protocol):
         """Handles a batch that now has all its replies: writes them if nothing else waits, or schedules a flush."""
         queue = self.reply_queue
         is_next = len(queue) == 1 and queue[0] is batch
-        if is_next and not (self.flow.reasons or self.closing or self.half_closed or self.after_writes):
+        if is_next and not (self.flow.reasons or self.closing or self.half_closed or self.deferred_messages):
             queue.clear()
             queue.command_bytes = 0
             self.write(batch.encoded_for(self))
@@ -361,8 +361,8 @@ class Connection(asyncio.Protocol):
     def flush(self) -> None:
         """Writes the complete batches at the head of the reply queue, then resumes or closes the connection."""
         self.flush_scheduled = False
-        if self.after_writes:
-            self._run_after_writes()
+        if self.deferred_messages:
+            self._send_deferred_messages()
         data = self.reply_queue.pop_complete(self)
         if data is not None:
             self.write(data)
@@ -373,18 +373,18 @@ class Connection(asyncio.Protocol):
         elif self.flow.reasons:
             self.resume()
 
-    def run_after_writes(self, batch: object, run: Callable[[], None]) -> None:
-        """Calls `run`, which publishes, once the writes of `batch` and of the earlier batches have completed."""
-        self.after_writes.append((batch, run))
+    def defer_message(self, batch: object, run: Callable[[], None]) -> None:
+        """Calls `run`, which publishes, once the other commands of `batch` and of earlier batches have completed."""
+        self.deferred_messages.append((batch, run))
         self.publishing += 1
 
-    def _run_after_writes(self) -> None:
-        """Runs the commands in `after_writes`, batch by batch, until it reaches a batch with writes in flight."""
+    def _send_deferred_messages(self) -> None:
+        """Sends the deferred messages, batch by batch, until it reaches a batch with other commands in flight."""
         for entry in list(self.reply_queue):
-            if entry.pending and entry.handles:
+            if entry.pending > entry.pending_messages:
                 return
-            if due := [run for batch, run in self.after_writes if batch is entry]:
-                del self.after_writes[: len(due)]
+            if due := [run for batch, run in self.deferred_messages if batch is entry]:
+                del self.deferred_messages[: len(due)]
                 entry.handles = []  # it may become pending again, but not for a write
                 entry.pending += 1  # so that it is not written before all have run
                 for run in due:

@@ -19,13 +19,15 @@ class QueuedReplies(Caller):
 
     Attributes:
         is_tentative: a client's last command in it is a tentative script, for which its later commands must wait.
+        pending_messages: the part of `pending` that only waits for other nodes to confirm messages.
     """
 
-    __slots__ = ("is_tentative",)
+    __slots__ = ("is_tentative", "pending_messages")
 
     def __init__(self, *, is_tentative: bool = False) -> None:
         super().__init__()
         self.is_tentative = is_tentative
+        self.pending_messages = 0
 
     @property
     def command_bytes(self) -> int:

@@ -13,9 +13,10 @@ from typing import Final
 from respkv.commands.core.table import KeySpec, command
 from respkv.reply import Encoded, Push, Reply
 from respkv.resp.encoder import encode
+from respkv.server.clients.batches import PipelineBatch
 from respkv.server.commands.containers import at_most, container, declare_help
 from respkv.server.dispatch.call import LATER, Call, Later, ScriptCall
-from respkv.server.dispatch.order import is_behind_writes
+from respkv.server.dispatch.order import must_defer_message
 from respkv.server.events.channels import Channels
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.pubsub import Messaging
@@ -183,9 +184,9 @@ def publish(call: Call, router: SlotRouter, channels: Channels, messaging: Messa
     sharded = call.spec.name == "spublish"
     if sharded:
         router.check_channels(call.session, call.args[1:2])
-    if call.in_transaction or not is_behind_writes(call.connection, call.batch):
+    if not (isinstance(call.batch, PipelineBatch) and must_defer_message(call.batch)):
         return _publish(call, channels, messaging, outbox, sharded=sharded)
-    return call.run_after_writes(partial(_publish, call, channels, messaging, outbox, sharded=sharded))
+    return call.defer_message(partial(_publish, call, channels, messaging, outbox, sharded=sharded))
 
 
 def _publish(call: Call, channels: Channels, messaging: Messaging, outbox: Outbox, *, sharded: bool) -> Reply | Later:
@@ -195,14 +196,20 @@ def _publish(call: Call, channels: Channels, messaging: Messaging, outbox: Outbo
     if messaging.has_no_peers:
         return Encoded(messages + encode(local, protocol)) if messages else local
     answer = call.later()
-    call.connection.publishing += 1
+    _count_in_flight(call, 1)
 
     def done(count: int) -> None:
-        call.connection.publishing -= 1
+        _count_in_flight(call, -1)
         answer(Encoded(messages + encode(local + count, protocol)))
 
     messaging.publish_to_peers(channel, message, sharded=sharded, done=done)
     return LATER
+
+
+def _count_in_flight(call: Call, change: int) -> None:
+    call.connection.publishing += change
+    if isinstance(call.batch, PipelineBatch):  # otherwise it is part of a transaction
+        call.batch.pending_messages += change
 
 
 # --- introspection ---

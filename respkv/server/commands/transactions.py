@@ -14,7 +14,7 @@ from respkv.commands.core.table import COMMANDS, command
 from respkv.config.live import Live
 from respkv.keyspace.system import prefix_of
 from respkv.peers.capabilities import Capabilities
-from respkv.reply import OK, Reply, RespError
+from respkv.reply import OK, Encoded, Reply, RespError
 from respkv.server.auth.access import Access
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.cluster_view import ViewRouter
@@ -26,6 +26,7 @@ from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.dispatch.shards import check_admission, entrance
 from respkv.server.events.monitor import Monitors
+from respkv.server.events.outbox import Outbox
 from respkv.server.limits.stalls import Stalls
 from respkv.server.metrics.timekeeper import Timekeeper
 from respkv.server.routing import SlotRouter
@@ -80,6 +81,7 @@ def exec_(
     access: Access,
     hooks: Hooks,
     monitors: Monitors,
+    outbox: Outbox,
     timekeeper: Timekeeper,
     handlers: Handlers,
     stalls: Stalls,
@@ -114,7 +116,10 @@ def exec_(
         if tracker is not None:
             tracker.caching = False  # set again when the commands execute
     has_queries = plan.reads_indexes and len(plan.work) == 1 and capabilities.has_version_4()
-    return (yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run(has_queries=has_queries))
+    reply = yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run(has_queries=has_queries)
+    if plan.local and isinstance(reply, Encoded) and not call.is_muted:
+        reply.data += outbox.take(call.connection)  # a subscriber's own messages precede its next reply
+    return reply
 
 
 def _abort_error(router: SlotRouter) -> RespError:

@@ -73,14 +73,14 @@ class Call(Request, eq=False):
 
         return release_and_answer
 
-    def run_after_writes(self, handler: Callable[[], Reply | Later]) -> Later:
-        """Calls `handler` once the writes of this batch and of the client's earlier ones have completed."""
+    def defer_message(self, handler: Callable[[], Reply | Later]) -> Later:
+        """Calls `handler` once the other commands of this batch and of the client's earlier ones have completed."""
 
         def run() -> None:
             if not isinstance(reply := handler(), Later):
                 self.batch.put(self.token, reply)
 
-        self.connection.run_after_writes(self.batch, run)
+        self.connection.defer_message(self.batch, run)
         return LATER
 
 

@@ -90,7 +90,11 @@ class Hooks:
 
     def _script_may_read(self, args: Sequence[bytes]) -> bool:
         scripts = self._scripts()
-        return scripts is None or scripts.may_read(args)
+        return scripts is None or scripts.may_call(args, lambda spec: spec.is_readonly)
+
+    def script_may_publish(self, args: Sequence[bytes]) -> bool:
+        scripts = self._scripts()
+        return scripts is None or scripts.may_call(args, lambda spec: spec.group == "pubsub")
 
     def show(self, session: Session, spec: Spec, args: Sequence[bytes]) -> None:
         """Sends MONITOR clients a command that was executed or submitted to its shard."""

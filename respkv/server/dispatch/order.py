@@ -2,10 +2,12 @@
 
 A shard executes a connection's commands in order, so most need not wait. These do:
 
-- `WAIT` starts once the earlier commands have their replies, and the connection pauses until then.
-- That would cost a pipeline of writes and messages one commit per message. So `PUBLISH` waits in
-  `Connection.after_writes` instead, and later data commands are submitted meanwhile, unless their notifications or
+- `WAIT`, and a change of subscriptions, start once the earlier writes have their replies. The connection pauses.
+- `PUBLISH` follows the earlier reads and writes. A pause would cost a pipeline one commit per message, so it waits in
+  `Connection.deferred_messages`, and later data commands are submitted meanwhile, unless their notifications or
   invalidations could overtake the message. Any later command that may send or subscribe to messages waits for it.
+- A script waits for the commands on other shards, because it may publish. In the cluster view, it does so only if its
+  source may publish and some node has subscribers. A cross-shard command waits for all.
 - A blocking pop waits unless the earlier replies are certain to come first. Its element can be pushed back only until
   it is answered, so that answer must not wait in the reply queue while the client may disconnect.
 - A tracking client's read waits for its own write of that key, and a subscriber's command for its own script
@@ -17,26 +19,28 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from respkv.commands.core.table import find, spec_keys
+from respkv.commands.core.table import Spec, find, spec_keys
 from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
-from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.server.routing import SlotRouter
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.callers import Caller
 
 
 class Order:
     """The rules of order for both routes. `ordered_pipelines` holds that option.
 
-    `reports_writes` returns whether writes cause invalidations or keyspace events.
+    `reports_writes` returns whether writes cause invalidations or keyspace events, and `may_publish` whether a
+    command's script may send a message that has subscribers.
     """
 
-    def __init__(self, router: SlotRouter, reports_writes: Callable[[], bool]) -> None:
+    def __init__(
+        self, router: SlotRouter, reports_writes: Callable[[], bool], may_publish: Callable[[list[bytes]], bool]
+    ) -> None:
         self.ordered_pipelines = False
         self._router = router
         self._reports_writes = reports_writes
+        self._may_publish = may_publish
 
     def is_ordered(self, session: Session) -> bool:
         """Returns whether the client's commands must keep their order across shards."""
@@ -56,21 +60,32 @@ class Order:
         if transaction is not None:
             if not routing.runs_transaction:
                 return False
-            follows = any(each.spec.routing.follows_writes for each in transaction.requests)
-            if is_publishing or (follows and is_behind_writes(call.connection, batch)):
+            follows = any(each.spec.routing.follows_writes or _subscribes(each.spec) for each in transaction.requests)
+            if is_publishing or (follows and _has_pending(batch)):
                 return True
+        elif routing.follows_writes and routing.may_block:
+            return _is_behind_writes(batch)
         elif routing.follows_writes:  # a subscriber gets its own message ahead of the reply, so it has to pause
-            pauses = routing.may_block or session.subscriptions is not None
-            return pauses and is_behind_writes(call.connection, batch)
+            return session.subscriptions is not None and must_defer_message(batch)
         elif is_publishing and (spec.group == "pubsub" or routing.uses_scripts or routing.may_block):
             return True
         elif routing.may_block and spec.is_write:
             return _has_pending(batch)
+        elif _subscribes(spec):
+            return _is_behind_writes(batch)
+        elif session.cluster_view and routing.uses_scripts and (keys := spec_keys(spec, call.args)):
+            handle = self._router.handle_of(keys[0])
+            return self._router.only_handle is None and not _stays_on(batch, handle) and self._may_publish(call.args)
         uses_shards = spec.kind == "data" or routing.waits_for_gate
         if not uses_shards or not (is_publishing or self.is_ordered(session)):
             return False
         handles = set(map(self._router.handle_of, spec_keys(spec, call.args)))
         return _has_pending(batch) and not self.allows(batch, handles)
+
+
+def _subscribes(spec: Spec) -> bool:
+    """Returns whether the command adds or removes subscriptions."""
+    return spec.group == "pubsub" and spec.routing.runs_while_subscribed
 
 
 def _has_pending(batch: PipelineBatch) -> bool:
@@ -88,7 +103,8 @@ def _stays_on(batch: PipelineBatch, handle: ShardHandle) -> bool:
 def is_answered_in_order(batch: PipelineBatch, handle: ShardHandle) -> bool:
     """Returns whether the client's commands in flight complete no later than its next write to the shard.
 
-    Reads may wait for the disk, and the reply to a script may be held (`respkv.server.events.follow_ups`).
+    Reads may wait for the disk, and the reply to a script may be held (`respkv.server.events.follow_ups`). Of the
+    commands in `batch` itself, only their shard is checked.
     """
     if not _stays_on(batch, handle):
         return False
@@ -101,8 +117,15 @@ def is_answered_in_order(batch: PipelineBatch, handle: ShardHandle) -> bool:
     return True
 
 
-def is_behind_writes(connection: Connection, batch: Caller) -> bool:
-    """Returns whether the client has writes in flight to any shard, or commands that wait for some."""
-    if connection.after_writes or (batch.pending and batch.handles):
+def _is_behind_writes(batch: PipelineBatch) -> bool:
+    """Returns whether the client has writes in flight to any shard, or deferred messages."""
+    entries = (batch, *batch.connection.reply_queue)
+    return bool(batch.connection.deferred_messages) or any(entry.pending and entry.handles for entry in entries)
+
+
+def must_defer_message(batch: PipelineBatch) -> bool:
+    """Returns whether the client has deferred messages, or commands in flight other than messages."""
+    connection = batch.connection
+    if connection.deferred_messages or batch.pending > batch.pending_messages:
         return True
-    return any(entry.pending and entry.handles for entry in connection.reply_queue)
+    return any(entry.pending > entry.pending_messages for entry in connection.reply_queue)

@@ -74,6 +74,11 @@ class Messaging(Service):
         """Whether no peer is connected."""
         return not self._peer_messages.peers
 
+    @property
+    def has_subscribers(self) -> bool:
+        """Whether any node has a subscriber."""
+        return bool(self.peer_subscribers.peers) or any(map(self._channels.active_count, KINDS))
+
     def publish_to_peers(self, channel: bytes, message: bytes, *, sharded: bool, done: Callable[[int], None]) -> None:
         """Publishes a message on all peers, and calls `done` with the number of deliveries."""
         self._peer_messages.request_all(

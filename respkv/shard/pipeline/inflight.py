@@ -42,8 +42,8 @@ learns its outcome from the leader's response, from the local log, or by an outc
 
 The log cannot tell once it is replaced by a snapshot or removed, or if the replies were too large for the entry.
 Entries can overtake the invalidations, events and holds that precede a response. While writes are observed, and for
-scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome. So do those of
-a client's batches that follow one in that state.
+scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome.
+The same holds for a batch that shares a client with one in that state.
 A batch that another node forwarded here is refused instead of queued again, so that its sender retries it.
 """
 

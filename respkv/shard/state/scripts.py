@@ -14,7 +14,7 @@ from hashlib import sha1
 from typing import TYPE_CHECKING, Any, Final
 
 from respkv import errors
-from respkv.commands.core.table import COMMANDS, Growth
+from respkv.commands.core.table import COMMANDS, Growth, Spec
 from respkv.keyspace.hash_slot import slot_of
 from respkv.keyspace.prefetch import read_together
 from respkv.keyspace.system import TYPE, library_key, script_key
@@ -241,10 +241,10 @@ class Scripts:
                 flags = _flags(body)
         return flags is not None and NO_WRITES in flags
 
-    def may_read(self, args: Sequence[bytes]) -> bool:
-        """Whether a command's script may read keys.
+    def may_call(self, args: Sequence[bytes], matches: Callable[[Spec], bool]) -> bool:
+        """Whether a command's script may call a command that `matches`.
 
-        False only if its source names every called command literally, and none of them is read-only.
+        False only if its source names every called command literally, and none of them matches.
         """
         name, body = args[0].upper(), None
         if name in (b"EVAL", b"EVAL_RO"):
@@ -253,7 +253,7 @@ class Scripts:
             body = self._readable_body(script_key(args[1].lower()))
         called = [] if body is None else _CALLS.findall(body)
         specs = [COMMANDS.get(word.upper()) for word in called]
-        return not specs or any(spec is None or spec.is_readonly for spec in specs)
+        return not specs or any(spec is None or matches(spec) for spec in specs)
 
     def text(self, sha: bytes) -> bytes:
         """Returns the body of a stored script. Raises RespError (NOSCRIPT)."""

@@ -5,24 +5,19 @@ from __future__ import annotations
 import pytest
 
 from respkv.raft.messages import ACK, APPEND
-from respkv.shard.protocol.messages import FORWARD
+from respkv.shard.protocol.messages import FORWARD, READ
+from tests.scenarios.server.pushes import event, is_silent, listen, message, subscribe
 from tests.sim.cluster import Sim
 
 PUBLISH_SCRIPT = "redis.call('SET', KEYS[1], 1) return redis.call('PUBLISH', 'news', ARGV[1])"
 
 
-def subscribe(sim: Sim, name: str):
-    subscriber = sim.connect(name)
-    subscriber("SUBSCRIBE news")
-    return subscriber
-
-
 def messages(subscriber, count: int) -> list[bytes]:
-    return [message[-1] for message in subscriber.replies(count)]
+    return [each[-1] for each in subscriber.replies(count)]
 
 
 def hold_commits(sim: Sim, shard: int = 0):
-    return sim.hold(ACK, where=lambda message: message[1] == shard)
+    return sim.hold(ACK, where=lambda each: each[1] == shard)
 
 
 @pytest.mark.parametrize("through", ["a", "c"])
@@ -174,3 +169,74 @@ def test_a_cache_is_not_filled_from_a_follower_that_lacks_the_invalidated_write(
         sim.call("a", "SET key new")
         assert client.reply() == [b"invalidate", [b"key"]]
         assert reader("GET key") == b"new"
+
+
+@pytest.mark.parametrize("earlier", [[], ["PUBLISH other m"]], ids=["first", "after a message"])
+@pytest.mark.parametrize(
+    "publish", [["PUBLISH news m"], ["MULTI", "PUBLISH news m", "EXEC"]], ids=["alone", "in MULTI"]
+)
+def test_a_message_waits_for_a_forwarded_read_before_it(earlier, publish):
+    with Sim() as sim:
+        subscriber, reads = subscribe(sim, "b"), sim.hold(READ)
+        sim.send("c", *earlier, "GET key", *publish)
+        assert is_silent(subscriber, 0.1)
+        reads.release()
+        assert messages(subscriber, 1) == [b"m"]
+
+
+@pytest.mark.parametrize("first", [["PUBLISH news 1"], ["MULTI", "INCR k", "PUBLISH news 1", "EXEC"]])
+def test_a_message_does_not_wait_until_the_one_before_it_is_confirmed(first):
+    with Sim(shards=1) as sim:
+        subscriber = subscribe(sim, "b")
+        sim.hold(sources="c", targets="a")
+        client = sim.send("a", *first)
+        assert messages(subscriber, 1) == [b"1"]
+        client.send("PUBLISH news 2")
+        assert not is_silent(subscriber, 0.05)
+
+
+@pytest.mark.parametrize("through", ["a", "c"])
+@pytest.mark.parametrize("commands", [["SUBSCRIBE news"], ["MULTI", "SUBSCRIBE news", "EXEC"]])
+def test_a_later_subscription_does_not_get_the_message_of_a_script(through, commands):
+    with Sim(shards=1) as sim:
+        client = sim.send(through, ["EVAL", PUBLISH_SCRIPT, 1, "key", "m"], *commands)
+        assert client.replies(1 + len(commands))[0] == 0
+        assert is_silent(client, 0.1)
+
+
+@pytest.mark.parametrize("through", ["a", "c"])
+def test_a_client_gets_the_event_of_its_write_before_it_unsubscribes(through):
+    with Sim(notify_keyspace_events="E$") as sim:
+        client = listen(sim, through)
+        client.send("SET key 1", "UNSUBSCRIBE")
+        assert client.replies(2) == [b"OK", event("key")]
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("other", ["PING", "GET key", "INCR key"])
+def test_a_subscriber_gets_the_message_of_its_transaction_before_its_next_reply(nodes, other):
+    with Sim(nodes=nodes) as sim:
+        client = listen(sim, "a")
+        client.send("MULTI", other, "PUBLISH news m", "EXEC", "PING")
+        assert client.replies(6)[4:] == [message("m"), b"PONG"]
+
+
+@pytest.mark.parametrize(
+    ("last_call", "subscriber", "waits"),
+    [("PUBLISH", "a", True), ("PUBLISH", "c", True), ("PUBLISH", None, False), ("SISMEMBER", "a", False)],
+)
+def test_in_the_cluster_view_a_script_waits_for_other_shards_only_if_it_may_publish(last_call, subscriber, waits):
+    with Sim(shards=2) as sim:
+        sim.transfer(1, "a")
+        (fast,), (slow,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        source = f"redis.call('SADD', KEYS[1], ARGV[1]) redis.call('{last_call}', KEYS[1], 1)"
+        client = sim.connect("a", cluster_view=True)
+        client(["EVAL", source, 1, fast, "first"])  # only a script that has stayed on its shard is pipelined
+        if subscriber:
+            subscribe(sim, subscriber)
+        commits = hold_commits(sim, 1)
+        client.send(f"SET {slow} new", ["EVAL", source, 1, fast, "second"])
+        sim.run(0.1)
+        assert sim.call("a", f"SCARD {fast}") == (1 if waits else 2)
+        commits.release()
+        assert client.replies(2) == [b"OK", None]

@@ -415,7 +415,7 @@ class _Exec(Caller):
     def publish_afterwards(self, messages: dict[int, list[bytes]], handlers: Handlers) -> None:
         """Runs the PUBLISH commands at these positions after the client's writes, if the transaction is executed."""
         self._publishes = True
-        self.client.run_after_writes(self._batch, partial(self._publish, messages, handlers))
+        self.client.defer_message(self._batch, partial(self._publish, messages, handlers))
 
     def _publish(self, messages: dict[int, list[bytes]], handlers: Handlers) -> None:
         batch, replies, publish = self._batch, self._replies, COMMANDS[b"PUBLISH"]
@@ -431,8 +431,10 @@ class _Exec(Caller):
             for position, count in zip(messages, counts, strict=True):
                 replies.insert(position, count)
             batch.put(self._token, replies)
+            batch.pending_messages -= 1
             finish(batch)
 
         batch.pending += 1
+        batch.pending_messages += 1
         self._timekeeper.stats.batched[publish] += len(messages)
         gather(list(zip(repeat(enter), messages.values())), answer)
