@@ -26,6 +26,15 @@ def pack(*words: str | bytes) -> bytes:
 # --- writes and closing ---
 
 
+def test_a_pipeline_is_executed_although_its_client_closes_without_reading(wire: Wire, port: int) -> None:
+    """Each UNSUBSCRIBE waits for a commit, and the first reply makes the client's kernel reset the connection."""
+    with Wire(port) as other:
+        client_id = other("CLIENT ID")
+        other.socket.sendall(b"INCR unread\r\nUNSUBSCRIBE\r\n" * 20)
+    wait_until(lambda: not wire(f"CLIENT LIST ID {client_id}"), "the client is removed")
+    assert wire("GETDEL unread") == b"20"
+
+
 def test_replies_of_every_kind_and_size_keep_command_order(wire: Wire, port: int) -> None:
     """Unpipelined commands, large values and pipelines use different reply paths."""
     long = b"v" * (3 << 20)

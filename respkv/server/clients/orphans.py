@@ -1,0 +1,52 @@
+"""Lets an orphan finish its backlog.
+
+Redis executes a pipeline as it arrives, so a client may send one and disconnect without reading the replies. Here some
+commands wait for earlier ones. They still run, up to the first whose lost reply could hold the only copy of some data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import takewhile
+
+from respkv.commands.core.table import Spec, find
+from respkv.server.session.session import Session
+
+
+def commands_to_finish(session: Session, backlog: list[list[bytes]]) -> list[list[bytes]]:
+    """Returns the leading commands of `backlog` that are executed although their client has gone."""
+    queued = session.transaction.requests if session.transaction is not None else ()
+    if session.blocked or any(_needs_client(request.spec) for request in queued):
+        return []
+    return list(takewhile(lambda args: not _needs_client(find(args[0])), backlog))
+
+
+def _needs_client(spec: Spec | None) -> bool:
+    """Whether the command may block, or remove data and return it. An unknown name may be that of a renamed pop."""
+    if spec is None or spec.routing.may_block or spec.routing.uses_scripts:
+        return True
+    return any("access" in each.access and "delete" in each.access for each in spec.key_specs)
+
+
+class DiscardingTransport(asyncio.Transport):
+    """The transport of the orphan `protocol`."""
+
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._protocol: asyncio.Protocol | None = protocol
+
+    def write(self, data: object) -> None:
+        """Does nothing."""
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        if self._protocol is not None:
+            asyncio.get_running_loop().call_soon(self._protocol.connection_lost, None)
+            self._protocol = None
+
+    abort = close

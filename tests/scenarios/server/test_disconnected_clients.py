@@ -1,0 +1,70 @@
+"""The commands that a node has received take effect although their client resets the connection, as in Redis."""
+
+import pytest
+
+from respkv.raft.messages import ACK
+from tests.sim.cluster import Sim
+
+POP_SCRIPT = "EVAL return(redis.call('LPOP',KEYS[1])) 1 jobs"
+ROUND = ["INCR counter", "PUBLISH news m"]
+
+
+@pytest.fixture
+def sim():
+    with Sim(shards=3, notify_keyspace_events="E$", ordered_pipelines=True) as sim:
+        yield sim
+
+
+def send_and_reset(sim, *commands):
+    """Returns the client's ID, and the hold that keeps its first write in flight."""
+    with sim.connect("a") as client:
+        client_id, commits = client("CLIENT ID"), sim.hold(ACK)
+        client.send(*commands)
+        sim.run(0.02)
+    sim.run(0.02)
+    return client_id, commits
+
+
+def final_count(sim, client_id, commits):
+    commits.release()
+    sim.run(1)
+    assert not sim.call("a", f"CLIENT LIST ID {client_id}")
+    return int(sim.call("a", "GET counter") or 0)
+
+
+@pytest.mark.parametrize("between", ["PUBLISH news m", "MSET a 1 b 2 c 3", "INCR {other}", "UNSUBSCRIBE"])
+def test_commands_that_wait_for_earlier_ones_are_executed(sim, between):
+    commands = [
+        each for shard in (0, 1, 2) * 2 for each in ("INCR counter", between.format(other=sim.keys_of_shard(shard)[0]))
+    ]
+    assert final_count(sim, *send_and_reset(sim, *commands)) == 6
+
+
+@pytest.mark.parametrize("last", ["BLPOP jobs 0", "LPOP jobs", POP_SCRIPT, "QUIT", "MULTI", "SUBSCRIBE news"])
+def test_the_client_is_removed_and_consumes_nothing(sim, last):
+    sim.call("a", "RPUSH jobs job")
+    assert final_count(sim, *send_and_reset(sim, *ROUND * 3, last, *ROUND)) == 3
+    assert sim.call("a", "LLEN jobs") == 1
+    assert sim.call("b", "PUBLISH news m") == 0
+
+
+def test_a_transaction_whose_pop_is_already_queued_is_dropped(sim):
+    sim.call("a", "RPUSH jobs job")
+    assert final_count(sim, *send_and_reset(sim, *ROUND, "MULTI", "LPOP jobs", "EXEC")) == 1
+    assert sim.call("a", "LLEN jobs") == 1
+
+
+def test_client_kill_drops_the_backlog(sim):
+    client_id, commits = send_and_reset(sim, *ROUND * 3)
+    assert b"fd=-1" in sim.call("a", f"CLIENT LIST ID {client_id}")
+    assert sim.call("a", f"CLIENT KILL ID {client_id}") == 1
+    assert final_count(sim, client_id, commits) == 1
+
+
+def test_commands_behind_a_blocking_command_are_dropped(sim):
+    assert final_count(sim, *send_and_reset(sim, "BLPOP jobs 0", *ROUND)) == 0
+
+
+def test_commands_that_wait_for_client_pause_are_dropped(sim):
+    sim.call("a", "CLIENT PAUSE 500 WRITE")
+    assert final_count(sim, *send_and_reset(sim, *ROUND)) == 0
