@@ -14,6 +14,7 @@ from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 
 RETRY_S: Final = 1.0
+_TRANSIENT: Final = ("BUSY", "CLUSTERDOWN", "TIMEOUT", "TRYAGAIN")
 
 
 @dataclass(slots=True, eq=False)
@@ -60,19 +61,24 @@ class ScriptLoader:
     def _on_reply(self, load: _Load, handle: ShardHandle, reply: Reply) -> None:
         if not isinstance(reply, RespError):
             self._unresponsive.discard(handle.shard)
-        elif reply.code in ("BUSY", "CLUSTERDOWN", "TIMEOUT", "TRYAGAIN"):
+        elif reply.code in _TRANSIENT:
             asyncio.get_running_loop().call_later(RETRY_S, self._retry, load, handle)
         load.awaited.discard(handle.shard)
         if not load.awaited:
             self._end(load)
 
     def _retry(self, load: _Load, handle: ShardHandle) -> None:
+        source = self._router.handles[self._shard]
+
         def on_reply(exists: Reply) -> None:
-            if exists == [1] and handle in self._router.owning_handles:
+            owning = self._router.owning_handles
+            if exists == [1] and handle in owning:
                 self._submit(load, handle)
+            elif isinstance(exists, RespError) and exists.code in _TRANSIENT and source in owning:
+                asyncio.get_running_loop().call_later(RETRY_S, self._retry, load, handle)
 
         sha = sha1(load.body, usedforsecurity=False).hexdigest().encode()
-        self._router.handles[self._shard].submit([b"SCRIPT", b"EXISTS", sha], on_reply)
+        source.submit([b"SCRIPT", b"EXISTS", sha], on_reply)
 
     def _end(self, load: _Load) -> None:
         if self._loads.get(load.body) is load:

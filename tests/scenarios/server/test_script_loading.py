@@ -98,3 +98,18 @@ def test_a_held_reply_survives_the_loss_of_the_leader():
         assert not client.socket.wait(0.2)
         sim.kill("b")
         assert client.reply() == 0
+
+
+@pytest.mark.slow
+def test_a_load_is_repeated_after_an_outage_of_the_shard_that_has_the_script():
+    with Sim(shards=3) as sim, sim.connect("a") as client:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
+        unavailable = {2}
+        outage = sim.hold(where=lambda message: message[1] in unavailable)
+        assert client(["EVAL", SCRIPT, 1, key]) == 0
+        unavailable.add(1)
+        sim.run(15)
+        outage.messages.clear()
+        outage.release()
+        sim.run(8)
+        assert client(["EVALSHA", SHA, 1, other]) == 0
