@@ -13,7 +13,7 @@ A subscribed node invalidates all keys that its clients have cached from a shard
 This is sufficient because the keys that a client reads are registered for invalidation before the read is sent to the
 leader. Every later change on that leader is either delivered here or causes an invalidation. If the leader receives the
 subscription after the read, its first message causes an invalidation. Changes on another leader carry another term. A
-cached value can therefore be stale while a message is in flight, and for about that much longer if this node is cut
+cached value can therefore be stale while a message is in flight, and for `tracking_silence_s` if this node is cut
 off from the leader, but never indefinitely.
 """
 

@@ -215,10 +215,7 @@ class BlockedClients:
         """
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
-            if blocked.number in self._logged:
-                if is_stale:  # the leader's report may be lost
-                    self._end(blocked, None)
-            elif not blocked.is_withdrawing:
+            if not blocked.is_withdrawing:
                 self.unresolved.pop(blocked.number, None)
                 if is_stale:
                     self._register(blocked)

@@ -150,3 +150,16 @@ def test_a_pop_gets_its_element_if_it_times_out_while_its_reply_is_delayed(cause
         forward_next_batch(sim)
         hold.release()
         assert client.reply() == [b"queue", b"job"]
+
+
+def test_a_client_is_served_soon_if_the_leaders_messages_since_its_registration_are_lost():
+    with Sim(shards=1) as sim, tracking(sim, "c"):
+        hold = sim.hold(sources="a", targets="c")
+        client = sim.send("c", "BLPOP queue 0")
+        sim.run(0.05)
+        sim.call("a", "RPUSH queue job")
+        hold.messages.clear()
+        hold.release()
+        sim.reconnect("a", "c")
+        assert not is_silent(client, 1)
+        assert client.reply() == [b"queue", b"job"]
