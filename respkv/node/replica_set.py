@@ -237,7 +237,7 @@ class ReplicaSet:
         configuration = Configuration(voters={node: change.founder}, epoch=self._map.topology.epoch)
         force_configuration(journal.logs[number], self._identity, configuration, term=1)
         journal.flush()
-        self._create_later(number, node, None)
+        self._after_sync[number] = journal.sequence, partial(self._create, number, node, None)
         self._sync_journal()
 
     def _prepare_to_add(self, number: int) -> bool:
@@ -266,7 +266,11 @@ class ReplicaSet:
         self._is_short_of_space = True
 
     def _create_later(self, number: int, peer: str, invitation: Invitation | None) -> None:
-        self._after_sync[number] = self._journal.sequence, partial(self._create, number, peer, invitation)
+        """Retries `_create` in a later tick. The shard's log must be synced already.
+
+        It waits for no newer frame: that may be an outline, which `appendfsync no` does not sync.
+        """
+        self._after_sync[number] = self._journal.synced, partial(self._create, number, peer, invitation)
 
     def _create(self, number: int, peer: str, invitation: Invitation | None) -> None:
         """Creates the replica whose log has been synced.

@@ -12,6 +12,7 @@ from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
 from respkv.server.limits import degradation
 from respkv.server.limits.degradation import CONFIRM_S
 from respkv.shard.protocol.messages import FORWARDED
+from respkv.shard.replica.space import PROBE_EVERY_S
 from respkv.tunables import Tunables
 from tests.scenarios.faults.load import wait_for_progress, writing
 from tests.sim.capacity import QUOTA_EXCEEDED, Capacity, refuse_opening, remove_limit
@@ -273,6 +274,22 @@ def test_a_node_at_its_quota_postpones_a_new_replica(then: str, engine: str) -> 
         remove_limit(sim[new].disk)
         sim.verify()
         assert list(sim[new].journal.logs) == ([] if then == "cancels" else [0])
+
+
+def test_a_postponed_replica_is_created_without_periodic_syncs() -> None:
+    """The journal ends with an outline, which `appendfsync no` does not sync."""
+    with Sim(nodes=1, appendfsync="no", **SMALL_DISK) as sim:
+        new = sim.join()
+        sim.operate("REPLICAS 2", wait=False)
+        sim.run_until(lambda: 0 in sim[new].journal.logs, "the new replica has a log")
+        Capacity(sim[new].disk, 0, is_quota=True, is_contended=True)
+        sim.run_until("invitation_postponed", on=new)
+        sim.call(new, "PING")  # its loop iteration writes the record that the failed attempt has buffered
+        sim.run(1)
+        remove_limit(sim[new].disk)
+        sim.run(PROBE_EVERY_S + 1)
+        assert sim.events("replica_created", on=new)
+        sim.wait_for_change()
 
 
 @pytest.mark.slow
