@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
+from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.server.dispatch.hooks import Hooks
 from respkv.server.dispatch.order import Order
@@ -15,7 +16,9 @@ from respkv.server.events.channels import Channels
 from respkv.server.events.peer_messages import DeliverSequence
 from respkv.server.events.sequences import PushSequences
 from respkv.server.events.tracking import Tracking
+from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.blocked import BlockedClients
+from respkv.shard.pipeline.inflight import InFlightBatches
 from tests.sim.parameters import CACHE_TASKS, FAULTS, MESSAGE_TASKS, QUEUE_TASKS, Parameters
 from tests.sim.planting import Replace, mutation, wrap
 
@@ -31,6 +34,17 @@ _LAGGING = _CALM | {"drop": 0.15}  # followers miss entries for a while
 _ORDERED = _CALM | {"shards": 3, "sync_s": (0.001, 0.05), "options": {"ordered_pipelines": True}}
 _POLLED = ("writer", "writer", "poller")
 _CACHES = (*CACHE_TASKS, "caching reader", "caching reader")
+
+_FAILOVERS = _CALM | {"faults": dict.fromkeys(FAULTS, 0.0) | {"isolated leader": 1.0, "heal": 1.0}, "steps": 20}
+# With many readers, the isolated node has one. Rare writes leave it keys that the next leader overwrites.
+_ISOLATED_CACHES = _FAILOVERS | {
+    "tasks": ("caching writer",) + ("caching reader",) * 6, "task_think_s": 1.0, "step_s": 6.0, "timeout_ms": 1000,
+}  # fmt: skip
+# The timeout outlasts an election, and slow syncs let a subscriber read before the retried write commits.
+_RETRIED_WRITES = _FAILOVERS | {
+    "tasks": ("writer",) * 6 + ("subscriber",) * 3, "task_think_s": 0.5, "step_s": 4.0, "timeout_ms": 5000,
+    "sync_s": (0.02, 0.05), "value_bytes": (1,),
+}  # fmt: skip
 
 
 @mutation("PUBLISH overtakes the connection's writes", tasks=MESSAGE_TASKS, **_CALM)
@@ -65,6 +79,29 @@ def invalidation_after_next_reply(replace: Replace) -> None:
     @wrap(replace, Tracking, "changed")
     def changed(original: Callable[..., None], *args: Any, **options: Any) -> None:
         asyncio.get_running_loop().call_later(DELAY_S, partial(original, *args, **options))
+
+
+@mutation("a node that loses a shard's leader does not invalidate its clients' caches", **_ISOLATED_CACHES)
+def cache_survives_failover(replace: Replace) -> None:
+    replace(Tracking, "invalidate_shard", lambda _self, _shard: None)
+
+
+@mutation("a waiting PUBLISH is sent when its write is queued for the next leader", seed=1, **_RETRIED_WRITES)
+def message_overtakes_retry(replace: Replace) -> None:
+    waiting: dict[object, list[Callable[[], None]]] = {}
+
+    @wrap(replace, Connection, "defer_message")
+    def defer_message(original: Callable[..., None], self: Connection, caller: object, run: Any) -> None:
+        run_once = cache(run)
+        waiting.setdefault(caller, []).append(run_once)
+        original(self, caller, run_once)
+
+    @wrap(replace, InFlightBatches, "requeue")
+    def requeue(original: Callable[..., None], self: InFlightBatches, batches: list[ClientBatch]) -> None:
+        original(self, batches)
+        for caller in [caller for batch in batches if batch.leaders_lost for caller in batch.callers]:
+            for run in waiting.pop(caller, ()):
+                run()
 
 
 @mutation("an element that was popped for a disconnected client is not pushed back", tasks=QUEUE_TASKS, **_CALM)
