@@ -122,7 +122,8 @@ class World:
         self.ran: list[tuple[Client, list[bytes]]] = []
         self.faults: list[tuple[Connection, Exception]] = []
         self.writer = Writer(self.stats, self.wake)
-        cross_shard, order, general = Mock(router=self.router), Order(self.router, lambda: False), cast("Any", None)
+        order = Order(self.router, lambda: False, lambda _args: False)
+        cross_shard, general = Mock(router=self.router), cast("Any", None)
         batched = BatchedRoute(cross_shard, order, Mock(), self.timekeeper, ())
         self.runner = CommandRunner(
             batched,
