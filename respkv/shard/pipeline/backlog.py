@@ -44,7 +44,7 @@ class ReplyBudget:
         self._backlog = backlog
         self._clients: list[Any] = []  # of each command; filled at the first large reply
         self._held_bytes: dict[Any, int] = {}
-        self._admitted_bytes = 0
+        self.admitted_bytes = 0
 
     def admit(self, position: int, size: int) -> bool:
         """Returns whether the command at `position`, counted across the batches, may have a reply of `size` bytes.
@@ -60,12 +60,12 @@ class ReplyBudget:
             self._held_bytes[client] = self._backlog.undelivered_bytes(client)
         held_bytes = self._held_bytes[client]
         if overflows(held_bytes, size) or not (
-            held_bytes + size <= ALLOWANCE_BYTES or self._backlog.make_room(client, size, self._admitted_bytes)
+            held_bytes + size <= ALLOWANCE_BYTES or self._backlog.make_room(client, size, self.admitted_bytes)
         ):
             self._refuse_after(position)
             return False
         self._held_bytes[client] += size
-        self._admitted_bytes += size
+        self.admitted_bytes += size
         return True
 
     def _refuse_after(self, position: int) -> None:

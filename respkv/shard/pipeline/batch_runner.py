@@ -74,9 +74,9 @@ class BatchRunner:
             runs += batch.runs
             body += map(memoryview, batch.body)
             sinks += batch.sinks
+        budget = ReplyBudget(batches, self._backlog)
         try:
-            admit = ReplyBudget(batches, self._backlog).admit
-            result = machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=admit)
+            result = machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=budget.admit)
         except CommandHitCorruption as hit:
             self._on_corruption(batches, hit)
             return None
@@ -85,6 +85,8 @@ class BatchRunner:
             return None
         finally:
             machine.db.patches = True
+        if budget.admitted_bytes >= self._batcher.tunables.slow_request_bytes:  # they are delivered in one step
+            self._hooks.announce_stall()
         for position, args, seconds in result.slow:
             caller, token = sinks[position]
             self._hooks.on_slow(caller.client_of(token), args, seconds)

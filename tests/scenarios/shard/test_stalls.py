@@ -50,6 +50,14 @@ def test_the_leader_announces_a_large_write(sim, words):
     assert_leaders_survive_a_stall_of(sim, "a")
 
 
+def test_the_leader_announces_large_replies_that_follow_a_write():
+    with Sim(shards=2, tunables=Tunables(slow_request_bytes=500_000)) as sim:
+        large, small = sim.keys_of_shard(0, 2)
+        sim.call("a", ["SET", large, bytes(100_000)])
+        sim.connect("a").pipeline(f"INCR {small}", *[f"GET {large}"] * 6)
+        assert_leaders_survive_a_stall_of(sim, "a")
+
+
 def test_the_node_that_routes_a_long_transaction_keeps_its_shards(sim):
     client = sim.send("b", "MULTI", *[f"INCR {sim.keys_of_shard(0)[0]}"] * 30)
     client.outcomes()
