@@ -100,7 +100,7 @@ def _run(world: World) -> None:
     if parameters.has_cold_reads:
         ColdFaults(world).start()
     world.start()
-    if parameters.cross_shard or parameters.tasks:
+    if parameters.cross_shard or parameters.tasks or parameters.loses_copies:
         _await_newest_version(world)
     world.clients = [Client(world, number) for number in range(parameters.clients)]
     if parameters.preloads:
