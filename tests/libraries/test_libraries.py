@@ -55,13 +55,28 @@ LEADERSHIP_EVENT = re.compile(rf"\b(leader_elected|leader_lost|{'|'.join(TRANSFE
 
 
 @contextmanager
-def working(program: str, port: int, logs: Path, *, cluster_view: bool = False) -> Iterator[Libraries]:
+def working(
+    cluster: TestCluster, program: str, port: int, logs: Path, *, cluster_view: bool = False
+) -> Iterator[Libraries]:
+    if program.endswith("documents"):
+        load_search_libraries(cluster)
     with ExitStack() as stack:
         libraries = {}
         for name in [name for name in PROGRAMS[program].split() if name.endswith(OF_CLUSTERS) is cluster_view]:
             libraries[name] = Library([*program.split(), name, str(port)], logs / name)
             stack.callback(libraries[name].end)
         yield libraries
+
+
+def load_search_libraries(cluster: TestCluster) -> None:
+    """Makes the nodes import what their first index needs.
+
+    While six programs start on the same cores, that can outlast redis-py's timeout. `test_search` uses new nodes.
+    """
+    node, schema = cluster.nodes[0], "v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
+    node.call("FT.CREATE", "first", "SCHEMA", *schema.split())
+    wait_until(lambda: all("index_build_finished" in each.log() for each in cluster.nodes), "the index is built")
+    node.call("FT.DROPINDEX", "first")
 
 
 def has_deposed_leader(log: str) -> bool:
@@ -96,7 +111,7 @@ def test_libraries_keep_working_while_nodes_are_killed(tmp_path: Path, program: 
     """No library uses hash tags. The leader of shard 0 also coordinates the cross-shard commands."""
     with running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster:
         leader, node = cluster.leader(0), cluster.followers(0)[0]
-        with working(program, node.port, tmp_path) as libraries:
+        with working(cluster, program, node.port, tmp_path) as libraries:
             wait_for_progress(libraries)
             leader.kill()
             told = list(wait_for_progress(libraries).items())
@@ -133,7 +148,7 @@ def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Pa
     with (
         running_cluster(tmp_path / "cluster", shards=shards, **DEFAULT_TIMEOUT) as cluster,
         balancer(cluster, tmp_path) as port,
-        working(program, port, tmp_path) as libraries,
+        working(cluster, program, port, tmp_path) as libraries,
     ):
         wait_for_progress(libraries)
         for node in cluster.nodes:
@@ -148,7 +163,7 @@ def test_libraries_fail_over_to_another_node_behind_a_load_balancer(tmp_path: Pa
 def test_cluster_view_clients_fail_over_to_other_nodes(tmp_path: Path, program: str) -> None:
     with (
         running_cluster(tmp_path / "cluster", **DEFAULT_TIMEOUT) as cluster,
-        working(program, cluster.nodes[0].cluster_port, tmp_path, cluster_view=True) as libraries,
+        working(cluster, program, cluster.nodes[0].cluster_port, tmp_path, cluster_view=True) as libraries,
     ):
         cluster.wait_preferred_leaders()
         wait_for_progress(libraries)
