@@ -427,6 +427,8 @@ class ShardHandle:
         self.blocked.retry_restores()
         if not self.leadership.follows_log:
             self.blocked.tick(now)
+            if self.inflight.proposals and (group := self.group) and (group.is_halted or group.is_apply_paused):
+                self.stop_following_log()  # it has led in that state, and its proposals would hold back all writes
         if self.inflight.queue or self.batcher.callers or self.reads:
             self.wake()
 

@@ -123,8 +123,8 @@ class OutcomeClient:
         self.query_lost_batches()
         queried = self._queried()
         is_stalled = now - self._checked_at >= STALL_CHECK_S and self._check_for_stall(queried, now)
-        is_orphaned = any(forward.depends_on_query or forward.term < self._term for forward in queried.values())
-        if is_stalled or is_orphaned or self._blocked.unresolved:
+        lacks_outcome = any(forward.depends_on_query or forward.term < self._term for forward in queried.values())
+        if is_stalled or lacks_outcome or self._blocked.unresolved:
             self._query_replicas()
 
     def query_lost_batches(self) -> None:

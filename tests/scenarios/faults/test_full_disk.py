@@ -11,6 +11,7 @@ import pytest
 from respkv.raft.messages import APPEND, SNAPSHOT_BEGIN, SNAPSHOT_CHUNK
 from respkv.server.limits import degradation
 from respkv.server.limits.degradation import CONFIRM_S
+from respkv.shard.pipeline.inflight import Proposal
 from respkv.shard.protocol.messages import FORWARDED
 from respkv.shard.replica.space import PROBE_EVERY_S
 from respkv.tunables import Tunables
@@ -449,3 +450,13 @@ def test_a_single_node_waits_for_space() -> None:
         remove_limit(sim["a"].disk)
         sim.run_until(lambda: sim.call("a", "SET key value") == b"OK", "writes resume")
         assert sim.client("a").mget([*keys, "last"]) == [VALUE] * 2
+
+
+def test_a_replica_that_has_led_while_it_was_halted_forwards_writes(sim: Sim) -> None:
+    """A leader resumes at its next poll, but may lose its leadership before that."""
+    degrade(sim["a"], 0.1)
+    sim.run_until(lambda: is_halted(sim, "a"), "a halts")
+    sim.run(FORWARDS_AFTER_S)
+    group = sim.replica("a").group
+    sim.handle("a").inflight.proposed(group.log.last_index + 1, Proposal(group.term - 1, 0, [], None, None))
+    assert sim.call("a", "SET key value") == b"OK"
