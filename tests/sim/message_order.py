@@ -36,6 +36,7 @@ class Request:
     keys: list[bytes] = field(default_factory=list)  # those that it writes
     outcome: Outcome = "unknown"
     is_overdue: bool = False  # its reply came after the cluster timeout, so it may have stopped waiting for its message
+    silent_nodes: set[str] = field(default_factory=set)  # no sender waits until these have its message
 
     def __str__(self) -> str:
         shown = (b" ".join(word.strip() for word in each if word != APPEND_SCRIPT) for each in self.commands)
@@ -64,7 +65,7 @@ class Session:
         self.requests: list[Request] = []
         self.in_flight: list[Request] = []
         self.reads: list[Read] = []
-        self.deliveries: list[tuple[str, list[int]]] = []  # the messages of each subscriber's connection
+        self.deliveries: list[tuple[str, str, list[int]]] = []  # each subscriber's connection, node and messages
         self.logs = [key_in(world, slot, f"log{number}") for slot in range(SLOTS_USED)]
         self.registers = [key_in(world, slot, f"register{number}") for slot in range(SLOTS_USED)]
         self.keys = self.logs + self.registers
@@ -76,9 +77,11 @@ class Session:
             for key, value in read.values.items():
                 for problem in self._check_value(read, key, numbers_in(value)):
                     yield f"{read.reader} has read {key.decode()} = {numbers_in(value)}, {problem}, of {self.writer}"
-        for subscriber, numbers in self.deliveries:
-            timely = [number for number in numbers if not self.requests[number].is_overdue]
-            for problem in (*self._check_effects(numbers), *self._check_order(timely)):
+        for subscriber, node, numbers in self.deliveries:
+            requests = [self.requests[number] for number in numbers]
+            timely = [each.number for each in requests if not (each.is_overdue or node in each.silent_nodes)]
+            direct = [each.number for each in requests if not each.keys]  # they share one link, however slow it is
+            for problem in (*self._check_effects(numbers), *self._check_order(timely), *self._check_order(direct)):
                 yield f"{subscriber} has received the messages {numbers}, {problem}, of {self.writer}"
 
     def _check_effects(self, numbers: list[int]) -> Iterator[str]:
@@ -133,15 +136,20 @@ class Writer(ClientTask):
         try:
             while len(session.requests) < REQUESTS_MAX and not self.should_stop:
                 session.in_flight = self._pipeline(session)
-                deadline = self.world.now + self.world.timeout_ms / 1000
+                deadline, silent = self.world.now + self.world.timeout_ms / 1000, self._silent_nodes()
                 yield from self.send_in_packets([each for request in session.in_flight for each in request.commands])
                 for request in session.in_flight:
                     self._complete(session, request, (yield from self.replies(len(request.commands)))[-1])
                     request.is_overdue = bool(request.keys) and self.world.now >= deadline
+                    request.silent_nodes = silent = silent | self._silent_nodes()
                 session.in_flight = []
                 yield self.think_s()
         finally:
             session.in_flight = []
+
+    def _silent_nodes(self) -> set[str]:
+        """Returns the nodes that have not confirmed a request in time, although their link to its sender is open."""
+        return {name for node in self.world.up() for name in node.server.peer_messages._unresponsive}
 
     def _pipeline(self, session: Session) -> list[Request]:
         first = len(session.requests)
@@ -236,7 +244,7 @@ class Subscriber(_Reader):
         index, number = numbers_in(message[2])
         session = self._sessions[index]
         if session not in self._received:
-            session.deliveries.append((str(self), self._received.setdefault(session, [])))
+            session.deliveries.append((str(self), self.socket.node.name, self._received.setdefault(session, [])))
         self._received[session].append(number)
         self._unread[session] = number
 
