@@ -84,7 +84,7 @@ FAMILIES = {
     ),
     "lost blocks": (LOST_BLOCKS_FROM + 4, 29, ("corrupt copies", "damaged_files_kept")),
     "cold reads": (COLD_FROM + 52, 6, ("cold read", "evicted after its fetch", "reads hang", "migration_copied")),
-    "slow links": (SLOW_LINKS_FROM, 6, ("large response on a slow link",)),
+    "slow links": (SLOW_LINKS_FROM + 2, 6, ("large response on a slow link",)),
     "connection order": (
         ORDER_FROM + 23,
         12,
