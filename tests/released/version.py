@@ -87,6 +87,8 @@ class Version:
     def unpack(self, name: str, directory: Path) -> Path:
         """Unpacks one of the version's data directories into `directory`."""
         shutil.unpack_archive(self.folder / f"{name}.tar.xz", directory)
+        for stale in (directory / name).rglob("respkv.pid"):  # another test's node may have that process id
+            stale.unlink()
         return directory / name
 
     def program(self, directory: Path) -> Program:
