@@ -11,8 +11,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from respkv.keyspace.slots import SlotRecord, slot_of_stored
+from respkv.keyspace.slots import UNREADABLE, SlotRecord, decode_slot_record, slot_of_stored
 from respkv.keyspace.system import BUCKETS, INTENT_KEY, RECORDS_BUCKET, RESERVED, SLOT_RECORD_KEY
+from respkv.shard.protocol.entry import rows_of
 from respkv.storage.record import CLEAR_FIELD, Columns
 from tests.sim.invariants import Broken
 
@@ -61,6 +62,9 @@ class SlotOwnership:
         indexes = range(shard.applied + 1, engine.applied + 1)  # more than one if the entry was split into chunks
         shard.applied, shard.is_prepared = engine.applied, engine.has(INTENT_KEY, RECORDS_BUCKET)
         before = shard.record
+        if record is UNREADABLE:  # this replica's placeholder, under which it serves nothing, is not in the log
+            written = [row for row in rows_of(columns) if row.key == SLOT_RECORD_KEY and columns.records]
+            record = decode_slot_record(written[-1].value) if written else before
         if SLOT_RECORD_KEY in columns.keys:
             shard.record = record
         if shard.record.epoch != before.epoch:
