@@ -293,7 +293,7 @@ class ServerComponents:
             self.outbox.waiting_bytes,
             self.clock,
             on_unsubscribe=self._unsubscribe,
-            on_orphaned=lambda connection: self.traffic.gone(connection),  # noqa: PLW0108 - it is created below
+            on_departed=lambda connection: self.traffic.gone(connection),  # noqa: PLW0108 - it is created below
             on_remove=self._release,
             probe_response=probes.response_when_full,
         )

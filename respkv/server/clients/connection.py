@@ -21,8 +21,8 @@ from respkv.reply import RespError
 from respkv.resp.encoder import encode
 from respkv.resp.limits import Limits, ProtocolError
 from respkv.resp.parser import Parser
+from respkv.server.clients.departed import DiscardingTransport, commands_to_finish
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED, FlowControl
-from respkv.server.clients.orphans import DiscardingTransport, commands_to_finish
 from respkv.server.clients.reply_queue import COMMAND_BYTES_MAX, ENTRIES_MAX, QueuedReplies, ReplyQueue
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.clients.slow_path import SESSION_REASONS, session_reasons
@@ -67,7 +67,7 @@ class Registry(Protocol):
     """Keeps track of open connections. `slow_path_reasons` is a bit mask of the node-wide slow-path reasons."""
 
     slow_path_reasons: int
-    on_orphaned: Callable[[Connection], None]
+    on_departed: Callable[[Connection], None]
 
     def admit(self, connection: Connection, transport: asyncio.Transport, *, protected: bool) -> None: ...
 
@@ -189,7 +189,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self.chunk or self.is_parked:
             self.executor.run_input_of(self)
-        if self.flow.backlog and self._become_orphan():
+        if self.flow.backlog and self._continue_without_socket():
             return
         self.closing = True
         self.flow.backlog.clear()
@@ -200,7 +200,7 @@ class Connection(asyncio.Protocol):
         if self.is_held and self.reply_queue and not self.deferred_messages:
             self.reply_queue.clear()  # a cancelled command never completes, and its batch refers to this connection
 
-    def _become_orphan(self) -> bool:
+    def _continue_without_socket(self) -> bool:
         """Continues without the socket, and returns True, unless the whole backlog must be dropped."""
         flow = self.flow
         is_paused = self.is_held and not self.reply_queue  # by CLIENT PAUSE or a handover
@@ -208,7 +208,7 @@ class Connection(asyncio.Protocol):
             return False
         flow.backlog = commands_to_finish(self.session, flow.backlog)
         if flow.backlog:
-            self._registry.on_orphaned(self)
+            self._registry.on_departed(self)
             self.transport, flow.transport = DiscardingTransport(self), None
             self.half_closed, self.direct_fd = True, -1
         return bool(flow.backlog)

@@ -1,4 +1,4 @@
-"""Lets an orphan finish its backlog.
+"""Lets a connection finish its backlog after its client has gone.
 
 Redis executes a pipeline as it arrives, so a client may send one and disconnect without reading the replies. Here some
 commands wait for earlier ones. They still run, up to the first whose lost reply could hold the only copy of some data.
@@ -29,7 +29,7 @@ def _needs_client(spec: Spec | None) -> bool:
 
 
 class DiscardingTransport(asyncio.Transport):
-    """The transport of the orphan `protocol`."""
+    """Replaces the transport that `protocol` has lost."""
 
     def __init__(self, protocol: asyncio.Protocol) -> None:
         super().__init__()
