@@ -1,7 +1,7 @@
 """Lets a connection finish its backlog after its client has gone.
 
 Redis executes a pipeline as it arrives, so a client may send one and disconnect without reading the replies. Here some
-commands wait for earlier ones. They still run, up to the first whose lost reply could hold the only copy of some data.
+commands wait for earlier ones. They still run, up to the first that may block, or pop an element that nobody receives.
 """
 
 from __future__ import annotations
