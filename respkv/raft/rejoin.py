@@ -159,6 +159,10 @@ class VoterRecovery:
         group = self._group
         return group.votes and (group.follower.is_halted_or_resuming or group.lacks_data)
 
+    def has_lost_journal(self, peer: str) -> bool:
+        """Returns whether `peer` has reported over its current connection that it is a stranger or new."""
+        return peer in self.reports and self.reports[peer].status > VoterStatus.LEARNER
+
     def link_down(self, peer: str) -> None:
         self.reports.pop(peer, None)
         self._requests.pop(peer, None)

@@ -161,6 +161,7 @@ class Replica:
             pace=pace,
         )
         self.cleanup = GarbageCollector(handle, worker, fatal)
+        self.voter_recovery = VoterRecovery(group, identity, send=send, repaired=handle.wake)
         self.repair = Repair(
             group,
             handle,
@@ -168,10 +169,10 @@ class Replica:
             hooks,
             engine=lambda: self.engine,
             start_over=self._start_over,
+            has_lost_journal=self.voter_recovery.has_lost_journal,
             worker=worker,
             on_error=on_error,
         )
-        self.voter_recovery = VoterRecovery(group, identity, send=send, repaired=handle.wake)
         self.membership = Membership(
             group,
             self.voter_recovery,

@@ -31,9 +31,12 @@ KEYS = [f"key:{number}" for number in range(5)]
 
 
 @contextmanager
-def lagging_cluster(engine: str) -> Iterator[Sim]:
+def lagging_cluster(engine: str, *changes: str) -> Iterator[Sim]:
     """A cluster in which c is down, and has `KEYS` but will need a snapshot."""
     with Sim(3, read_cache_bytes=0, engine=engine, **SMALL_FILES) as sim:
+        for change in changes:
+            sim.operate(change)
+            sim.transfer(0, "a")
         store(sim, KEYS)
         sim.connect("a").pipeline("APPEND key:3 tail", "EXPIRE key:3 9000")
         sim.wait_caught_up()
@@ -202,6 +205,18 @@ def test_a_leader_does_not_wait_for_a_replica_that_has_lost_its_disk(sim):
     sim.run_until("snapshot_installed", on="c")
     wait_intact(sim)
     assert sim.call("b", "GET key:2") == value_of("key:2")
+
+
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+def test_a_leader_does_not_wait_for_a_wiped_replica_that_needs_a_commit_to_rejoin(engine):
+    with lagging_cluster(engine, "REPLICAS 2", "REPLICAS 3") as sim:
+        replace_directory(sim, "b", {})
+        corrupt_value(sim, "a", "key:2")
+        sim.start("bc")
+        sim.run_until("snapshot_installed", on="c")
+        sim.run_until("snapshot_installed", on="b")
+        wait_intact(sim)
+        assert sim.call("b", "GET key:2") == value_of("key:2")
 
 
 def attempt_copy(sim: Sim) -> None:
