@@ -16,16 +16,24 @@ from respkv.server.session.session import Session
 def commands_to_finish(session: Session, backlog: list[list[bytes]]) -> list[list[bytes]]:
     """Returns the leading commands of `backlog` that are executed although their client has gone."""
     queued = session.transaction.requests if session.transaction is not None else ()
-    if session.blocked or any(_needs_client(request.spec) for request in queued):
+    read_keys: set[bytes] = set()
+    if session.blocked or any(_needs_client(request.spec, request.args, read_keys) for request in queued):
         return []
-    return list(takewhile(lambda args: not _needs_client(find(args[0])), backlog))
+    return list(takewhile(lambda args: not _needs_client(find(args[0]), args, read_keys), backlog))
 
 
-def _needs_client(spec: Spec | None) -> bool:
-    """Whether the command may block, or remove data and return it. An unknown name may be that of a renamed pop."""
+def _needs_client(spec: Spec | None, args: list[bytes], read_keys: set[bytes]) -> bool:
+    """Whether the command may block, or remove data that a reply holds. It adds the keys of a read to `read_keys`.
+
+    That reply may be an earlier one: LRANGE with LTRIM is a pop too. An unknown name may be that of a renamed pop.
+    """
     if spec is None or spec.routing.may_block or spec.routing.uses_scripts:
         return True
-    return any("access" in each.access and "delete" in each.access for each in spec.key_specs)
+    keys = args[spec.key_slice]
+    if spec.is_readonly:
+        read_keys.update(keys)
+    was_read = not read_keys.isdisjoint(keys)
+    return any("delete" in each.access and (was_read or "access" in each.access) for each in spec.key_specs)
 
 
 class DiscardingTransport(asyncio.Transport):
