@@ -10,7 +10,7 @@ which clients were served. A node without a replica registers its clients again 
 
 Log entries can overtake the leader's invalidations and its responses to the client's earlier commands. While writes are
 observed, or the registration is unanswered, a reply from the log therefore waits for the leader's own report, or else
-for a broken link, a new term or the cluster timeout.
+for a broken link, a new term or the cluster timeout. None of those three ends the wait for the registration.
 
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
@@ -63,6 +63,7 @@ class BlockedClient:
     Attributes:
         number: identifies it among this node's blocked clients, in log entries and in messages between nodes.
         known: the log index up to which a leader has confirmed that it was not served; negative until one queues it.
+        is_registering: its first registration has no outcome yet, and neither may its earlier commands.
         is_withdrawing: its removal from the wait queues has been requested.
         is_abandoned: it has disconnected or received an error, and takes no further reply.
         timeout_reply: the reply that it gets if it times out.
@@ -75,6 +76,7 @@ class BlockedClient:
         "client",
         "command",
         "is_abandoned",
+        "is_registering",
         "is_withdrawing",
         "known",
         "number",
@@ -99,6 +101,7 @@ class BlockedClient:
         self.on_queued = on_queued
         self.timeout_reply: Reply = None
         self.known = -1
+        self.is_registering = True
         self.is_withdrawing = self.is_abandoned = False
 
 
@@ -213,6 +216,7 @@ class BlockedClients:
         `known` is the index up to which the registration declared the client unserved. `is_stale` means that the leader
         has changed or a connection has broken since, so the waiter may be lost.
         """
+        blocked.is_registering = False
         if isinstance(reply, list) and reply[:1] == [WAITING]:
             _, blocked.known, *blocked.command = reply
             if not blocked.is_withdrawing:
@@ -229,6 +233,7 @@ class BlockedClients:
             self._start_search(blocked)
 
     def _on_register_failed(self, blocked: BlockedClient, error: RespError) -> None:
+        blocked.is_registering = False
         if blocked.known < 0:
             self._dismiss(blocked, error)
         elif blocked.number in self._clients and not blocked.is_withdrawing:
@@ -393,7 +398,7 @@ class BlockedClients:
             return  # a reply too large for the log comes from the leader instead
         if (blocked := self._remove(-origin.request)) is None:
             return
-        if self._state.is_observed() or blocked.known < 0:
+        if self._state.is_observed() or blocked.is_registering:
             self._logged[blocked.number] = blocked, replies[0], self._batcher.now() + self._batcher.timeout_s
         else:
             self._deliver(blocked, replies[0])
@@ -401,7 +406,7 @@ class BlockedClients:
     def deliver_logged(self, until: float) -> None:
         """Delivers the replies from the log that await the leader's report, if their deadline is at most `until`."""
         for blocked, reply, deadline in list(self._logged.values()):
-            if deadline <= until:
+            if deadline <= until and not blocked.is_registering:
                 self._end(blocked, reply)
 
     def retry_restores(self) -> None:

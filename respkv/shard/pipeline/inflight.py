@@ -403,11 +403,17 @@ class InFlightBatches:
             self.complete(self.remove_forwarded(request).batch, replies)
 
     def _needs_response(self, batch: ClientBatch) -> bool:
-        for other in self.forwards.values():
-            if other.awaiting is Awaiting.RESPONSE and not other.batch.senders.isdisjoint(batch.senders):
-                return True  # a client's batches complete in order
         commands = (args for run in batch.runs if isinstance(run, Ops) for args in run.commands)
-        return self._is_observed() or any(map(runs_scripts, commands))
+        return self._follows_response(batch) or self._is_observed() or any(map(runs_scripts, commands))
+
+    def _follows_response(self, batch: ClientBatch) -> bool:
+        """Whether an earlier batch of one of its clients awaits its response. A client's batches complete in order."""
+        for other in self.forwards.values():
+            if other.batch is batch:
+                break
+            if other.awaiting is Awaiting.RESPONSE and not other.batch.senders.isdisjoint(batch.senders):
+                return True
+        return False
 
     def complete_if_logged(self, request: int) -> bool:
         """Completes a batch that only awaits its response with the replies from the log. Returns whether it did."""
@@ -531,9 +537,11 @@ class InFlightBatches:
             self.queue.remove(batch)
             self.fail(batch, not_applied())
         for request in [r for r, forward in self.forwards.items() if forward.batch.deadline <= now]:
-            if self.complete_if_logged(request):
-                continue
             forward = self.forwards[request]
+            if forward.logged_replies is not None:
+                if not self._follows_response(forward.batch):  # a large response has a later deadline
+                    self.complete_if_logged(request)
+                continue
             self._overtake_earlier(forward)
             if forward.is_overdue or not self._keep_forwarded(forward):
                 self.fail(self.forwards.pop(request).batch, errors.timeout())

@@ -4,7 +4,7 @@ import pytest
 
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED
-from respkv.shard.protocol.messages import FORWARDED, SERVED
+from respkv.shard.protocol.messages import FORWARDED, SERVED, Delayed
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
 
@@ -123,9 +123,24 @@ def forward_next_batch(sim):
     sim.run(0.2)
 
 
+def outlast_timeout(sim):
+    """Announces that the oldest response is very large, and lets the cluster timeout pass."""
+    handle = sim.handle("c")
+    sim.deliver("a", "c", Delayed(0, min(handle.inflight.forwards), 500 << 20).wire())
+    sim.run(handle.timeout_s + 1)
+
+
+MEANWHILE = {
+    "nothing": lambda _sim: None,
+    "timeout": outlast_timeout,
+    "other link": lambda sim: sim.reconnect("b", "c"),
+}
+
+
+@pytest.mark.parametrize("meanwhile", MEANWHILE)
 @pytest.mark.parametrize("cause", DELAYING)
 @pytest.mark.parametrize("blocks", [False, True])
-def test_a_pop_behind_a_delayed_reply_is_pushed_back_if_its_client_disconnects(cause, blocks):
+def test_a_pop_behind_a_delayed_reply_is_pushed_back_if_its_client_disconnects(cause, blocks, meanwhile):
     with Sim(shards=1) as sim:
         client, hold = share_delayed_batch(sim, cause, "INCR counter")
         with client:
@@ -135,6 +150,8 @@ def test_a_pop_behind_a_delayed_reply_is_pushed_back_if_its_client_disconnects(c
             forward_next_batch(sim)
             if blocks:
                 sim.call("a", "RPUSH queue job")
+            assert is_silent(client, 0.3)
+            MEANWHILE[meanwhile](sim)
             assert is_silent(client, 0.3)
             assert sim.call("a", "LLEN queue") == 0
         release_later(sim, hold)
