@@ -159,9 +159,10 @@ class VoterRecovery:
         group = self._group
         return group.votes and (group.follower.is_halted_or_resuming or group.lacks_data)
 
-    def has_lost_journal(self, peer: str) -> bool:
-        """Returns whether `peer` has reported over its current connection that it is a stranger or new."""
-        return peer in self.reports and self.reports[peer].status > VoterStatus.LEARNER
+    def awaits_admission(self, peer: str) -> bool:
+        """Returns whether the connected `peer` has lost its journal, and cannot rejoin before the shard commits."""
+        report = self.reports.get(peer)
+        return report is not None and report.status > VoterStatus.LEARNER and not self._has_founding_members
 
     def link_down(self, peer: str) -> None:
         self.reports.pop(peer, None)

@@ -61,12 +61,12 @@ class Replacement:
         has_given_up: all offers and the attempt alone have failed.
     """
 
-    def __init__(self, group: Group, has_lost_journal: Callable[[str], bool]) -> None:
+    def __init__(self, group: Group, awaits_admission: Callable[[str], bool]) -> None:
         self.corruption: Damaged | None = None
         self.condition = Condition.INTACT
         self.peers: dict[str, Condition] = {}
         self._group = group
-        self._has_lost_journal = has_lost_journal
+        self._awaits_admission = awaits_admission
         self._offers: Counter[str] = Counter()
         self._tried_logs: set[str] = set()  # the empty replicas to which this one has transferred leadership
         self._has_tried_alone = self.has_given_up = False
@@ -188,7 +188,7 @@ class Replacement:
     def _depends_on_snapshot(self, name: str) -> bool:
         """Whether the voter `name` has shown that it cannot lead before it has installed a snapshot."""
         group = self._group
-        if self._has_lost_journal(name):  # it has no data either, and may need a commit before it can respond
+        if self._awaits_admission(name):  # that takes a commit, which may in turn take a snapshot
             return True
         # A voter still counts as responsive for an election timeout after its node has stopped.
         if not (group.is_connected(name) and group.is_responsive(name)) or name in group.elections.stopping_peers:

@@ -169,7 +169,7 @@ class Replica:
             hooks,
             engine=lambda: self.engine,
             start_over=self._start_over,
-            has_lost_journal=self.voter_recovery.has_lost_journal,
+            awaits_admission=self.voter_recovery.awaits_admission,
             worker=worker,
             on_error=on_error,
         )

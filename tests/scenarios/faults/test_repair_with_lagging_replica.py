@@ -219,6 +219,20 @@ def test_a_leader_does_not_wait_for_a_wiped_replica_that_needs_a_commit_to_rejoi
         assert sim.call("b", "GET key:2") == value_of("key:2")
 
 
+def test_a_leader_waits_for_a_founder_that_has_lost_only_its_journal(sim):
+    with edited(sim, "b") as root:
+        shutil.rmtree(root / "journal")
+    corrupt_value_and_checksum(sim, "a", "key:2")
+    introductions = sim.hold(INTRODUCE, sources="b", targets="c")
+    sim.start("bc")
+    sim.run(10)
+    assert not sim.events("damaged_files_kept")
+    introductions.release()
+    sim.run_until("snapshot_installed", on="c")
+    wait_intact(sim)
+    assert sim.call("c", "GET key:2") == value_of("key:2")
+
+
 def attempt_copy(sim: Sim) -> None:
     """Makes a find its corrupt value, and prepare its files as a migration does, or a snapshot for a new replica."""
     sim.call("a", "GET key:2")
