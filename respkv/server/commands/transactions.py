@@ -118,7 +118,11 @@ def exec_(
     has_queries = plan.reads_indexes and len(plan.work) == 1 and capabilities.has_version_4()
     reply = yield from ExecCall(call, plan, queue.bytes, timekeeper, handlers).run(has_queries=has_queries)
     if plan.local and isinstance(reply, Encoded) and not call.is_muted:
-        reply.data += outbox.take(call.connection)  # a subscriber's own messages precede its next reply
+        messages = outbox.take(call.connection)  # a subscriber's own messages precede its next reply
+        if call.batch not in call.connection.reply_queue:
+            reply.data += messages
+        elif messages:  # older messages may be queued behind the batch
+            call.connection.push(messages)
     return reply
 
 

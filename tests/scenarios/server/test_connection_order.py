@@ -240,3 +240,18 @@ def test_in_the_cluster_view_a_script_waits_for_other_shards_only_if_it_may_publ
         assert sim.call("a", f"SCARD {fast}") == (1 if waits else 2)
         commits.release()
         assert client.replies(2) == [b"OK", None]
+
+
+@pytest.mark.parametrize("last", ["PING", "PUBLISH other m"])
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_subscribers_transactions_do_not_reorder_the_messages_of_another_client(nodes, last):
+    script = "redis.call('INCR', 'x') redis.call('PUBLISH', 'news', ARGV[1])"
+    with Sim(nodes, shards=1) as sim:
+        client, publisher = sim.connect("a"), sim.connect("a")
+        client.pipeline("HELLO 3", "SUBSCRIBE news")
+        client.send(*["MULTI", "SET k 1", last, "EXEC"] * 10)
+        for number in range(100):
+            publisher.send(["EVAL", script, 0, number])
+            sim.run(0.0003)
+        messages = [each for each in client.replies(140) if isinstance(each, list) and each[0] == b"message"]
+        assert [int(each[2]) for each in messages] == list(range(100))
