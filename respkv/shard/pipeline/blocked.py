@@ -9,8 +9,8 @@ because this node was silent (`respkv.server.host.waiter_nodes`). Its own log, o
 which clients were served. A node without a replica registers its clients again every few seconds.
 
 Log entries can overtake the leader's invalidations and its responses to the client's earlier commands. While writes are
-observed, or the registration is unanswered, a reply from the log therefore waits for the leader's own report, or else
-for a broken link, a new term or the cluster timeout. None of those three ends the wait for the registration.
+observed, or the registration is unanswered, a reply from the log therefore waits for the leader's own report. Once the
+registration has an outcome, a broken link, a new term or the cluster timeout also ends that wait.
 
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
@@ -63,7 +63,7 @@ class BlockedClient:
     Attributes:
         number: identifies it among this node's blocked clients, in log entries and in messages between nodes.
         known: the log index up to which a leader has confirmed that it was not served; negative until one queues it.
-        is_registering: its first registration has no outcome yet, and neither may its earlier commands.
+        is_registering: its first registration has no outcome yet, so its earlier commands may still be in flight.
         is_withdrawing: its removal from the wait queues has been requested.
         is_abandoned: it has disconnected or received an error, and takes no further reply.
         timeout_reply: the reply that it gets if it times out.
@@ -189,6 +189,9 @@ class BlockedClients:
     # -- requests to the leader
 
     def _register(self, blocked: BlockedClient) -> None:
+        if blocked.number not in self._clients:  # a leader that has forgotten serving it would pop again
+            self._release_logged(blocked.number)
+            return
         changes, known = self._changes, self._known(blocked)
 
         def on_reply(reply: Any) -> None:
@@ -325,10 +328,13 @@ class BlockedClients:
 
     def served(self, number: int, reply: Reply) -> None:
         """Delivers the reply of a served client. If it is reported several times, the first report counts."""
+        self._release_logged(number)
+        if (blocked := self._remove(number)) is not None:
+            self._deliver(blocked, reply)
+
+    def _release_logged(self, number: int) -> None:
         if number in self._logged:
             self._deliver(*self._logged.pop(number)[:2])
-        elif (blocked := self._remove(number)) is not None:
-            self._deliver(blocked, reply)
 
     def _end(self, blocked: BlockedClient, reply: Reply) -> None:
         self.served(blocked.number, reply)
@@ -405,9 +411,9 @@ class BlockedClients:
 
     def deliver_logged(self, until: float) -> None:
         """Delivers the replies from the log that await the leader's report, if their deadline is at most `until`."""
-        for blocked, reply, deadline in list(self._logged.values()):
+        for blocked, _reply, deadline in list(self._logged.values()):
             if deadline <= until and not blocked.is_registering:
-                self._end(blocked, reply)
+                self._release_logged(blocked.number)
 
     def retry_restores(self) -> None:
         """Retries the pushes of `push_back` that were refused, such as with OOM or MISCONF. Call it periodically."""

@@ -180,3 +180,36 @@ def test_a_client_is_served_soon_if_the_leaders_messages_since_its_registration_
         sim.reconnect("a", "c")
         assert not is_silent(client, 1)
         assert client.reply() == [b"queue", b"job"]
+
+
+def expect_one_pop(sim, client):
+    assert client.reply() == [b"queue", b"job"]
+    sim.run(2)
+    assert sim.call("b", "LRANGE queue 0 -1") == [b"next"]
+
+
+def test_a_restarted_leader_does_not_serve_a_client_again_whose_registration_was_answered_late():
+    with Sim(shards=1) as sim:
+        client, _hold = share_delayed_batch(sim, "script", "BLPOP queue 0")
+        sim.call("a", "RPUSH queue job next")
+        sim.run(0.2)
+        sim.restart("b")
+        sim.run(1)
+        sim.transfer(0, "b")
+        expect_one_pop(sim, client)
+
+
+def test_a_restarted_leader_does_not_serve_a_client_again_whose_node_has_lagged():
+    with Sim(shards=1) as sim:
+        client = sim.send("c", "BLPOP queue 0")
+        sim.run(0.1)
+        hold = sim.hold(targets="c")
+        sim.call("a", "RPUSH queue job next")
+        sim.disconnect("c", "ab")
+        hold.messages.clear()
+        hold.release()
+        sim.run(2)  # so that b does not apply the entry again after its restart
+        sim.restart("b")
+        sim.transfer(0, "b")
+        sim.heal()
+        expect_one_pop(sim, client)
