@@ -211,6 +211,8 @@ class BlockedClients:
         machine = self._state.reader
         if machine is None or not machine.wait_queues.known_from <= blocked.known <= machine.applied:
             return blocked.known
+        if machine.wait_queues.has_served((self._node, blocked.number)):  # with a reply too large for the log
+            return blocked.known
         return machine.applied
 
     def _on_registered(self, blocked: BlockedClient, reply: Any, known: int, *, is_stale: bool) -> None:

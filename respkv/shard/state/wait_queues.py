@@ -384,6 +384,10 @@ class WaitQueues:
         if len(self._served) > _SERVED_MAX:
             self.known_from = self._served.pop(next(iter(self._served)))[0]
 
+    def has_served(self, name: Name) -> bool:
+        """Returns whether an entry after `known_from` has served a client."""
+        return name in self._served
+
     def numbers_of(self, node: str) -> list[int]:
         """Returns the identifying numbers of the waiters whose clients are connected to `node`."""
         return [number for origin, number in self._waiters if origin == node]

@@ -4,9 +4,10 @@ import pytest
 
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED
-from respkv.shard.protocol.messages import FORWARDED, SERVED, Delayed
+from respkv.shard.protocol.messages import FORWARD, FORWARDED, SERVED, Delayed
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
+from tests.support.replies import error
 
 FAULTS = {
     "broken link": lambda sim: sim.disconnect("a", "c"),
@@ -213,3 +214,19 @@ def test_a_restarted_leader_does_not_serve_a_client_again_whose_node_has_lagged(
         sim.transfer(0, "b")
         sim.heal()
         expect_one_pop(sim, client)
+
+
+def test_a_client_is_told_if_its_large_element_is_lost_with_the_leader():
+    with Sim(shards=1) as sim:
+        client = sim.send("c", "BLPOP queue 0")
+        sim.run(0.1)
+        hold = sim.hold(SERVED)
+        sim.call("a", ["RPUSH", "queue", "x" * 100_000, "next"])
+        sim.run(2)
+        sim.hold(FORWARD, targets="a")
+        sim.restart("b")
+        sim.transfer(0, "b")
+        hold.messages.clear()
+        sim.kill("a")
+        assert error(client.reply()).startswith("TIMEOUT")
+        assert sim.call("b", "LRANGE queue 0 -1") == [b"next"]
