@@ -159,7 +159,7 @@ class VoterRecovery:
         group = self._group
         return group.votes and (group.follower.is_halted_or_resuming or group.lacks_data)
 
-    def awaits_admission(self, peer: str) -> bool:
+    def awaits_invitation(self, peer: str) -> bool:
         """Returns whether the connected `peer` has lost its journal, and cannot rejoin before the shard commits."""
         report = self.reports.get(peer)
         return report is not None and report.status > VoterStatus.LEARNER and not self._has_founding_members

@@ -492,7 +492,7 @@ class ShardHandle:
                 self._outcome_client.on_report(peer, message)
                 self.wake()
             case ClientServed():
-                self.blocked.served(message.number, message.reply)
+                self.blocked.complete(message.number, message.reply)
             case SteppedDown():
                 self.leadership.stepped_down(peer)
                 self._outcome_client.forget_position(peer)

@@ -121,7 +121,7 @@ class Connection(asyncio.Protocol):
         closing: no further command is executed.
         deferred_messages: those that wait for earlier commands (`respkv.server.dispatch.order`), with their batches.
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
-        half_closed: the client has closed its side but is still owed replies.
+        half_closed: the client has closed its side but is still owed replies, or it has departed.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
         is_parked: a read waits for the disk, and must run before any further event of this connection.
         is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).

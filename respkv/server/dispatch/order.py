@@ -63,9 +63,9 @@ class Order:
             follows = any(each.spec.routing.follows_writes or _subscribes(each.spec) for each in transaction.requests)
             if is_publishing or (follows and _has_pending(batch)):
                 return True
-        elif routing.follows_writes and routing.may_block:
+        elif routing.follows_writes and routing.may_block:  # WAIT and WAITAOF
             return _is_behind_writes(batch)
-        elif routing.follows_writes:  # a subscriber gets its own message ahead of the reply, so it has to pause
+        elif routing.follows_writes:  # PUBLISH; a subscriber pauses, because its own message precedes the reply
             return session.subscriptions is not None and must_defer_message(batch)
         elif is_publishing and (spec.group == "pubsub" or routing.uses_scripts or routing.may_block):
             return True

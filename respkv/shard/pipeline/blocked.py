@@ -233,7 +233,7 @@ class BlockedClients:
         elif known < 0 and blocked.number not in self._clients:  # the reply has come after the withdrawal
             self._undo_pop(blocked, reply)
         elif reply != UNKNOWN:
-            self._end(blocked, reply)
+            self.complete(blocked.number, reply)
         elif not blocked.is_withdrawing and not self._retry_from_log(blocked, known, self._register):
             self._start_search(blocked)
 
@@ -255,9 +255,9 @@ class BlockedClients:
 
     def _on_withdrawn(self, blocked: BlockedClient, reply: Any, known: int) -> None:
         if reply is None:
-            self._end(blocked, blocked.timeout_reply)
+            self.complete(blocked.number, blocked.timeout_reply)
         elif reply != UNKNOWN:
-            self._end(blocked, reply[0])
+            self.complete(blocked.number, reply[0])
         elif not self._retry_from_log(blocked, known, self._withdraw):
             self._start_search(blocked)
 
@@ -276,7 +276,7 @@ class BlockedClients:
 
     def _on_withdraw_failed(self, blocked: BlockedClient, error: RespError) -> None:
         if self._leadership.is_shard_removed:  # its wait queues are gone, and no retry would be answered
-            self._end(blocked, _maybe_served())
+            self.complete(blocked.number, _maybe_served())
             return
         if errors.is_admission_error(error) or error == outdated_routing():
             self._withdraw(blocked)  # the leader is alive, and will know whether the client was served
@@ -301,7 +301,7 @@ class BlockedClients:
 
     def _start_search(self, blocked: BlockedClient) -> None:
         if blocked.known < 0:  # there is no index from which to search
-            self._end(blocked, _maybe_served())
+            self.complete(blocked.number, _maybe_served())
         elif blocked.number in self._clients:
             self.unresolved.setdefault(blocked.number, self._batcher.now() + self._batcher.timeout_s)
 
@@ -324,12 +324,15 @@ class BlockedClients:
     def fail_unresolved(self, now: float) -> None:
         """Fails the unresolved clients whose deadline has passed."""
         for blocked in [self._clients[number] for number, deadline in self.unresolved.items() if deadline <= now]:
-            (self._end if blocked.is_withdrawing else self._dismiss)(blocked, _maybe_served())
+            if blocked.is_withdrawing:
+                self.complete(blocked.number, _maybe_served())
+            else:
+                self._dismiss(blocked, _maybe_served())
 
     # -- outcomes
 
-    def served(self, number: int, reply: Reply) -> None:
-        """Delivers the reply of a served client. If it is reported several times, the first report counts."""
+    def complete(self, number: int, reply: Reply) -> None:
+        """Ends a client's command with `reply`. Only its first outcome counts, which may be a reply from the log."""
         self._release_logged(number)
         if (blocked := self._remove(number)) is not None:
             self._deliver(blocked, reply)
@@ -337,9 +340,6 @@ class BlockedClients:
     def _release_logged(self, number: int) -> None:
         if number in self._logged:
             self._deliver(*self._logged.pop(number)[:2])
-
-    def _end(self, blocked: BlockedClient, reply: Reply) -> None:
-        self.served(blocked.number, reply)
 
     def _remove(self, number: int) -> BlockedClient | None:
         self.unresolved.pop(number, None)
@@ -390,7 +390,7 @@ class BlockedClients:
         for (node, number), reply in result.served:
             machine.wait_queues.note(machine.applied, (node, number), encode_replies([reply], self._batcher.tunables))
             if node == self._node:
-                self.served(number, reply)
+                self.complete(number, reply)
             else:
                 self._send(node, ClientServed(self._shard, number, reply).wire())
 

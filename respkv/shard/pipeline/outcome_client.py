@@ -230,7 +230,7 @@ class OutcomeClient:
         self._inflight.reported_not_applied(not_applied, partial(_has_leader_failed, report))
         for (number, status, _), replies in zip(report.clients, client_replies, strict=True):
             if replies is not None:
-                self._blocked.served(number, replies[0])
+                self._blocked.complete(number, replies[0])
             elif status == NOT_APPLIED:
                 self._blocked.resume(number, report.applied)
             else:

@@ -50,7 +50,7 @@ class Repair:
     Args:
         engine: returns the replica's current storage engine.
         start_over: empties the replica, whose new engine comes from the given function.
-        awaits_admission: is that of `VoterRecovery`.
+        awaits_invitation: returns whether a peer cannot rejoin before the shard commits.
         on_error: handles a disk error.
     """
 
@@ -63,11 +63,11 @@ class Repair:
         *,
         engine: Callable[[], Engine],
         start_over: Callable[[Callable[[], Engine]], None],
-        awaits_admission: Callable[[str], bool],
+        awaits_invitation: Callable[[str], bool],
         worker: Worker,
         on_error: Callable[[BaseException], None],
     ) -> None:
-        self.replacement = Replacement(group, awaits_admission)
+        self.replacement = Replacement(group, awaits_invitation)
         self.keys = KeyRepair(group, handle, self.replacement, engine=engine, announce_stall=hooks.announce_stall)
         self.discard = Discard(group)
         self.may_mark = hooks.may_mark

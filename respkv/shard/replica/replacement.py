@@ -61,12 +61,12 @@ class Replacement:
         has_given_up: all offers and the attempt alone have failed.
     """
 
-    def __init__(self, group: Group, awaits_admission: Callable[[str], bool]) -> None:
+    def __init__(self, group: Group, awaits_invitation: Callable[[str], bool]) -> None:
         self.corruption: Damaged | None = None
         self.condition = Condition.INTACT
         self.peers: dict[str, Condition] = {}
         self._group = group
-        self._awaits_admission = awaits_admission
+        self._awaits_invitation = awaits_invitation
         self._offers: Counter[str] = Counter()
         self._tried_logs: set[str] = set()  # the empty replicas to which this one has transferred leadership
         self._has_tried_alone = self.has_given_up = False
@@ -180,16 +180,15 @@ class Replacement:
     def _unavailable_voters(self) -> set[str]:
         """On the leader, returns the voters that cannot take over now, but may later, without a snapshot from it.
 
-        The reason does not matter: a voter counts unless it has shown that it depends on a snapshot.
+        The reason does not matter: a voter counts unless it has shown that it depends on a snapshot, or on an
+        invitation. That takes a commit, which may in turn take a snapshot.
         """
         voters = set(self._group.other_voters).difference(able_successors(self._group))
-        return {name for name in voters if not self._depends_on_snapshot(name)}
+        return {name for name in voters if not (self._depends_on_snapshot(name) or self._awaits_invitation(name))}
 
     def _depends_on_snapshot(self, name: str) -> bool:
         """Whether the voter `name` has shown that it cannot lead before it has installed a snapshot."""
         group = self._group
-        if self._awaits_admission(name):  # that takes a commit, which may in turn take a snapshot
-            return True
         # A voter still counts as responsive for an election timeout after its node has stopped.
         if not (group.is_connected(name) and group.is_responsive(name)) or name in group.elections.stopping_peers:
             return False

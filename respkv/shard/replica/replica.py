@@ -169,7 +169,7 @@ class Replica:
             hooks,
             engine=lambda: self.engine,
             start_over=self._start_over,
-            awaits_admission=self.voter_recovery.awaits_admission,
+            awaits_invitation=self.voter_recovery.awaits_invitation,
             worker=worker,
             on_error=on_error,
         )

@@ -41,7 +41,7 @@ def test_a_client_gets_an_element_pushed_by_a_busy_script_before_its_timeout() -
     client = follower.client
     follower.blocked.give_up(client, None)
     follower.seal().fail(BUSY)
-    follower.blocked.served(client.number, [b"jobs", b"job"])
+    follower.blocked.complete(client.number, [b"jobs", b"job"])
     follower.seal().applied([[[b"jobs", b"job"]]])
     assert follower.replies == [[b"jobs", b"job"]]
     assert not follower.callers
