@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from itertools import takewhile
 
-from respkv.commands.core.table import Spec, find
+from respkv.commands.core.table import Spec, find, spec_keys
 from respkv.server.session.session import Session
 
 
@@ -29,8 +29,8 @@ def _needs_client(spec: Spec | None, args: list[bytes], read_keys: set[bytes]) -
     """
     if spec is None or spec.routing.may_block or spec.routing.uses_scripts:
         return True
-    keys = args[spec.key_slice]
-    if spec.is_readonly:
+    keys = spec_keys(spec, args) if spec.arity_ok(len(args)) else ()
+    if any("RO" in each.access and "access" in each.access for each in spec.key_specs):
         read_keys.update(keys)
     was_read = not read_keys.isdisjoint(keys)
     return any("delete" in each.access and (was_read or "access" in each.access) for each in spec.key_specs)

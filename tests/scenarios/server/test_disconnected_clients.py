@@ -54,18 +54,22 @@ def test_a_transaction_whose_pop_is_already_queued_is_dropped(sim):
     assert sim.call("a", "LLEN jobs") == 1
 
 
-@pytest.mark.parametrize("removal", ["LTRIM jobs 1 -1", "DEL jobs"])
+@pytest.mark.parametrize(
+    ("read", "removal"),
+    [("LRANGE jobs 0 0", "LTRIM jobs 1 -1"), ("SORT jobs ALPHA", "DEL jobs"), ("ZUNION 1 jobs", "DEL jobs")],
+)
 @pytest.mark.parametrize("rounds", [1, 3])
-def test_a_read_and_a_removal_count_as_a_pop(sim, removal, rounds):
+def test_a_read_and_a_removal_count_as_a_pop(sim, read, removal, rounds):
     sim.call("a", "RPUSH jobs job")
-    pop = "MULTI", "LRANGE jobs 0 0", removal, "EXEC"
+    pop = "MULTI", read, removal, "EXEC"
     assert final_count(sim, *send_and_reset(sim, *ROUND * rounds, *pop)) == rounds
     assert sim.call("a", "LLEN jobs") == 1
 
 
-def test_a_key_that_was_not_read_is_removed(sim):
+@pytest.mark.parametrize("before", ["GET other", "EXISTS cached", "INCR cached", "ZUNION", "ZUNION x cached"])
+def test_a_key_that_was_not_read_is_removed(sim, before):
     sim.call("a", "SET cached 1")
-    assert final_count(sim, *send_and_reset(sim, *ROUND * 2, "GET other", "DEL cached", *ROUND)) == 3
+    assert final_count(sim, *send_and_reset(sim, *ROUND * 2, before, "DEL cached", *ROUND)) == 3
     assert sim.call("a", "EXISTS cached") == 0
 
 
