@@ -14,7 +14,7 @@ from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 
 RETRY_S: Final = 1.0
-_TRANSIENT: Final = ("BUSY", "CLUSTERDOWN", "TIMEOUT", "TRYAGAIN")
+_TRANSIENT: Final = ("BUSY", "CLUSTERDOWN", "MISCONF", "TIMEOUT", "TRYAGAIN")
 
 
 @dataclass(slots=True, eq=False)
@@ -45,7 +45,7 @@ class ScriptLoader:
             load.waiters.append(done)
             return
         owning = self._router.owning_handles
-        others = [handle for handle in owning if handle.shard != self._shard and handle.restriction is None]
+        others = [handle for handle in owning if handle.shard != self._shard]
         load = _Load(body, {handle.shard for handle in others} - self._unresponsive, [done])
         self._loads[body] = load
         for handle in others:

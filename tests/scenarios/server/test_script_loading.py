@@ -11,6 +11,7 @@ from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.shard.protocol.messages import FORWARD
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
+from tests.sim.degraded import degrade
 
 SCRIPT = "return redis.call('EXISTS', KEYS[1])"
 SHA = sha1(SCRIPT.encode()).hexdigest()
@@ -113,3 +114,19 @@ def test_a_load_is_repeated_after_an_outage_of_the_shard_that_has_the_script():
         outage.release()
         sim.run(8)
         assert client(["EVALSHA", SHA, 1, other]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("refusal", ["OOM", "MISCONF"])
+def test_a_script_reaches_the_shards_that_refuse_writes(refusal):
+    with Sim(shards=3) as sim, sim.connect("a") as client:
+        (key,), (other,) = sim.keys_of_shard(1), sim.keys_of_shard(2)
+        client(f"MSET {key} 1 {other} 1")
+        for name in "abc":
+            if refusal == "OOM":
+                sim.call(name, "CONFIG SET maxmemory 1")
+            else:
+                degrade(sim[name])
+        sim.run(5)
+        client.send(f"SET {other} 2", ["EVAL", SCRIPT, 1, key], ["EVALSHA", SHA, 1, other])
+        assert client.outcomes() == [refusal, 1, 1]
