@@ -60,6 +60,7 @@ class Applier:
         """Applies a committed entry. The Raft group calls this in log order. The replica handles any exception."""
         machine = self._state.writer
         assert machine is not None
+        self._blocked.applying = index
         proposal = self._inflight.proposal_at(index, term)
         cached = self._decoded.pop(index, None)
         if command[0] != 0:
@@ -78,7 +79,7 @@ class Applier:
             self._applied(entry, None)
         else:
             legacy.apply(machine, index, term, memoryview(command)[1:])
-        self._note_term(term)
+        self._end_entry(term)
 
     def apply_chunked(self, index: int, term: int, head: bytes, body: list[memoryview]) -> bool:
         """Applies the next slice of a chunked entry, and returns whether the entry is now fully applied.
@@ -87,6 +88,7 @@ class Applier:
         """
         machine = self._state.writer
         assert machine is not None
+        self._blocked.applying = index
         if is_legacy(head):
             if not self._chunked_applier.advance(lambda: legacy.apply_in_slices(machine, index, term, head, body)):
                 return False
@@ -100,7 +102,7 @@ class Applier:
             ):
                 return False
             self._applied(entry, self._inflight.proposal_at(index, term))
-        self._note_term(term)
+        self._end_entry(term)
         self._wake()
         return True
 
@@ -124,7 +126,8 @@ class Applier:
             self._blocked.applied(result)
             self._on_deliveries(result.deliveries)
 
-    def _note_term(self, term: int) -> None:
+    def _end_entry(self, term: int) -> None:
+        self._blocked.applying = -1
         if term > self._term:
             self._term = term
             self._inflight.resolve_older(term)

@@ -49,6 +49,7 @@ from respkv.shard.protocol.migration import outdated_routing
 from respkv.shard.protocol.runs import command_of, wrap_like
 from respkv.shard.state.executor import Result
 from respkv.shard.state.local import LocalState
+from respkv.shard.state.machine import Machine
 
 REGISTER_EVERY_S: Final = 5.0
 
@@ -111,6 +112,7 @@ class BlockedClients:
     `restore` passes a command to `push_back` of the shard that owns its key, which a migration may have changed.
 
     Attributes:
+        applying: the index of the entry that is being applied, whose served clients may be unknown yet; otherwise -1.
         unresolved: by client number, the deadline of the log search that must show whether the client was served.
     """
 
@@ -124,6 +126,7 @@ class BlockedClients:
         send: Send,
         restore: Callable[[list[bytes]], None],
     ) -> None:
+        self.applying = -1
         self.unresolved: dict[int, float] = {}
         self.undelivered = Undelivered()
         self.restore = restore
@@ -209,11 +212,15 @@ class BlockedClients:
     def _known(self, blocked: BlockedClient) -> int:
         """Returns the last log index up to which this node knows that the client was not served."""
         machine = self._state.reader
-        if machine is None or not machine.wait_queues.known_from <= blocked.known <= machine.applied:
+        if machine is None or not machine.wait_queues.known_from <= blocked.known <= self._recorded(machine):
             return blocked.known
         if machine.wait_queues.has_served((self._node, blocked.number)):  # with a reply too large for the log
             return blocked.known
-        return machine.applied
+        return self._recorded(machine)
+
+    def _recorded(self, machine: Machine) -> int:
+        """Returns the index of the last entry whose served clients this node has recorded."""
+        return machine.applied - 1 if machine.applied == self.applying else machine.applied
 
     def _on_registered(self, blocked: BlockedClient, reply: Any, known: int, *, is_stale: bool) -> None:
         """Handles the leader's reply to a registration.
@@ -268,7 +275,9 @@ class BlockedClients:
         later index meanwhile.
         """
         machine = self._state.reader
-        is_in_log = machine is not None and self._leadership.follows_log and self._known(blocked) >= machine.applied
+        is_in_log = (
+            machine is not None and self._leadership.follows_log and self._known(blocked) >= self._recorded(machine)
+        )
         if not is_in_log and self._known(blocked) <= known:
             return False
         retry(blocked)

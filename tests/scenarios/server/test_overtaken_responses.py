@@ -4,7 +4,7 @@ import pytest
 
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED
-from respkv.shard.protocol.messages import FORWARD, FORWARDED, SERVED, Delayed
+from respkv.shard.protocol.messages import FORWARD, FORWARDED, OUTCOME_QUERY, SERVED, Delayed
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
 from tests.support.replies import error
@@ -183,6 +183,16 @@ def test_a_client_is_served_soon_if_the_leaders_messages_since_its_registration_
         assert client.reply() == [b"queue", b"job"]
 
 
+def restart_new_leader(sim, hold):
+    """Loses the messages for c in `hold`, and makes a restarted b the leader before c reconnects."""
+    sim.disconnect("c", "ab")
+    hold.discard()
+    sim.run(2)  # so that b does not apply the entry again after its restart
+    sim.restart("b")
+    sim.transfer(0, "b")
+    sim.heal()
+
+
 def expect_one_pop(sim, client):
     assert client.reply() == [b"queue", b"job"]
     sim.run(2)
@@ -206,13 +216,7 @@ def test_a_restarted_leader_does_not_serve_a_client_again_whose_node_has_lagged(
         sim.run(0.1)
         hold = sim.hold(targets="c")
         sim.call("a", "RPUSH queue job next")
-        sim.disconnect("c", "ab")
-        hold.messages.clear()
-        hold.release()
-        sim.run(2)  # so that b does not apply the entry again after its restart
-        sim.restart("b")
-        sim.transfer(0, "b")
-        sim.heal()
+        restart_new_leader(sim, hold)
         expect_one_pop(sim, client)
 
 
@@ -230,3 +234,17 @@ def test_a_client_is_told_if_its_large_element_is_lost_with_the_leader():
         sim.kill("a")
         assert error(client.reply()).startswith("TIMEOUT")
         assert sim.call("b", "LRANGE queue 0 -1") == [b"next"]
+
+
+def test_a_restarted_leader_does_not_serve_a_client_again_that_one_entry_has_queued_and_served():
+    with Sim(shards=1) as sim:
+        forwards, hold = sim.hold(FORWARD), sim.hold(targets="c")
+        client = sim.send("c", "BLPOP queue 0")
+        sim.run(0.01)
+        sim.send("b", "RPUSH queue job next")
+        sim.run(0.01)
+        forwards.release()
+        sim.run(0.1)
+        sim.hold(OUTCOME_QUERY)  # so that the log answers the registration
+        restart_new_leader(sim, hold)
+        expect_one_pop(sim, client)
