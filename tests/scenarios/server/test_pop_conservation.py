@@ -64,7 +64,7 @@ class Workload:
 
 
 def disturb(sim: Sim, workload: Workload, rng: random.Random) -> None:
-    """Pushes jobs while the workers' node misses messages, and then restarts nodes, moves the leader or breaks links."""
+    """Pushes jobs while the workers' node misses messages, then restarts nodes, moves the leader or breaks links."""
     shard, (leader, other) = sim.shard_of("queue"), rng.sample("ab", 2)
     for each in range(len(sim.leaders)):
         sim.transfer(each, leader)
