@@ -63,7 +63,10 @@ class CachingWriter(_TrackingClient):
     """Caches keys and overwrites them. Their invalidation must precede the reply to the next command."""
 
     def use_connection(self) -> Steps[None]:
+        began_at = self.world.now
         yield from self.start_tracking()
+        if self.world.now - began_at >= DEFAULT_TUNABLES.tracking_ready_timeout_s * 0.9:
+            raise Disconnected  # the reply has given up waiting for a leader's changes
         for number in range(self.rng.randint(1, 12)):
             names = [f"cached{self.connections}.{number}.{at}" for at in range(2)]
             keys = [key_in(self.world, self.rng.randrange(SLOTS_USED), name) for name in names]

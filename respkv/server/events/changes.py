@@ -8,7 +8,8 @@ unsubscribed.
 A subscribed node invalidates all keys that its clients have cached from a shard when changes may have been missed:
 - the connection to the node that sent the changes broke;
 - the leader, the term or the generation changed;
-- nothing has arrived for `tracking_silence_s`. A leader that has lost its majority stops sending heartbeats.
+- nothing has arrived for `tracking_silence_s`. A leader that has lost its majority stops sending heartbeats. This is
+  repeated, because reads can succeed while the subscription waits behind another shard's large messages.
 
 This is sufficient because the keys that a client reads are registered for invalidation before the read is sent to the
 leader. Every later change on that leader is either delivered here or causes an invalidation. If the leader receives the
@@ -74,7 +75,7 @@ class Feed(Service):
         self._ready_timeout_s = tunables.tracking_ready_timeout_s
         self._generations: dict[tuple[str, int], int] = {}
         self._sources: list[_Source | None] = [None] * len(handles)
-        self._received_at = [float("-inf")] * len(handles)
+        self._silent_since = [float("-inf")] * len(handles)
         self._owning: Sequence[int] = range(len(handles))  # the shards whose changes clients need
         self._ready: list[tuple[float, Callable[[], None]]] = []  # deadline and callback of each `when_ready`
         self._needed_at = float("-inf")
@@ -82,7 +83,7 @@ class Feed(Service):
     def follow(self, cluster_map: ClusterMap) -> None:
         added = len(self._handles) - len(self._sources)
         self._sources += [None] * added
-        self._received_at += [float("-inf")] * added
+        self._silent_since += [self._now()] * added
         self._owning = [shard.id for shard in cluster_map.topology.owning_shards]
 
     @property
@@ -144,6 +145,7 @@ class Feed(Service):
         self._needed_at = self._now()
         if not self.caches:
             self.caches = True
+            self._silent_since = [self._now()] * len(self._sources)
             self._on_subscription()
             for shard, term in self._led_shards():
                 self._note_source(shard, (self._node, term, 0))
@@ -161,7 +163,7 @@ class Feed(Service):
 
     def _note_source(self, shard: int, source: _Source) -> None:
         known = self._sources[shard]
-        self._received_at[shard] = self._now()
+        self._silent_since[shard] = self._now()
         if known != source:
             self._sources[shard] = source
             self._tracking.invalidate_shard(shard)
@@ -174,7 +176,7 @@ class Feed(Service):
             self._tracking.changed(message.shard, message.keys, whole=message.flushed)
 
     def _drop_source(self, shard: int) -> None:
-        self._sources[shard] = None
+        self._sources[shard], self._silent_since[shard] = None, self._now()
         self._tracking.invalidate_shard(shard)
 
     def link_down(self, peer: str) -> None:
@@ -205,7 +207,7 @@ class Feed(Service):
             return
         now = self._now()
         for shard, source in enumerate(self._sources):
-            if source is not None and now - self._received_at[shard] > self._silence_s:
+            if (source is not None or shard in self._owning) and now - self._silent_since[shard] > self._silence_s:
                 self._drop_source(shard)
         self._call_ready()
         if self._tracking.trackers:

@@ -3,7 +3,7 @@
 import pytest
 
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
-from respkv.server.events.peer_messages import CHANGED
+from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, OUTCOME_QUERY, SERVED, Delayed
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
@@ -54,6 +54,18 @@ def test_the_reply_comes_from_the_log_if_the_response_does_not_arrive(fault):
         FAULTS[fault](sim)
         assert client.reply() == 1
         assert sim.call("b", "GET k") == b"1"
+
+
+def test_a_cache_does_not_stay_stale_while_its_nodes_subscription_is_delayed():
+    with Sim(shards=2) as sim:
+        (key,) = sim.keys_of_shard(1)
+        sim.hold(EVENT_SUBSCRIPTION)
+        client = tracking(sim, "c")
+        for value in range(2):
+            client(f"GET {key}")
+            sim.call("b", f"SET {key} {value}")
+            assert not is_silent(client, 2)
+            assert client.reply() == [b"invalidate", None]
 
 
 def serve_through_log(sim, client, *commands):
