@@ -287,7 +287,8 @@ def django_redis(port: int) -> Step:
 def dogpile(port: int) -> Step:
     from dogpile.cache import make_region
 
-    region = make_region().configure("dogpile.cache.redis", arguments={"port": port, "distributed_lock": True})
+    arguments = {"port": port, "distributed_lock": True, "lock_timeout": 10}
+    region = make_region().configure("dogpile.cache.redis", arguments=arguments)
 
     def step(number: int) -> None:
         made = [region.get_or_create(f"double:{number}", lambda: double(number)) for _ in range(2)]
