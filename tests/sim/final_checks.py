@@ -44,6 +44,8 @@ def run(world: World, operator: Operator) -> None:
     if parameters.corrupts or parameters.requests:
         check_leadership_settles(world, "no fault is left")
     last_reads = _read_all(world)
+    if parameters.faults.get("corruption"):
+        _repair_bad_disk(world)
     _check_converged(world)
     spools.check_released(world)
     _check_history(world, last_reads)
@@ -74,10 +76,26 @@ def _end_faults(world: World) -> None:
             node.start()
     network.heal()
     world.run(1.0)
-    for replica in world.bad_disk.replicas.values():
-        world.act(world.bad_disk, replica.scan_for_corruption)
+    _scan_bad_disk(world)
     for client in world.clients:
         client.stopped = True
+
+
+def _scan_bad_disk(world: World) -> bool:
+    """Scans the replicas on the disk that corrupts records, and returns whether one of them needs a repair."""
+    replicas = list(world.bad_disk.replicas.values())
+    for replica in replicas:
+        world.act(world.bad_disk, replica.scan_for_corruption)
+    return any(replica.repair.is_needed for replica in replicas)
+
+
+def _repair_bad_disk(world: World) -> None:
+    """Repeats the scan, which finds one corrupt record at a time, until all are repaired."""
+    end = world.now + RECOVERY_S
+    while _scan_bad_disk(world):
+        if world.now >= end:
+            raise Broken(f"{world.bad_disk.name} has corrupt records long after the last fault")
+        world.run(0.5)
 
 
 def _serve_all(world: World) -> None:

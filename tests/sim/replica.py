@@ -81,7 +81,7 @@ class SimReplica(Replica):
         return not (self.repair.is_needed or self.engine.corrupt_files) and self.group.votes
 
     def scan_for_corruption(self) -> None:
-        """Reads all data, so that any undetected corruption is found."""
+        """Reads the data up to its first corrupt record, so that the replica finds and repairs that."""
         with suppress(Damaged):
             self.digest()
             any(Orphans(self.engine).find())  # reads the name records of collections, which the digest does not
