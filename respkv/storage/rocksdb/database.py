@@ -280,7 +280,8 @@ class Database:
         options.set_iterate_upper_bound(stop)
         options.fill_cache(fill_cache)
         options.set_verify_checksums(verifies)
-        options.set_readahead_size(1)  # 0 would select RocksDB's automatic read-ahead
+        if verifies:  # past the end of a truncated file, this option makes RocksDB return uninitialized memory
+            options.set_readahead_size(1)  # 0 would select RocksDB's automatic read-ahead
         return Cursor(self, self._db.iter(options), stop)
 
     def view(self) -> RowView:

@@ -478,3 +478,15 @@ def test_the_second_copies_wait_for_a_free_descriptor(tmp_path: Path) -> None:
             repair_copies()
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_an_unverified_cursor_notices_a_truncated_file(tmp_path: Path) -> None:
+    with open_rocksdb(tmp_path) as engine:
+        fill_large_bucket(engine)
+    with open_rocksdb(tmp_path) as engine:
+        database = engine._database
+        assert database.keys(rows.HEADS, rows.END, 1)  # caches the index, which is read differently
+        for table in tmp_path.rglob("*.sst"):
+            os.truncate(table, 0)
+        with pytest.raises(Damaged, match="truncated block read"), database.cursor(rows.END, verifies=False) as cursor:
+            list(cursor.rows(rows.HEADS))
