@@ -236,6 +236,8 @@ class InvariantChecker:
             # The time of day has stepped back. The shard's time continues from when its last entry was applied, so it
             # loses the time that this entry took to commit, once.
             then_s = max(then_s, self._applied_at.get(machine, then_s))
+            if machine.engine.clock_ms < then_ms and self._is_applied(machine):  # the last execution wrote no entry
+                then_s, then_ms = self._applied_at.get(machine, then_s), machine.engine.clock_ms
         # The previous execution may have been discarded, as an aborted round is. Its timestamp then binds nothing.
         was_discarded = now_ms < then_ms and machine.engine.clock_ms < then_ms and self._is_applied(machine)
         if not was_discarded and now_ms - then_ms < (clock_s - then_s) * 1000 * SLOWEST - STEP_MS:
