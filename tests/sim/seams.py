@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 import respkv.server.commands  # noqa: F401 - fills the command table
-from respkv.keyspace.collections import page_cache
+from respkv.keyspace.collections import bloom_filters, page_cache, rows
 from respkv.keyspace.write_txn import WriteTxn
 from respkv.node.identity import manifest as manifest_module
 from respkv.raft import identity as identity_module
@@ -131,6 +131,16 @@ def _is_misplaced(world: World, machine: Any) -> bool:
     return any(replica.machine is machine for node in nodes for replica in node.replicas.values())
 
 
+class SimOs:
+    """Replaces the module `os` with one whose `urandom` depends on the seed."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self.urandom = rng.randbytes
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(os, name)
+
+
 def _seams(world: World) -> list[tuple[Any, str, Any]]:
     class SimLog(ShardLog):
         def add(self, command: bytes, idx: int, term: int) -> None:
@@ -170,15 +180,6 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
 
     check_script, call_command = Script.check, Script.call
 
-    class SimOs:
-        """Replaces the module `os` with one whose `urandom` depends on the seed."""
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(os, name)
-
-        def urandom(self, count: int) -> bytes:
-            return world.rng.randbytes(count)
-
     def masking(self: WriteTxn, keys: Sequence[bytes]) -> Any:
         if any(key in self.engine or key in self.written.changes for key in keys):
             world.event_log.counts["hidden key masked"] += 1
@@ -196,11 +197,15 @@ def _seams(world: World) -> list[tuple[Any, str, Any]]:
         (Sender, "is_ready", property(lambda self: is_ready(self) and world.allows_handover)),
         (WriteTxn, "masking", masking),
         *((module, "locations", live_locations) for module in (live_module, cask_maintenance_module)),
-        *((module, "os", SimOs()) for module in (page_cache, bitcask_module, identity_module, manifest_module)),
+        *(
+            (module, "os", SimOs(world.rng))
+            for module in (page_cache, bitcask_module, identity_module, manifest_module)
+        ),
+        *((module, "os", SimOs(random.Random(f"{module.__name__} {world.seed}"))) for module in (rows, bloom_filters)),
         (manifest_module, "location_of", lambda directory: directory.name),  # inodes differ between simulations
     ]
     if world.parameters.rocksdb_nodes:
-        seams += rocksdb_engine.seams(SimOs())
+        seams += rocksdb_engine.seams(SimOs(world.rng))
     if world.parameters.has_cold_reads:
         seams += _read_order_seams(world)
     if not world.parameters.is_scenario:

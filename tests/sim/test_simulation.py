@@ -147,8 +147,9 @@ def test_new_seeds_combine_the_families_on_both_engines() -> None:
 
 
 @pytest.mark.ci_cases(1)
-@pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11])
+@pytest.mark.parametrize("seed", [57, CHANGES_FROM + 3, CROSS_SHARD_FROM + 11, MIGRATIONS_FROM + 11, 1798818581289222])
 def test_a_seed_replays_identically_in_another_process(seed: int) -> None:
+    """The last seed has large streams and cold reads."""
     traces = {simulate("replay", str(seed), hash_seed="random").splitlines()[-1] for _ in range(2)}
     assert len(traces) == 1
     assert traces.pop().endswith("the same twice")
