@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from respkv.raft.messages import ACK, APPEND
+from respkv.server.events.peer_messages import PUBLISH
 from respkv.shard.protocol.messages import FORWARD, READ
 from tests.scenarios.server.pushes import event, is_silent, listen, message, subscribe
 from tests.sim.cluster import Sim
@@ -255,3 +256,17 @@ def test_a_subscribers_transactions_do_not_reorder_the_messages_of_another_clien
             sim.run(0.0003)
         messages = [each for each in client.replies(140) if isinstance(each, list) and each[0] == b"message"]
         assert [int(each[2]) for each in messages] == list(range(100))
+
+
+@pytest.mark.parametrize("through", ["a", "b"])
+def test_the_reply_to_a_script_awaits_its_message_during_a_leadership_transfer(through):
+    with Sim(shards=1) as sim, subscribe(sim, "c") as subscriber:
+        slow_message = sim.hold(PUBLISH, sources="a", targets="c")
+        client = sim.send(through, ["EVAL", PUBLISH_SCRIPT, 1, "k", "first"], "PUBLISH news second")
+        sim.run_until(lambda: slow_message.messages)
+        sim.transfer(0, "b")
+        assert is_silent(client, 0.25)
+        assert len(slow_message.messages) == 1
+        slow_message.release()
+        assert not is_silent(client, 0.1)
+        assert messages(subscriber, 2) == [b"first", b"second"]
