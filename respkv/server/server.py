@@ -260,6 +260,8 @@ class Server(ServerComponents):
         The recipients of push messages are written to first, so that cache invalidations are sent before the write is
         acknowledged.
         """
+        if self.feed.caches:
+            self.feed.drop_former_leaders()
         self.tracking.end_iteration()
         notified = self.outbox.move_to_connections()
         if notified:

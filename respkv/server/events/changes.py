@@ -179,6 +179,15 @@ class Feed(Service):
         self._sources[shard], self._silent_since[shard] = None, self._now()
         self._tracking.invalidate_shard(shard)
 
+    def drop_former_leaders(self) -> None:
+        """Invalidates the shards whose local replica has seen a new term. Call it before replies are written.
+
+        No leader reports the entries that commit after their own has stepped down, but their clients get replies.
+        """
+        for handle, source in zip(self._handles, self._sources, strict=False):
+            if source is not None and handle.group is not None and handle.group.term > source[1]:
+                self._drop_source(handle.shard)
+
     def link_down(self, peer: str) -> None:
         self.watchers.discard(peer)
         for shard, source in enumerate(self._sources):

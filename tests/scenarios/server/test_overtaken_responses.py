@@ -68,6 +68,22 @@ def test_a_cache_does_not_stay_stale_while_its_nodes_subscription_is_delayed():
             assert client.reply() == [b"invalidate", None]
 
 
+@pytest.mark.parametrize("fault", ["transfer", "failover"])
+def test_the_invalidation_of_a_write_precedes_the_next_reply_although_the_leader_changes(fault):
+    with Sim(shards=1) as sim:
+        client = tracking(sim, "c", "k")
+        overtake(sim, client, "SET k 1")
+        sim.hold(CHANGED, sources="b")
+        if fault == "transfer":
+            sim.transfer(0, "b")
+        else:
+            sim.isolate("a")
+            sim.elect("b")
+        assert client.reply() == b"OK"
+        client.send("PING")
+        assert client.replies(2) == [[b"invalidate", None], b"PONG"]
+
+
 def serve_through_log(sim, client, *commands):
     """Blocks the client on `queue`. Returns the hold of the leader's messages, once only the log has served it."""
     client.send(*commands)
