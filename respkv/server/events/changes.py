@@ -8,8 +8,8 @@ unsubscribed.
 A subscribed node invalidates all keys that its clients have cached from a shard when changes may have been missed:
 - the connection to the node that sent the changes broke;
 - the leader, the term or the generation changed;
-- nothing has arrived for `tracking_silence_s`. A leader that has lost its majority stops sending heartbeats. This is
-  repeated, because reads can succeed while the subscription waits behind another shard's large messages.
+- nothing has arrived for `tracking_silence_s`. A leader that has lost its majority stops sending heartbeats. The
+  invalidation repeats, because reads can succeed while the subscription waits behind another shard's large messages.
 
 This is sufficient because the keys that a client reads are registered for invalidation before the read is sent to the
 leader. Every later change on that leader is either delivered here or causes an invalidation. If the leader receives the
@@ -182,7 +182,7 @@ class Feed(Service):
     def drop_former_leaders(self) -> None:
         """Invalidates the shards whose local replica has seen a new term. Call it before replies are written.
 
-        No leader reports the entries that commit after their own has stepped down, but their clients get replies.
+        If an entry commits after its leader has stepped down, its clients get replies, but no node reports its keys.
         """
         for handle, source in zip(self._handles, self._sources, strict=False):
             if source is not None and handle.group is not None and handle.group.term > source[1]:

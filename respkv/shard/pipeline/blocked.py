@@ -9,8 +9,8 @@ because this node was silent (`respkv.server.host.waiter_nodes`). Its own log, o
 which clients were served. A node without a replica registers its clients again every few seconds.
 
 Log entries can overtake the leader's invalidations and its responses to the client's earlier commands. While writes are
-observed, or the registration is unanswered, a reply from the log therefore waits for the leader's own report. Once the
-registration has an outcome, a broken link, a new term or the cluster timeout also ends that wait.
+observed, or the registration is unanswered, a reply from the log therefore waits for the leader's own report. A broken
+link, a new term or the cluster timeout also ends that wait, but only after the registration has an outcome.
 
 A replica that was created from a snapshot cannot tell whom earlier entries have served. So that such a replica can take
 over the waiters as the next leader, the leader that steps down tells each node up to which entry its clients were not
