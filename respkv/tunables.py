@@ -199,7 +199,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     peer_response_timeout_s: float = 0.5
     """After this time, PUBLISH and PUBSUB omit the subscribers of a peer that has not responded."""
     follow_up_timeout_s: float = 2.0
-    """The longest that a reply waits for another shard to load a script, or to send the invalidations of a write."""
+    """The longest that a reply waits for another shard to load a script, or to send the invalidations of a write,
+    or for a former leader to send a script's messages."""
     tracking_ready_timeout_s: float = 0.5
     """After this time, CLIENT TRACKING replies without having heard from every leader. A full invalidation follows."""
     tracking_silence_s: float = 1.5

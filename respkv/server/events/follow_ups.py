@@ -5,8 +5,9 @@ starts it when the script's entry is applied. If the client had its reply by the
 
 The client's node holds the reply. If that node forwarded the script, the leader tells it to when it proposes the entry,
 and so before its response, for which the reply to a script waits. Only the script's caller waits, which may serve the
-unpipelined scripts of several clients. A hold also ends if the shard's leader fails, or after a timeout. It outlasts a
-leadership transfer, because the former leader still applies the entry. A node of release 0.5.0 holds nothing.
+unpipelined scripts of several clients. A hold also ends when its link breaks, or after the cluster timeout. A former
+leader may still be at work, or may hang, so its holds last for up to `follow_up_timeout_s`. A node of release 0.5.0
+holds nothing.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class HeldReplies(Service):
     def __init__(self, handles: Sequence[ShardHandle], messenger: Messenger) -> None:
         self._handles = handles
         self._messenger = messenger
-        self._held: dict[_Command, tuple[Caller, int, float]] = {}  # with the leader's term or -1, and the deadline
+        self._held: dict[_Command, tuple[Caller, float]] = {}  # with the start of the hold
         self._local_count = 0
 
     def on_proposed(self, shard: int, batches: list[ClientBatch], when_applied: Sequence[Done]) -> None:
@@ -102,16 +103,13 @@ class HeldReplies(Service):
             return partial(self._messenger.send, origin.node, ReleaseReply(shard, origin.request, index))
         self._local_count += 1
         command = _Command(shard, self._messenger.node, -1, self._local_count)
-        group = self._handles[shard].group
-        assert group is not None
-        self._hold(command, batch.sinks[index][0], group.term)
+        self._hold(command, batch.sinks[index][0])
         return partial(self._release, command)
 
-    def _hold(self, command: _Command, caller: Caller, term: int) -> None:
+    def _hold(self, command: _Command, caller: Caller) -> None:
         if command not in self._held:
-            handle = self._handles[command.shard]
             caller.pending += 1
-            self._held[command] = caller, term, handle.clock.now() + handle.timeout_s
+            self._held[command] = caller, self._handles[command.shard].clock.now()
 
     def _release(self, command: _Command) -> None:
         if held := self._held.pop(command, None):
@@ -119,11 +117,10 @@ class HeldReplies(Service):
 
     def receive(self, peer: str, message: HoldReply | ReleaseReply) -> None:
         command = _Command(message.shard, peer, message.request, message.position)
-        handle = self._handles[message.shard]
         if isinstance(message, ReleaseReply):
             self._release(command)
-        elif sink := handle.forwarding.sink_of(message.request, message.position):
-            self._hold(command, sink[0], handle.inflight.forwards[message.request].term)
+        elif sink := self._handles[message.shard].forwarding.sink_of(message.request, message.position):
+            self._hold(command, sink[0])
 
     def link_down(self, peer: str) -> None:
         for command in [command for command in self._held if command.leader == peer]:
@@ -131,12 +128,12 @@ class HeldReplies(Service):
 
     def tick(self) -> None:
         """Releases the replies whose follow-ups may never start."""
-        for command, (_, term, deadline) in list(self._held.items()):
+        for command, (_, held_at) in list(self._held.items()):
             handle = self._handles[command.shard]
             leader = handle.leadership.leader()
             still_leads = leader is not None and leader[0] == command.leader
-            has_transferred = term >= 0 and handle.leadership.was_transferred(term)
-            if not (still_leads or has_transferred) or deadline <= handle.clock.now():
+            held_s = handle.clock.now() - held_at
+            if held_s >= handle.timeout_s or (not still_leads and held_s >= handle.tunables.follow_up_timeout_s):
                 self._release(command)
 
 

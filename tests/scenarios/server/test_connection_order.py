@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from respkv.raft.messages import ACK, APPEND
+from respkv.server.events.follow_ups import RELEASE_REPLY
 from respkv.server.events.peer_messages import PUBLISH
 from respkv.shard.protocol.messages import FORWARD, READ
+from respkv.tunables import DEFAULT_TUNABLES, Tunables
 from tests.scenarios.server.pushes import event, is_silent, listen, message, subscribe
 from tests.sim.cluster import Sim
 
@@ -258,15 +260,38 @@ def test_a_subscribers_transactions_do_not_reorder_the_messages_of_another_clien
         assert [int(each[2]) for each in messages] == list(range(100))
 
 
-@pytest.mark.parametrize("through", ["a", "b"])
+@pytest.mark.parametrize("through", ["a", "b", "d"], ids=["leader", "follower", "no replica"])
 def test_the_reply_to_a_script_awaits_its_message_during_a_leadership_transfer(through):
-    with Sim(shards=1) as sim, subscribe(sim, "c") as subscriber:
+    with Sim(nodes=4, shards=1) as sim, subscribe(sim, "c") as subscriber:
         slow_message = sim.hold(PUBLISH, sources="a", targets="c")
         client = sim.send(through, ["EVAL", PUBLISH_SCRIPT, 1, "k", "first"], "PUBLISH news second")
         sim.run_until(lambda: slow_message.messages)
         sim.transfer(0, "b")
+        sim.call(through, "GET k")  # a node without a replica learns of the new leader
         assert is_silent(client, 0.25)
         assert len(slow_message.messages) == 1
         slow_message.release()
         assert not is_silent(client, 0.1)
         assert messages(subscriber, 2) == [b"first", b"second"]
+
+
+def test_the_reply_to_a_script_awaits_its_message_during_an_election():
+    tunables = Tunables(peer_response_timeout_s=4, follow_up_timeout_s=4)  # both outlast the election
+    with Sim(shards=1, tunables=tunables) as sim, subscribe(sim, "c") as subscriber:
+        slow_message = sim.hold(PUBLISH, sources="a", targets="c")
+        client = sim.send("b", ["EVAL", PUBLISH_SCRIPT, 1, "k", "first"], "PUBLISH news second")
+        sim.run_until(lambda: slow_message.messages)
+        sim.hold(APPEND, sources="a")
+        sim.elect("b")
+        assert is_silent(client, 0.25)
+        slow_message.release()
+        assert messages(subscriber, 2) == [b"first", b"second"]
+
+
+def test_the_reply_to_a_script_does_not_await_a_hung_former_leader_until_the_cluster_timeout():
+    with Sim(shards=1) as sim, subscribe(sim, "c"):
+        release = sim.hold(RELEASE_REPLY)
+        client = sim.send("b", ["EVAL", PUBLISH_SCRIPT, 1, "k", "first"])
+        sim.run_until(lambda: release.messages)
+        sim.transfer(0, "b")
+        assert not is_silent(client, DEFAULT_TUNABLES.follow_up_timeout_s + 0.2)
