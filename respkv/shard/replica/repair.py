@@ -147,9 +147,16 @@ class Repair:
 
     def has_intact_copy(self, corruption: Damaged) -> bool:
         """On the leader, returns whether the log, or a replica that could take over, may have the data intact."""
+        if not self._reaches_majority():  # the others will return, or elect another leader
+            return True
         if self.replacement.is_required:
             return self.replacement.may_be_helped
         return corruption.key is not None and self.keys.is_worth_waiting_for(corruption.key)
+
+    def _reaches_majority(self) -> bool:
+        group = self._group
+        reached = sum(group.is_connected(name) and group.is_responsive(name) for name in group.other_voters)
+        return 2 * reached >= len(group.other_voters)
 
     def is_source(self, name: str) -> bool:
         """On the leader, returns whether the voter `name` may have data intact that the leader lacks.

@@ -441,3 +441,20 @@ def test_more_lost_keys_than_one_request_holds_do_not_move_leadership():
         sim.run(10)
         assert [shard_field(sim, name, "lost_keys") for name in "abc"] == [700] * 3
         assert len(sim.events("leader_elected")) == 1
+
+
+@pytest.mark.ci_cases(3)
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["bitcask", "rocksdb"])
+@pytest.mark.parametrize("command", ["GET", "GETDEL"])
+@pytest.mark.parametrize("corrupt_on", ["a", "abc"])
+def test_a_leader_whose_links_have_just_broken_waits_before_it_reports_a_lost_key(corrupt_on, command, engine):
+    with cluster(engine=engine) as sim:
+        store(sim, KEYS)
+        for name in corrupt_on:
+            corrupt_value(sim, name, "key:5")
+        sim.disconnect("a", "bc")
+        client = sim.send("a", f"{command} key:5")
+        assert not client.socket.wait(0.1)
+        sim.heal()
+        assert client.outcome() == (value_of("key:5") if corrupt_on == "a" else "ERR")
