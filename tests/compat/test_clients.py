@@ -116,7 +116,7 @@ def test_a_scan_can_continue_on_another_node(cluster: TestCluster) -> None:
         client.close()
 
 
-@pytest.mark.ci_cases(3)
+@pytest.mark.ci_cases(2)
 def test_pipelines_reply_in_order_and_read_their_own_writes(client: redis.Redis) -> None:
     pipeline = client.pipeline(transaction=False)
     expected: list[object] = []

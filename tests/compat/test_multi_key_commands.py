@@ -216,6 +216,7 @@ def test_results_do_not_depend_on_shards(redis_port: int, ports: list[int], kind
     check(ports, redis_port, protocol, kind, CALLS[kind])
 
 
+@pytest.mark.ci_cases(3)
 @pytest.mark.parametrize("protocol", [2, 3], ids=["RESP2", "RESP3"])
 @pytest.mark.parametrize("kind", REDIS_8_CALLS)
 def test_redis_8_commands(redis_port: int, ports: list[int], kind: str, protocol: int) -> None:

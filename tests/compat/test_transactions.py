@@ -112,6 +112,7 @@ def test_a_transaction_handles_large_values(client: redis.Redis) -> None:
             pipeline.execute()
 
 
+@pytest.mark.ci_cases(2)
 def test_a_pipeline_can_hold_many_transactions(node: NodeProcess) -> None:
     """Sends many raw MULTI/EXEC blocks at once."""
     with node.client() as client:

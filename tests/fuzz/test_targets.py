@@ -32,13 +32,14 @@ def test_every_input_is_accepted_or_cleanly_rejected(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_every_input_uses_bounded_memory(name: str) -> None:
+@pytest.mark.parametrize("seeds", [5, pytest.param(20, marks=pytest.mark.campaign)])
+def test_every_input_uses_bounded_memory(name: str, seeds: int) -> None:
     target = TARGETS[name]
     target(Random(0))  # warms up one-time allocations
     gc.freeze()  # otherwise each collection below traverses the whole test session
     tracemalloc.start()
     try:
-        for seed in range(20):
+        for seed in range(seeds):
             gc.collect()
             tracemalloc.reset_peak()
             before = tracemalloc.get_traced_memory()[0]

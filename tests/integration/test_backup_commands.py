@@ -202,6 +202,7 @@ def only_period(path: Path):
     return period
 
 
+@pytest.mark.ci_cases(1)
 # -- restore
 
 
@@ -493,6 +494,7 @@ def test_an_intact_archive(source, cli):
     assert output.endswith(": 24 keys\n")
 
 
+@pytest.mark.ci_cases(2)
 @one_engine
 @pytest.mark.parametrize("damage", ["missing", "truncated", "corrupt", "swapped"])
 def test_a_bad_log_object_is_named_and_limits_the_period(source, copy, cli, file, damage):

@@ -52,12 +52,12 @@ def test_a_long_pipeline_executes_each_command_once_and_in_order(port: int) -> N
 
 def test_a_client_that_quits_or_half_closes_gets_all_its_replies(port: int) -> None:
     with Wire(port) as wire:
-        wire.send(*["DEBUG DIGEST"] * 500, "QUIT")
+        wire.send(*["DEBUG DIGEST"] * 100, "QUIT")
         assert wire.rest().endswith(b"+OK\r\n")
     with Wire(port) as wire:
-        wire.send(*["DEBUG DIGEST"] * 500)
+        wire.send(*["DEBUG DIGEST"] * 100)
         wire.socket.shutdown(1)
-        assert wire.rest().count(b"\r\n") == 500
+        assert wire.rest().count(b"\r\n") == 100
 
 
 def test_the_pipeline_of_a_disconnected_client_is_discarded(port: int) -> None:

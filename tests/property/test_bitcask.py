@@ -69,7 +69,7 @@ def _check_power_loss(scenario: WriteScenario) -> None:
     shutil.rmtree(scenario.root)
 
 
-@pytest.mark.ci_cases(2)
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("part", range(4))
 def test_power_loss_at_any_call_recovers_a_committed_state(tmp_path: Path, part: int) -> None:
     whole = _begin(tmp_path / "whole")

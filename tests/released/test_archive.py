@@ -19,6 +19,7 @@ from tests.released.version import (
     Version,
     cluster,
     single,
+    variant,
 )
 from tests.sim.corruption import value_of
 from tests.support.archiving import ArchiverProcess, archiving, backup_field, wait_restorable, write
@@ -33,7 +34,7 @@ def restore(archive: Path, node: NodeProcess, *flags: str) -> None:
     node.call("SCRIPT", "LOAD", datatypes.SCRIPT)  # a backup does not include the script cache
 
 
-@pytest.mark.parametrize("version", WITH_ARCHIVE, ids=str)
+@pytest.mark.parametrize("version", [WITH_ARCHIVE[0], *map(variant, WITH_ARCHIVE[1:-1]), WITH_ARCHIVE[-1]], ids=str)
 def test_the_newest_and_an_earlier_point_are_restored(version: Version, tmp_path: Path) -> None:
     archive, contents = version.unpack("archive", tmp_path), version.json("contents")
     CURRENT.python("-m", "respkv", "backup", "verify", str(archive))

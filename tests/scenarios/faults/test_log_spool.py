@@ -193,6 +193,7 @@ def outrun_snapshot(sim: Sim, target: str) -> None:
     write(sim, MISSED, key="hot")
 
 
+@pytest.mark.ci_cases(1)
 @finds("snapshot_hold_lapses")
 def test_one_snapshot_is_enough_however_much_is_written_meanwhile():
     with cluster(engine="bitcask") as sim:
