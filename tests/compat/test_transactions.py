@@ -112,7 +112,6 @@ def test_a_transaction_handles_large_values(client: redis.Redis) -> None:
             pipeline.execute()
 
 
-@pytest.mark.ci_cases(2)
 def test_a_pipeline_can_hold_many_transactions(node: NodeProcess) -> None:
     """Sends many raw MULTI/EXEC blocks at once."""
     with node.client() as client:
@@ -128,6 +127,7 @@ def test_a_pipeline_can_hold_many_transactions(node: NodeProcess) -> None:
         assert found[4::5] == [b"%d" % (number + 1) for number in range(300)]
 
 
+@pytest.mark.ci_cases(2)
 def test_commands_after_a_multi_step_transaction_wait_for_it(node: NodeProcess) -> None:
     with node.client() as client:
         pipeline = client.pipeline(transaction=False)

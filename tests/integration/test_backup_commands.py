@@ -202,10 +202,10 @@ def only_period(path: Path):
     return period
 
 
-@pytest.mark.ci_cases(1)
 # -- restore
 
 
+@pytest.mark.ci_cases(1)
 def test_the_newest_point_equals_the_source(source, cli, url, target):
     output = cli("restore", source.path, "--url", url)
     assert " UTC (" in output.partition("keys copied")[0]

@@ -123,7 +123,6 @@ def test_scripts_pipelined_after_a_slow_script_run_in_order(cluster: TestCluster
     assert pipe.execute() == [1, 2, 3, 4]
 
 
-@pytest.mark.ci_cases(1)
 def test_only_function_kill_stops_a_function(client: redis.Redis, pool: ThreadPoolExecutor) -> None:
     client.function_load("#!lua name=lib\nredis.register_function('f', function() while true do end end)", replace=True)
     function = start_script(client, pool, lambda: client.fcall("f", 0))
@@ -135,6 +134,7 @@ def test_only_function_kill_stops_a_function(client: redis.Redis, pool: ThreadPo
         function.result(60)
 
 
+@pytest.mark.ci_cases(1)
 def test_a_script_of_several_seconds_completes_without_a_leader_change(
     cluster: TestCluster, client: redis.Redis
 ) -> None:
