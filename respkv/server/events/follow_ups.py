@@ -6,8 +6,8 @@ starts it when the script's entry is applied. If the client had its reply by the
 The client's node holds the reply. If that node forwarded the script, the leader tells it to when it proposes the entry,
 and so before its response, for which the reply to a script waits. Only the script's caller waits, which may serve the
 unpipelined scripts of several clients. A hold also ends when its link breaks, or after the cluster timeout. A former
-leader may still be at work, or may hang, so its holds last for up to `follow_up_timeout_s`. A node of release 0.5.0
-holds nothing.
+leader may still be at work, or may hang, so its holds end `follow_up_timeout_s` after they began. A node of release
+0.5.0 holds nothing.
 """
 
 from __future__ import annotations

@@ -345,8 +345,8 @@ class Participant:
     def _fail_on_corruption(self, part: _Part, corruption: Damaged) -> None:
         """Leaves a round in which a command has read corrupt data from disk.
 
-        If another replica has it intact, leadership is about to move there, so the shard only reports that it is
-        unavailable. Otherwise the command fails.
+        If another replica may have it intact, the shard only reports that it is unavailable. Otherwise the command
+        fails.
         """
         has_copy = self._handle.has_intact_copy(corruption)
         self._fail(part, shard_unavailable() if has_copy else errors.corrupt_value(str(corruption)))
