@@ -14,7 +14,7 @@ from respkv.server.routing import SlotRouter
 from respkv.shard.handle import ShardHandle
 
 RETRY_S: Final = 1.0
-_TRANSIENT: Final = ("BUSY", "CLUSTERDOWN", "TIMEOUT", "TRYAGAIN")
+_TRANSIENT: Final = ("BUSY", "CLUSTERDOWN", "MISCONF", "TIMEOUT", "TRYAGAIN")
 
 
 @dataclass(slots=True, eq=False)

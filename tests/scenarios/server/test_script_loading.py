@@ -7,7 +7,9 @@ from hashlib import sha1
 import pytest
 
 from respkv.raft.messages import ACK
+from respkv.server.dispatch.script_loader import RETRY_S
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
+from respkv.server.limits.disk_space import restriction_for
 from respkv.shard.protocol.messages import FORWARD
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.sim.cluster import Sim
@@ -130,3 +132,26 @@ def test_a_script_reaches_the_shards_that_refuse_writes(refusal):
         sim.run(5)
         client.send(f"SET {other} 2", ["EVAL", SCRIPT, 1, key], ["EVALSHA", SHA, 1, other])
         assert client.outcomes() == [refusal, 1, 1]
+
+
+def test_a_load_is_repeated_if_the_leader_refuses_its_batch_for_lack_of_space():
+    """The load shares a batch with writes. The whole batch fails, because a later one is in flight."""
+    with Sim(shards=2) as sim:
+        (key,), (other,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
+        forwards = sim.hold(FORWARD, sources="a", targets="b")
+        for _ in range(20):
+            sim.send("a", f"SET {other} 1")
+            sim.run(0.002)
+        client = sim.send("a", ["EVAL", SCRIPT, 1, key])
+        sim.run(0.03)
+        forwards.release()
+        forwards = sim.hold(FORWARD, sources="a", targets="b")
+        sim.run(0.03)
+        for _ in range(40):
+            sim.send("a", f"SET {other} 1")
+        sim.run(0.02)
+        sim.act("b", lambda: sim.handle("b", 1).refuse("files", restriction_for(90, 100), "majority"))
+        forwards.release()
+        assert client.reply() == 0
+        sim.run(RETRY_S + 0.2)
+        assert client(["EVALSHA", SHA, 1, other]) == 1
