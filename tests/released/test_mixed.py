@@ -13,6 +13,7 @@ import redis
 from respkv.admin.client import Address
 from respkv.admin.transfer.export.exporting import write_export
 from respkv.cluster.map import NEWEST_VERSION
+from respkv.tunables import Tunables
 from tests.crash.writers import check, wait_for_progress, writing
 from tests.released import datatypes, workload
 from tests.released.checks import assert_holds, change
@@ -307,6 +308,8 @@ def test_a_lagging_node_of_the_release_catches_up_from_the_log_spool(
     with cluster(version.unpack("cluster", tmp_path), CURRENT, start=False, **options) as nodes:
         first, second, lagging = nodes.nodes
         released.run(lagging)
+        # If `lagging` starts last, the stored entries are spooled for it too, and they alone exceed the usual limit.
+        first.tunables = second.tunables = Tunables(spool_data_multiple=100)
         nodes.start()
         wait_until(lambda: first.is_log_trimmed(0) and second.is_log_trimmed(0), "the stored logs are trimmed")
         assert lagging.stop() == 0
@@ -315,7 +318,10 @@ def test_a_lagging_node_of_the_release_catches_up_from_the_log_spool(
             for key in nodes.keys_of_shard(0, 3, "filler"):
                 client.set(key, b"x" * 1_500_000)  # in chunks
         expected = datatypes.contents(first)
-        wait_until(lambda: all(int(each.shards()[0]["log_spool_bytes"]) for each in (first, second)), "both spool")
+        wait_until(
+            lambda: all(int(each.shards()[0]["log_spool_bytes"]) > 2_500_000 for each in (first, second)),
+            "both spool more than the stored entries",
+        )
         nodes.start()
         nodes.assert_replicas_equal()
         assert "snapshot_installed" not in lagging.log()
