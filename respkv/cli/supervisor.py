@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import errno
 import os
+import queue
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from pathlib import Path
@@ -208,7 +208,7 @@ class Supervisor:
         self._cluster = cluster
         self._removed = set(removed)
         self._leaders: dict[int, str | None] = {}
-        self._stop = threading.Event()
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # unlike an event, safe in a signal handler
         self._signals = 0
         self._ready = False
         self._warned = False
@@ -243,11 +243,12 @@ class Supervisor:
 
     def _watch(self) -> bool:
         """Polls the nodes until a signal arrives. Returns False if every node has exited."""
-        while not self._stop.is_set():
+        while not self._signals:
             self._poll_nodes()
             if not self._has_nodes():
                 return False
-            self._stop.wait(POLL_S)
+            with suppress(queue.Empty):
+                self._wake.get(timeout=POLL_S)
         return True
 
     def _has_nodes(self) -> bool:
@@ -256,7 +257,7 @@ class Supervisor:
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
         self._signals += 1
-        self._stop.set()
+        self._wake.put(None)
 
     def _start(self, process: Process) -> None:
         pid = running_pid(process.directory)

@@ -5,8 +5,10 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
+import signal
 import socket
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -231,3 +233,21 @@ def test_which_exits_cause_a_restart(
     running._poll_nodes()
     running._shut_down()
     assert len(starts) == 1 + restarts
+
+
+def test_a_signal_may_interrupt_the_handler_of_another(tmp_path: Path) -> None:
+    """A signal to the process group of `make run` arrives twice, because make passes it on."""
+    port = free_ports(2)
+    (config,) = init(tmp_path, "--processes", "1", "--shared-port", str(port), "--port", str(port + 1))
+    running = MachineSupervisor({config.dir: config}, config, (), {}, DEFAULT_TUNABLES, ManualTime().clock)
+
+    def signal_at_every_call() -> None:
+        sys.setprofile(lambda *_: running._on_signal(signal.SIGTERM, None))
+        running._on_signal(signal.SIGTERM, None)
+        sys.setprofile(None)
+
+    thread = threading.Thread(target=signal_at_every_call, daemon=True)
+    thread.start()
+    thread.join(10)
+    assert not thread.is_alive()
+    assert running._watch()
