@@ -1,16 +1,12 @@
 """Imports the search libraries, which takes hundreds of milliseconds. A node without an index never does.
 
-A library that was compiled for a newer CPU can kill the process, so a child process, the *probe*, tries it first. A
-failure lasts until the process ends, because a partly imported extension module cannot be imported again.
+They get a trial import first (`respkv.system.imports`). A failure lasts until the process ends, because a partly
+imported extension module cannot be imported again.
 """
 
 from __future__ import annotations
 
-import os
-import signal
-import subprocess
 import sys
-import threading
 import traceback
 from collections.abc import Iterable
 from importlib import import_module
@@ -22,13 +18,11 @@ import structlog
 from respkv import errors
 from respkv.reply import RespError
 from respkv.search.schema import Definition, VectorField
+from respkv.system.imports import IMPORT_LOCK, trial_import
 
 log = structlog.get_logger()
 
 MODULES: Final = ("respkv.search.aggregate", "respkv.search.searching", "respkv.search.hybrid", "respkv.search.indexer")
-
-IMPORT_LOCK: Final = threading.RLock()
-"""Guards imports on first use. Python fails one of two threads that import a package and its module at once."""
 
 
 class _Group(NamedTuple):
@@ -42,21 +36,6 @@ _BASE: Final = _Group(MODULES, ("numpy", "pyroaring", "Stemmer"))
 _VECTORS: Final = _Group(("respkv.search.index.vectors.hnsw",), ("usearch",))
 _PACKAGES: Final = {"Stemmer": "PyStemmer"}
 _CAUSE_LENGTH_MAX: Final = 300
-_PROBE_TIMEOUT_S: Final = 60
-# It prints the name of each library before importing it. An exception is left for the node's own import to report.
-_PROBE: Final = """
-import os, resource, sys
-resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-progress = os.dup(1)
-os.dup2(2, 1)
-try:
-    for name in sys.argv[1:]:
-        os.write(progress, name.encode() + b" ")
-        __import__(name)
-finally:
-    os.write(progress, b"done")
-    os._exit(0)
-"""
 
 _failures: dict[_Group, str] = {}
 
@@ -128,40 +107,19 @@ def _was_tried(group: _Group) -> bool:
 def _import(group: _Group) -> str:
     """Imports a group unless that has been tried. Returns why it has failed, or ""."""
     with IMPORT_LOCK:
-        if not _was_tried(group) and (reason := _probe(group) or _import_here(group)):
+        if not _was_tried(group) and (reason := _import_in_child(group) or _import_here(group)):
             _failures[group] = f"{reason} and restart the node"
             log.error("search_library_failed", reason=_failures[group])
         return _failures.get(group, "")
 
 
-def _probe(group: _Group) -> str:
-    """Returns the cause and the remedy if importing a library of `group` ends or hangs a process."""
-    names = [name for name in group.libraries if name not in sys.modules]
-    if not names or not sys.executable:
-        return ""
-    environment = {"OPENBLAS_NUM_THREADS": "1", **os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
-    try:
-        probe = subprocess.run(
-            [sys.executable, "-P", "-c", _PROBE, *names],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            env=environment,
-            timeout=_PROBE_TIMEOUT_S,
-            process_group=0,
-            check=False,
-        )
-    except OSError:  # a node that may not start processes can still search
-        return ""
-    except subprocess.TimeoutExpired as timeout:
-        progress, cause = timeout.stdout or b"", f"its import takes more than {_PROBE_TIMEOUT_S} seconds"
-    else:
-        progress, cause = probe.stdout, f"its import ends the process with {_describe_exit(probe.returncode)}"
-    last = progress.decode(errors="replace").strip().rpartition(" ")[2]
-    return _describe(last, cause) if last in names else ""
+def _import_in_child(group: _Group) -> str:
+    """Returns the cause and the remedy if importing a library of `group` ends or hangs a process.
 
-
-def _describe_exit(status: int) -> str:
-    return next((each.name for each in signal.Signals if each == -status), f"status {status}")
+    An exception is left for `_import_here` to report, and a node that may not start processes can still search.
+    """
+    failed = trial_import(group.libraries)
+    return _describe(failed.fatal_library, failed.cause) if failed and failed.fatal_library else ""
 
 
 def _import_here(group: _Group) -> str:

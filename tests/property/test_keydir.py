@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from respkv.storage import Bitcask, check
+from respkv.storage.bitcask import loading
 from respkv.storage.bitcask.chain import extended
 from respkv.storage.bitcask.hint import Hint
 from respkv.storage.bitcask.keydir import NUMBER_SHIFT, Keydir, locate
@@ -208,8 +209,10 @@ def load(keydir: Keydir, files: list[list[tuple[bytes, int]]]) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(quick=10, total=300))
-def test_loading_any_records_gives_the_keydir_of_applying_them_one_by_one(seed: int) -> None:
+def test_loading_any_records_gives_the_keydir_of_applying_them_one_by_one(seed: int, monkeypatch) -> None:
     """Unlike a writer's, these include deltas without a base, and far more dead records than live ones."""
+    if seed % 2:
+        monkeypatch.setattr(loading, "_import_bulk_loader", lambda: None)
     rng = random.Random(seed)
     keys, weights = some_keys(rng), [10, 10, rng.choice((0, 3)), rng.choice((0, 0.02)), rng.choice((0, 10, 200))]
 
@@ -236,6 +239,14 @@ def test_loading_any_records_gives_the_keydir_of_applying_them_one_by_one(seed: 
     assert {key: at_ms for table in keydir.deadlines.tables for key, at_ms in table.items()} == expiries
     due = sorted(key for found in keydir.deadlines.due_in(ALL, 50) for key in found)
     assert (due, keydir.deadlines.count) == (sorted(key for key in expiries if expiries[key] <= 50), len(expiries))
+
+
+@pytest.mark.parametrize("cleared", [b"", b"old"], ids=["all keys", "one group"])
+def test_a_clear_removes_the_earlier_chunks_without_numpy(cleared: bytes, monkeypatch) -> None:
+    monkeypatch.setattr(loading, "_import_bulk_loader", lambda: None)
+    keydir = Keydir(1, None, groups=[range(1)], tunables=Tunables(keydir_chunk_records=1))
+    load(keydir, [[(b"old", 5)], [(cleared, CLEAR_FIELD), (b"new", 0)]])
+    assert (list(keydir), keydir.deadlines.count) == ([b"new"], 0)
 
 
 @pytest.mark.parametrize("is_loaded", [False, True], ids=["maintenance", "start"])

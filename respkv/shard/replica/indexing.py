@@ -16,6 +16,7 @@ from respkv.keyspace.prefetch import without_waiting
 from respkv.search import libraries
 from respkv.shard.replica.loading import SWITCH_INTERVAL_S
 from respkv.storage.errors import Damaged
+from respkv.system.imports import IMPORT_LOCK
 from respkv.system.threads import Worker
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def _has_work(machine: Machine) -> bool:
 
 def _load_libraries(definitions: list[Definition]) -> None:
     """Runs in a thread, and holds the GIL only briefly at a time."""
-    with libraries.IMPORT_LOCK:  # embedded servers share these settings
+    with IMPORT_LOCK:  # embedded servers share these settings
         usual_s, usual_thresholds = sys.getswitchinterval(), gc.get_threshold()
         gc.set_threshold(*_IMPORT_GC_THRESHOLDS)
         sys.setswitchinterval(SWITCH_INTERVAL_S)
