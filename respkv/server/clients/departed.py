@@ -2,6 +2,7 @@
 
 Redis executes a pipeline as it arrives, so a client may send one and disconnect without reading the replies. Here some
 commands wait for earlier ones. They still run, up to the first that may block, or pop an element that nobody receives.
+Scripts run, as in Redis, although they may pop.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def _needs_client(spec: Spec | None, args: list[bytes], read_keys: set[bytes]) -
 
     That reply may be an earlier one: LRANGE with LTRIM is a pop too. An unknown name may be that of a renamed pop.
     """
-    if spec is None or spec.routing.may_block or spec.routing.uses_scripts:
+    if spec is None or spec.routing.may_block:
         return True
     keys = spec_keys(spec, args) if spec.arity_ok(len(args)) else ()
     if any("RO" in each.access and "access" in each.access for each in spec.key_specs):

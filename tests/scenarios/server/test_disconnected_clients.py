@@ -5,7 +5,7 @@ import pytest
 from respkv.raft.messages import ACK
 from tests.sim.cluster import Sim
 
-POP_SCRIPT = "EVAL return(redis.call('LPOP',KEYS[1])) 1 jobs"
+SCRIPT = "EVAL return(redis.call('INCR',KEYS[1])) 1 {other}"
 ROUND = ["INCR counter", "PUBLISH news m"]
 
 
@@ -32,7 +32,7 @@ def final_count(sim, client_id, commits):
     return int(sim.call("a", "GET counter") or 0)
 
 
-@pytest.mark.parametrize("between", ["PUBLISH news m", "MSET a 1 b 2 c 3", "INCR {other}", "UNSUBSCRIBE"])
+@pytest.mark.parametrize("between", ["PUBLISH news m", "MSET a 1 b 2 c 3", "INCR {other}", "UNSUBSCRIBE", SCRIPT])
 def test_commands_that_wait_for_earlier_ones_are_executed(sim, between):
     commands = [
         each for shard in (0, 1, 2) * 2 for each in ("INCR counter", between.format(other=sim.keys_of_shard(shard)[0]))
@@ -40,7 +40,7 @@ def test_commands_that_wait_for_earlier_ones_are_executed(sim, between):
     assert final_count(sim, *send_and_reset(sim, *commands)) == 6
 
 
-@pytest.mark.parametrize("last", ["BLPOP jobs 0", "LPOP jobs", POP_SCRIPT, "QUIT", "MULTI", "SUBSCRIBE news"])
+@pytest.mark.parametrize("last", ["BLPOP jobs 0", "LPOP jobs", "QUIT", "MULTI", "SUBSCRIBE news"])
 def test_the_client_is_removed_and_consumes_nothing(sim, last):
     sim.call("a", "RPUSH jobs job")
     assert final_count(sim, *send_and_reset(sim, *ROUND * 3, last, *ROUND)) == 3
