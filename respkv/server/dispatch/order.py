@@ -4,15 +4,16 @@ A shard executes a connection's commands in order, so most need not wait. These 
 
 - `WAIT`, and a change of subscriptions, start once the earlier writes have their replies. The connection pauses.
 - `PUBLISH` follows the earlier reads and writes. A pause would cost a pipeline one commit per message, so it waits in
-  `Connection.deferred_messages`, and later data commands are submitted meanwhile, unless their notifications or
-  invalidations could overtake the message. Any later command that may send or subscribe to messages waits for it.
+  `Connection.deferred_messages`, and later data commands are submitted meanwhile. Any later command that may send or
+  subscribe to messages waits for it.
 - A script waits for the commands on other shards, because it may publish. In the cluster view, it does so only if its
   source may publish and some node has subscribers. A cross-shard command waits for all.
 - A blocking pop waits unless the earlier replies are certain to come first. Its element can be pushed back only until
   it is answered, so that answer must not wait in the reply queue while the client may disconnect.
 - A tracking client's read waits for its own write of that key, and a subscriber's command for its own script
   (`respkv.server.events.placement`).
-- With `ordered-pipelines`, a connection of the standalone view has commands in flight on one shard at a time.
+- With `ordered-pipelines`, a connection of the standalone view has commands in flight on one shard at a time. In
+  either view, a data command then also waits for an earlier message that its notifications could overtake.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Order:
     def allows(self, batch: PipelineBatch, handles: Collection[ShardHandle]) -> bool:
         """Returns whether the next commands of `batch`, which use the shards of `handles`, may be submitted now."""
         connection = batch.connection
-        if connection.publishing and self._reports_writes():
+        if connection.publishing and self.ordered_pipelines and self._reports_writes():
             return False
         return not self.is_ordered(connection.session) or (len(handles) == 1 and _stays_on(batch, *handles))
 

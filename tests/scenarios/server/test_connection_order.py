@@ -69,14 +69,22 @@ def test_the_messages_of_scripts_and_transactions_keep_their_place(nodes):
         assert messages(subscriber, 7) == [b"%d" % n for n in range(1, 8)]
 
 
-@pytest.mark.parametrize(("events", "is_submitted"), [("Ex", True), ("E$", False)])
-def test_a_write_waits_for_an_earlier_message_only_if_it_is_reported(events, is_submitted):
-    with Sim(shards=2, notify_keyspace_events=events) as sim:
-        (slow,), (key,) = sim.keys_of_shard(0), sim.keys_of_shard(1)
-        sim.hold(ACK, where=lambda message: message[1] == 0)
-        sim.send("a", f"SET {slow} 1", "PUBLISH news 1", f"SET {key} 1")
-        sim.run(0.05)
-        assert sim.call("b", f"EXISTS {key}") == is_submitted
+@pytest.mark.parametrize(
+    ("events", "is_ordered", "waits"), [("Ex", True, False), ("E$", True, True), ("E$", False, False)]
+)
+def test_a_write_waits_for_an_earlier_message_only_if_it_is_reported_and_ordered(events, is_ordered, waits):
+    with Sim(nodes=1, notify_keyspace_events=events, ordered_pipelines=is_ordered) as sim:
+        before = sim.handle("a").group.applied
+        sim.connect("a").pipeline(*["SET key 1", "PUBLISH news 1"] * 20)
+        assert (sim.handle("a").group.applied - before >= 20) == waits
+
+
+def test_an_idle_tracking_client_costs_other_pipelines_no_commits():
+    with Sim() as sim, sim.connect("b") as idle:
+        idle.pipeline("HELLO 3", "CLIENT TRACKING ON")
+        before = sim.handle("a").group.applied
+        sim.connect("a").pipeline(*["SET key 1", "PUBLISH news 1"] * 100)
+        assert sim.handle("a").group.applied - before <= 3
 
 
 def test_a_later_subscription_does_not_get_the_message():
