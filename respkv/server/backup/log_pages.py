@@ -23,6 +23,7 @@ from respkv.reply import Reply, RespError
 from respkv.server.backup.archivers import Archivers
 from respkv.shard.pipeline.callers import awaited
 from respkv.shard.protocol.backup import LogPage, SnapshotInfo
+from respkv.shard.protocol.operations import barrier_read
 from respkv.shard.replica.replica import Replica
 from respkv.storage.engine import Snapshot
 from respkv.system.clock import Clock
@@ -153,7 +154,7 @@ def _reaches_end(page: LogPage, index: int, replica: Replica) -> bool:
 def _run_barrier(replica: Replica, done: Callable[[bool], None]) -> None:
     """Tells `done` whether the leader `replica` has answered a linearizable read within `BARRIER_S`, and still leads.
 
-    It has then applied every write that was acknowledged before the call. DBSIZE also waits for a prepared intent,
+    It has then applied every write that was acknowledged before the call. The read also waits for a prepared intent,
     whose transaction shard 0 may have acknowledged already.
     """
     group, handle, term = replica.group, replica.handle, replica.group.term
@@ -163,6 +164,6 @@ def _run_barrier(replica: Replica, done: Callable[[bool], None]) -> None:
         is_answered = not barrier.cancelled() and not isinstance(barrier.result(), RespError)
         done(is_answered and handle.group is group and group.leader and group.term == term)
 
-    barrier = awaited(partial(handle.query, [b"DBSIZE"]))
+    barrier = awaited(partial(handle.query, barrier_read()))
     timer = barrier.get_loop().call_later(BARRIER_S, barrier.cancel)
     barrier.add_done_callback(finish)

@@ -35,6 +35,7 @@ from respkv.server.dispatch.shards import entrance
 from respkv.server.host.replicas import LocalReplicas
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.steps import TakeSnapshot, step_args
+from respkv.shard.protocol.operations import barrier_read
 from respkv.shard.protocol.transaction import only_reply
 from respkv.shard.replica.replica import Replica
 from respkv.storage.bulk_reads import BULK_BYTES, BulkRead, ChunkReader
@@ -155,7 +156,7 @@ def backup_begin(
         raise _not_leader(replica)
     term = replica.group.term
     # Once a linearizable read has been answered here, the data files hold every write acknowledged before it.
-    barrier = yield call.gather([(entrance(call, replica.handle), [b"DBSIZE"])])
+    barrier = yield call.gather([(entrance(call, replica.handle), barrier_read())])
     yield call.sleep(0)  # the reply may come in the middle of applying an entry
     if failure := first_error(barrier):
         return failure

@@ -1,6 +1,6 @@
 """Waits for the invalidations and keyspace events of cross-shard transactions that have committed.
 
-A participant sends them when it settles, which is after the commit point. A read of all its keys waits for that, and
+A participant sends them when it settles, which is after the commit point. A `barrier_read` waits for that, and
 its response follows them on the link.
 """
 
@@ -15,6 +15,7 @@ from respkv.reply import RespError
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.callers import gather
 from respkv.shard.protocol.cross_shard import COORDINATOR_SHARD
+from respkv.shard.protocol.operations import barrier_read
 
 _RETRY_S: Final = 0.05
 
@@ -42,7 +43,7 @@ def _read_all(handles: Sequence[ShardHandle], done: Callable[[], None]) -> None:
 
     def read(unsettled: Sequence[ShardHandle]) -> None:
         if not is_done:
-            gather([(handle.read, [b"DBSIZE"]) for handle in unsettled], partial(on_replies, unsettled))
+            gather([(handle.read, barrier_read()) for handle in unsettled], partial(on_replies, unsettled))
 
     def on_replies(asked: Sequence[ShardHandle], replies: Any) -> None:
         # A read fails after `cluster-timeout-ms`, which may be shorter than this wait.

@@ -36,6 +36,7 @@ from respkv.raft.timing import NEVER
 from respkv.reply import Reply
 from respkv.server.auth.access import Access
 from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.operations import barrier_read
 from respkv.system.clock import Clock
 
 GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
@@ -44,7 +45,7 @@ GRACE_TIMEOUTS: Final = 4  # two elections at the longest randomized timeout
 class _LeaderContact:
     """Tracks when this node last had evidence of one shard's leader.
 
-    A *leader probe* is a read (DBSIZE) that it forwards to the leader through `handle`. `timeout_s` is the election
+    A *leader probe* is a read that it forwards to the leader through `handle`. `timeout_s` is the election
     timeout.
     """
 
@@ -81,7 +82,7 @@ class _LeaderContact:
             self._seen_at = now
         elif self._needs_probe() and not self._is_probing and now - self._probed_at >= self._timeout_s:
             self._probed_at, self._is_probing = now, True
-            self._handle.query([b"DBSIZE"], self._on_probe_reply)
+            self._handle.query(barrier_read(), self._on_probe_reply)
 
     def _on_probe_reply(self, value: Reply) -> None:
         self._is_probing = False

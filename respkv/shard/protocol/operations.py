@@ -15,6 +15,7 @@ from typing import Final
 from respkv.commands.access import keys_and_access
 from respkv.commands.core.table import COMMANDS, Growth, Spec, resolve, spec_keys
 from respkv.commands.keys.sort import indirect_key_option
+from respkv.keyspace.hash_slot import SLOTS
 from respkv.keyspace.system import SystemRecord, prefix_of
 from respkv.reply import RespError
 from respkv.shard.protocol import transaction
@@ -141,6 +142,14 @@ OPERATIONS: Final[dict[bytes, Operation]] = {
     STAGE_OP: Operation(is_valid=lambda args: len(args) == 2, growth=lambda _args: Growth.ADDS),
     SLOTS_OP: Operation(is_valid=lambda args: len(args) == 2),
 }
+
+
+def barrier_read() -> list[bytes]:
+    """Builds a read that examines no key, but waits like a read of all keys, for example for a prepared intent.
+
+    It is a SCAN past the last slot, because leaders of every release accept that.
+    """
+    return [b"SCAN", b"%d" % SLOTS]
 
 
 def system_op(name: bytes, known: int, record: SystemRecord) -> list[bytes]:

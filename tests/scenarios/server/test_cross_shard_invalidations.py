@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from respkv.keyspace.keys import Keys
 from respkv.raft.messages import ACK
 from respkv.server.events.peer_messages import CHANGED
 from respkv.shard.protocol.messages import FORWARD
@@ -100,3 +101,11 @@ def test_a_read_between_the_flushes_of_two_shards_in_one_loop_iteration_is_inval
         assert (invalidated, value) == ([b"invalidate", None], None)
         sim.call("a", f"SET {key} 1")
         assert client("PING") == [b"invalidate", None]
+
+
+def test_the_wait_for_the_participants_counts_no_keys(monkeypatch):
+    counted = []
+    with Sim(shards=2, notify_keyspace_events="E$") as sim:
+        monkeypatch.setattr(Keys, "__len__", lambda keys: counted.append(keys) or 0)
+        assert sim.call("a", ["MSET", *sim.keys_of_shard(0), 1, *sim.keys_of_shard(1), 1]) == b"OK"
+        assert not counted
