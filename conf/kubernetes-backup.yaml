@@ -32,7 +32,7 @@ spec:
       containers:
         # No probes: the archiver retries by itself, and the nodes report the age of the backup.
         - name: archiver
-          image: respkv:0.6.0
+          image: respkv:0.7.0
           args:
             - backup
             - run

@@ -101,7 +101,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: respkv}
       containers:
         - name: respkv
-          image: respkv:0.6.0
+          image: respkv:0.7.0
           command:
             - sh
             - -c

@@ -105,7 +105,7 @@ def fill(version: Version, node: NodeProcess, data: Path | None, *, lose_power: 
             node.thaw()
         workload.resume(client)
     if not version.strings_only:
-        datatypes.write(node, documents=version.has_documents)
+        datatypes.write(node, documents=version.has_documents, filters=version.has_filters)
     return read(version, node)
 
 

@@ -1,7 +1,7 @@
 """A deterministic workload for everything beyond the strings of database 0: collections, databases and scripts.
 
-Each collection is written in several sizes, from a single page to many, and is then modified. So are JSON documents, if
-the version has them.
+Each collection is written in several sizes, from a single page to many, and is then modified. So are JSON documents and
+Bloom filters, if the version has them.
 """
 
 from __future__ import annotations
@@ -57,6 +57,10 @@ JSON.DEL {{k}}document $.rows[3]
 JSON.SET {{k}}document $.added{{n}} null
 PEXPIREAT {{k}}document {YEAR_2100_S}00{{n}}
 """
+FILTER_MODIFICATIONS = f"""
+BF.MADD {{k}}filter 0 added{{n}}
+PEXPIREAT {{k}}filter {YEAR_2100_S}00{{n}}
+"""
 SCHEMA = (
     "$.name AS name TEXT $.kind AS kind TAG $.price AS price NUMERIC SORTABLE"
     " $.at AS at VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2"
@@ -68,14 +72,17 @@ READS: dict[bytes, list[str]] = {
     b"list": ["LRANGE {} 0 -1"],
     b"zset": ["ZRANGE {} 0 -1 WITHSCORES"],
     b"ReJSON-RL": ["JSON.GET {}"],
+    b"MBbloom--": ["BF.INFO {}", "BF.MEXISTS {} added0 added1 added2 " + " ".join(map(str, range(0, 2000, 7)))],
     b"stream": ["XRANGE {} - +", "XPENDING {} workers"],
 }
 
 
-def write(node: NodeProcess, *, documents: bool = False) -> None:
-    """Creates all keys, a function library and a cached script; with `documents`, also those and an index of them."""
+def write(node: NodeProcess, *, documents: bool = False, filters: bool = False) -> None:
+    """Creates all keys, a function library and a cached script; optionally also indexed documents and filters."""
     if documents:
         execute(node, 0, _create_documents())
+    if filters:
+        execute(node, 0, _create_filters())
     for database in DATABASES:
         execute(node, database, (command for size in SIZES for command in _create(size)))
     execute(node, 0, [("FUNCTION", "LOAD", LIBRARY), ("SCRIPT", "LOAD", SCRIPT)])
@@ -104,15 +111,22 @@ def _create_documents() -> Iterator[Command]:
         yield "JSON.SET", f"{{{size}}}document", "$", json.dumps(document)
 
 
-def _has_documents(node: NodeProcess) -> bool:
-    return bool(execute(node, 0, [("EXISTS", f"{{{SIZES[0]}}}document")])[0])
+def _create_filters() -> Iterator[Command]:
+    for size, capacity in zip(SIZES, (100, 20, 100_000), strict=True):  # one page, grown twice, and many pages
+        yield "BF.INSERT", f"{{{size}}}filter", "CAPACITY", capacity, "ITEMS", *range(size)
+
+
+def _has_key(node: NodeProcess, name: str) -> bool:
+    return bool(execute(node, 0, [("EXISTS", f"{{{SIZES[0]}}}{name}")])[0])
 
 
 def modify(node: NodeProcess, round_number: int) -> list[Any]:
     """Modifies every key of `write` and returns the replies. `round_number` must increase, from 0 to at most 9."""
     replies = [execute(node, database, _commands(MODIFICATIONS, round_number)) for database in DATABASES]
-    if _has_documents(node):
+    if _has_key(node, "document"):
         replies.append(execute(node, 0, _commands(DOCUMENT_MODIFICATIONS, round_number)))
+    if _has_key(node, "filter"):
+        replies.append(execute(node, 0, _commands(FILTER_MODIFICATIONS, round_number)))
     return replies
 
 
@@ -133,7 +147,7 @@ def contents(node: NodeProcess) -> dict[str, Any]:
             found[f"{database}:{key}"] = [text(kind), digest, expire_ms]
     sha = hashlib.sha1(SCRIPT.encode()).hexdigest()
     found["function"], found["script"] = execute(node, 0, [("FCALL", "seven", 0), ("EVALSHA", sha, 0)])
-    if _has_documents(node):
+    if _has_key(node, "document"):
         found["query"] = repr(execute(node, 0, [QUERY])[0])
     return found
 

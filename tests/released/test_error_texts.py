@@ -8,7 +8,7 @@ from respkv.reply import RespError
 from respkv.shard.protocol.cross_shard import asks_for_coordinator, unavailable_cause
 from respkv.shard.protocol.runs import QUERY_RUNNING
 
-# As 0.5.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
+# As 0.6.0 sends them, with `x` for each variable part. Earlier releases send the same texts or lack the error.
 RELEASED = {
     "UNKNOWN_COMMAND": "unknown command x",
     "UNKNOWN_SUBCOMMAND": "unknown subcommand 'x'. Try x HELP.",
@@ -34,7 +34,7 @@ RELEASED = {
     "DUPLICATE_FIELD": "Duplicate field in schema - x",
     "NO_SUCH_ALIAS": "Alias does not exist",
     "NO_SUCH_INDEX": "x: no such index",
-    "FILTER_FULL": "non scaling filter is full",  # added after 0.5.0
+    "FILTER_FULL": "non scaling filter is full",
 }
 
 

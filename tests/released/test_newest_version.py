@@ -11,7 +11,8 @@ from tests.released.checks import assert_holds
 from tests.released.version import CURRENT, Program, Version, cluster, peers_since, restart, single
 from tests.support.cluster import STABLE_LEADERS, wait_until
 
-pytestmark = pytest.mark.parametrize("version", peers_since(3), ids=str)
+OLDER = [version for version in peers_since(3) if version.cluster_version < NEWEST_VERSION]
+pytestmark = pytest.mark.parametrize("version", OLDER, ids=str)
 
 NEWER_FORMAT = "written by a newer version of respkv (format {}; this version reads up to {})"
 

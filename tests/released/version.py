@@ -34,7 +34,8 @@ from respkv import cli
 from tests.support.cluster import DEFAULT_OPTIONS, ROOT, NodeProcess, TestCluster, environment, free_ports, wait_until
 
 HERE = Path(__file__).parent
-_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3, "47b943e": 4, "0bceddb": 4}  # oldest first
+# Oldest first.
+_CLUSTER_VERSIONS = {"e0675e3": 1, "bf34db6": 1, "c092177": 2, "0268fc1": 3, "47b943e": 4, "0bceddb": 4, "eabad28": 5}
 
 
 @dataclass(frozen=True)
@@ -74,6 +75,11 @@ class Version:
     def has_standby(self) -> bool:
         """Whether the version has the archive follower and the change feed."""
         return self.cluster_version >= 4
+
+    @property
+    def has_filters(self) -> bool:
+        """Whether the version has Bloom filters."""
+        return self.cluster_version >= 5
 
     @property
     def has_receipt(self) -> bool:
