@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import redis
 
+from respkv.cli import example
 from respkv.cli.commands import app
 from tests.scenarios.server.archiver import report
 from tests.support.cluster import ROOT, START_S, free_ports, running_cluster, wait_until
@@ -296,7 +297,7 @@ def test_a_node_serves_every_metric_of_the_rules_with_the_labels_of_the_unit_tes
 @pytest.mark.parametrize("name", ["systemd", "systemd-backup", "systemd-standby"])
 def test_systemd_accepts_the_printed_unit(name: str, tmp_path: Path) -> None:
     require("systemd-analyze")
-    unit = tmp_path / "respkv.service"
+    unit = tmp_path / example.FILES[name]
     unit.write_bytes(subprocess.check_output([sys.executable, "-m", "respkv", "example", name], timeout=START_S))
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=START_S)
     assert done.returncode == 0, done.stderr

@@ -36,7 +36,7 @@ from tests.support.machines import require
 from tests.support.page_cache import evict, eviction_problem
 from tests.support.running import stable_cluster
 from tests.support.s3_mock import S3Mock
-from tests.support.systemd import ARCHIVER, FOLLOWER, NODE, UNITS, Sandbox, allowed_calls, libseccomp, parse_service
+from tests.support.systemd import ARCHIVER, FOLLOWER, NODE, UNITS, Sandbox, allowed_calls, libseccomp, parse_section
 
 ENGINES = ["bitcask", "rocksdb"]
 KEYS = 600
@@ -68,7 +68,7 @@ def run_python(sandbox: Sandbox, code: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("unit", UNITS)
 def test_a_forbidden_call_does_not_kill_under_todays_unit(unit: str) -> None:
-    assert parse_service((ROOT / "conf" / unit).read_text())["SystemCallErrorNumber"] == ["ENOSYS"]
+    assert parse_section((ROOT / "conf" / unit).read_text())["SystemCallErrorNumber"] == ["ENOSYS"]
 
 
 def test_the_sandbox_reports_a_forbidden_call_in_a_thread_of_a_child_process(sandbox: Sandbox) -> None:

@@ -40,14 +40,14 @@ _APPLIED = """CapabilityBoundingSet DynamicUser Environment MemoryDenyWriteExecu
 # These deny what a user without capabilities can hardly do. Of the last two, only the calls that they disable apply.
 _PRIVILEGED = """LockPersonality ProtectClock ProtectControlGroups ProtectHostname ProtectKernelLogs
     ProtectKernelModules ProtectKernelTunables RestrictRealtime RestrictNamespaces RestrictSUIDSGID"""
-_NO_RESTRICTIONS = """EnvironmentFile ExecReload ExecStart LimitNOFILE LoadCredential OOMScoreAdjust Restart
-    RestartPreventExitStatus RestartSec SetCredential StateDirectoryMode SystemCallErrorNumber TimeoutStopSec Type
-    User"""
+_NO_RESTRICTIONS = """EnvironmentFile ExecReload ExecStart LimitNOFILE LoadCredential OOMPolicy OOMScoreAdjust Restart
+    RestartForceExitStatus RestartPreventExitStatus RestartSec SetCredential StateDirectoryMode SystemCallErrorNumber
+    TimeoutStopSec Type User"""
 # systemd cannot inspect the arguments of these calls, so it makes them fail with ENOSYS.
 _DISABLED_CALLS = {"RestrictNamespaces": "clone3", "RestrictSUIDSGID": "openat2"}
 
-Service = dict[str, list[str]]
-"""The words of each directive in a unit's section [Service]."""
+Section = dict[str, list[str]]
+"""The words of each directive in one section of a unit."""
 
 
 def _skip_or_fail(reason: str) -> NoReturn:
@@ -56,21 +56,21 @@ def _skip_or_fail(reason: str) -> NoReturn:
     pytest.skip(reason)
 
 
-def parse_service(unit: str) -> Service:
-    service: Service = {}
-    for name, value in re.findall(r"(?m)^(\w+)=(.*)", unit.partition("\n[Service]\n")[2].partition("\n[")[0]):
-        service.setdefault(name, []).extend(value.split())
-    return service
+def parse_section(unit: str, section: str = "Service") -> Section:
+    directives: Section = {}
+    for name, value in re.findall(r"(?m)^(\w+)=(.*)", unit.partition(f"\n[{section}]\n")[2].partition("\n[")[0]):
+        directives.setdefault(name, []).extend(value.split())
+    return directives
 
 
 @cache
-def _services(unit: str) -> list[Service]:
+def _services(unit: str) -> list[Section]:
     """Today's version of a unit, followed by the released ones."""
     texts = [(ROOT / "conf" / unit).read_text()]
     for version in VERSIONS:
         if _output("git", "-C", ROOT, "ls-tree", version.commit, f"conf/{unit}"):
             texts.append(_output("git", "-C", ROOT, "show", f"{version.commit}:conf/{unit}"))
-    services = [parse_service(text) for text in texts]
+    services = [parse_section(text) for text in texts]
     unknown = set().union(*services) - set(f"{_APPLIED} {_PRIVILEGED} {_NO_RESTRICTIONS}".split())
     assert not unknown, f"{unit} has directives that {__name__} must apply or list: {unknown}"
     return services
