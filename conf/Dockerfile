@@ -32,6 +32,8 @@ FROM python:3.13-slim
 RUN useradd --system --uid 6379 --home-dir /data respkv && install -d -o respkv -g root -m 0770 /data
 COPY --from=build /opt/respkv /opt/respkv
 COPY conf/image.toml /etc/respkv/respkv.toml
+# COPY keeps the mode that the file has in the checkout, which may be private.
+RUN chmod 644 /etc/respkv/respkv.toml
 USER 6379
 WORKDIR /data
 VOLUME /data

@@ -1,18 +1,19 @@
 # Three nodes, Prometheus and Grafana. From the root of the repository:
 #
-#   RESPKV_CLUSTER_SECRET=$(openssl rand -hex 32) docker compose -f conf/compose.yaml up --build
+#   export RESPKV_CLUSTER_SECRET=$(openssl rand -hex 32)
+#   chmod a+r conf/prometheus.yml conf/alerts.yml    # Prometheus runs as another user
+#   docker compose -f conf/compose.yaml up --build --wait
 #   redis-cli -p 6379
 #
-# Keep the same secret for later starts. The cluster view announces the names n1, n2 and n3, which resolve only inside
-# the `respkv` network; from outside, use the standalone view. The ports are published to this machine only; set
+# Keep the secret for later Compose commands. The cluster view announces the names n1, n2 and n3, which resolve only
+# inside the `respkv` network; from outside, use the standalone view. The ports are published to this machine only; set
 # RESPKV_REQUIREPASS before exposing them.
 name: respkv
 
 x-node: &node
-  build:
+  build:  # without `image`, each node gets its own tag; concurrent builds of one tag can fail
     context: ..
     dockerfile: conf/Dockerfile
-  image: respkv
   restart: unless-stopped
   stop_grace_period: 15s
   healthcheck:  # requests /readyz; `docker compose up --wait` returns once the cluster serves
@@ -26,7 +27,7 @@ x-node: &node
 
 x-environment: &environment
   RESPKV_CLUSTER_ID: compose
-  RESPKV_CLUSTER_SECRET: ${RESPKV_CLUSTER_SECRET:-${RESPKV_SECRET:?set RESPKV_CLUSTER_SECRET as shown above}}
+  RESPKV_CLUSTER_SECRET: ${RESPKV_CLUSTER_SECRET:?set it as shown at the top of conf/compose.yaml}
   RESPKV_REQUIREPASS: ${RESPKV_REQUIREPASS:-}
   RESPKV_CLUSTER_SHARDS: "3"  # spreads the load, but commands that span shards are slower
   RESPKV_CLUSTER_REPLICAS: "3"
