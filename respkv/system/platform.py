@@ -229,7 +229,7 @@ def read_without_caching(fd: int, size_bytes: int, offset: int) -> bytes | None:
     """Works like `os.pread`, but the kernel then drops the pages that this read has added to the page cache.
 
     Pages that were cached before stay, so a scan neither displaces the working set nor drops it. It returns None after
-    an error, and without RWF_DONTCACHE, which needs Linux 6.14 and a file system that supports it.
+    an error, as when the kernel or the file system does not support RWF_DONTCACHE.
     """
     if sys.platform != "linux":
         return None
