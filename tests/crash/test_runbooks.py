@@ -326,6 +326,7 @@ def upgrade_roll_back_and_raise(directory: Path) -> None:
     released = running_version(site)
     site.follow("Upgrade the nodes")
     assert running_version(site) == __version__ != released
+    site.follow("Update the units")
     site.follow("Roll back")
     assert running_version(site) == released
     site["n1"].check_keys()

@@ -33,8 +33,8 @@ WITH_OLD_TOOLS = {"Roll back to the development build", "From the 0.1.0 release"
 WITH_TUTORIAL_CA = {"Add a node with TLS"}
 # These need redis-cli. The plain scenarios follow them.
 WITH_REDIS_CLI = {"Lost keys", "Set up a standby", "Resynchronize a standby", "Fail over", "Move back to Redis"}
-# This one connects as "Undo a FLUSHALL" does.
-REDUNDANT = {"Undo one write"}
+# The first connects as "Undo a FLUSHALL" does, and the second does not connect.
+REDUNDANT = {"Undo one write", "Update the units"}
 LEFT_OUT = WITH_OLD_TOOLS | WITH_TUTORIAL_CA | WITH_REDIS_CLI | REDUNDANT
 # The scenario does the work of about four plain ones. Each of its commands has its own deadline.
 TIMEOUT_S = 4 * SCENARIO_S
