@@ -46,7 +46,8 @@ class Tunables(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """A table of the keydir is packed above this size, which is at most `SCAN_KEYS_MAX`."""
     keydir_unpacked_keys_max: int = 1_000_000
     keydir_small_table_keys: int = 16
-    """A keydir with more keys than the first limit packs every table that has more keys than the second."""
+    """A keydir with more keys than the first limit packs every table that has more keys than the second. The
+    replicas of a node share the first."""
     keydir_packed_leaf_keys_max: int = 2048
     """A packed leaf is split above this size. A lookup reads two bytes for each key of the leaf."""
     keydir_chunk_records: int = 1 << 18

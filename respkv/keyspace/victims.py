@@ -19,13 +19,10 @@ from respkv.keyspace.usage import Frequency, Recency
 
 EMPTY_BYTES: Final = 1000
 """The usage that is counted for an empty keyspace, so that a smaller `maxmemory` is always exceeded."""
-KEY_BYTES: Final = 120
-"""The memory overhead of a key, excluding its name."""
-EXPIRY_BYTES: Final = 200
-"""The memory overhead of an expiry."""
-PACKED_KEY_BYTES: Final = 30
-PACKED_EXPIRY_BYTES: Final = 30
-"""The same overheads where the key index is packed."""
+KEY_BYTES: Final = 30
+"""The memory overhead of a key in a packed key index, excluding its name."""
+EXPIRY_BYTES: Final = 30
+"""The same for an expiry."""
 PAGE_BYTES: Final = 200
 """The memory that the key index needs for one page of a large collection. Each page is stored under an internal key of
 its own."""
@@ -33,7 +30,11 @@ _TIMERS_SAMPLED_MAX: Final = 10_000
 
 
 def keys_bytes(db: Db, rng: random.Random) -> int:
-    """An estimate of the memory that the keys of a shard use, or of the engine's buffers if the keys are on disk."""
+    """An estimate of the memory that the keys of a shard use, or of the engine's buffers if the keys are on disk.
+
+    All keys count as packed. Which of them are depends on the replica's history, and a restart or a snapshot must not
+    change how many fit. `ReplicaStore` limits the number of the others.
+    """
     if not db.engine.has_keys_in_memory:
         return db.engine.index_bytes()
     count = len(db.engine)
@@ -45,17 +46,7 @@ def keys_bytes(db: Db, rng: random.Random) -> int:
     )
     names = count * sum(lengths) // max(1, len(lengths))
     pages = db.engine.bucket_size(PAGES_BUCKET)
-    key_bytes, expiry_bytes = _overheads(db)
-    return int(count * key_bytes + db.engine.expiring_count * expiry_bytes) + names + pages * PAGE_BYTES
-
-
-def _overheads(db: Db) -> tuple[float, float]:
-    """The average memory overhead of a key, and of an expiry."""
-    share = (packed := db.engine.packed_count) and packed / len(db.engine)
-    return (
-        KEY_BYTES - share * (KEY_BYTES - PACKED_KEY_BYTES),
-        EXPIRY_BYTES - share * (EXPIRY_BYTES - PACKED_EXPIRY_BYTES),
-    )
+    return count * KEY_BYTES + db.engine.expiring_count * EXPIRY_BYTES + names + pages * PAGE_BYTES
 
 
 def random_keys(db: Db, sample_size: int, rng: random.Random) -> list[bytes]:
@@ -107,10 +98,9 @@ def enough(db: Db, keys: list[bytes], memory_bytes: int, data_bytes: int = 0) ->
     all of `keys`. The pages of large collections count if `db` tracks drops. Raises `Damaged` if a data file cannot be
     read."""
     engine, drops = db.engine, db.drops
-    key_bytes, expiry_bytes = map(int, _overheads(db))
     for count, key in enumerate(keys, 1):
         pages, pages_bytes = (0, 0) if drops is None else drops.size_of(key)
-        memory_bytes -= key_bytes + len(key) + (expiry_bytes if engine.expiry(key) else 0) + pages * PAGE_BYTES
+        memory_bytes -= KEY_BYTES + len(key) + (EXPIRY_BYTES if engine.expiry(key) else 0) + pages * PAGE_BYTES
         if data_bytes > 0:
             data_bytes -= engine.stored_bytes(key) + pages_bytes
         if memory_bytes <= 0 and data_bytes <= 0:

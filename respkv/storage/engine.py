@@ -70,6 +70,7 @@ class EngineOptions(BucketLayout, total=False):
     is called periodically while the data is loaded, and may sleep to limit the CPU usage. With `repairs_files`, an
     engine that can do so opens corrupt files whose keys are known, and repairs them (`Maintenance.corrupt_files`).
     The caller can apply the entries after `required_index` again, so the loss of only those need not raise `Damaged`.
+    `unpacked_keys_max` returns the number of keys above which a key index in memory gives up speed to save memory.
     """
 
     disk: Disk | None
@@ -79,6 +80,7 @@ class EngineOptions(BucketLayout, total=False):
     pause: Callable[[], None]
     repairs_files: bool
     required_index: int
+    unpacked_keys_max: Callable[[], int] | None
     tunables: Tunables
 
 
@@ -351,10 +353,6 @@ class Statistics(Protocol):
     @property
     def expiry_index_bytes(self) -> int:
         """The memory used by the table of expiries."""
-
-    @property
-    def packed_count(self) -> int:
-        """The number of keys, without the hidden ones, that the key index holds in its compact form."""
 
     def key_index_bytes(self, key: bytes) -> int:
         """The memory used by `key`, including its share of the key index and of the table of expiries."""

@@ -31,7 +31,7 @@ from respkv.config import Config
 from respkv.keyspace.collections.dropped import DropTracker
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.usage import NEVER, Frequency, Recency
-from respkv.keyspace.victims import EMPTY_BYTES, PACKED_KEY_BYTES, PAGE_BYTES, enough, keys_bytes, victims
+from respkv.keyspace.victims import EMPTY_BYTES, KEY_BYTES, PAGE_BYTES, enough, keys_bytes, victims
 from respkv.net.schema import Message
 from respkv.peers.messenger import Messenger
 from respkv.peers.service import Service
@@ -273,7 +273,7 @@ class Evictor(Service):
         if shard in self._evicting or not drops.knows_sizes or replica.handle.group is None:
             return True
         memory, data, key_count = self._memory.share_of(shard), self._data.share_of(shard), len(db.engine)
-        count = max(memory.victim_count(key_count, PACKED_KEY_BYTES), data.victim_count(key_count, 1))
+        count = max(memory.victim_count(key_count, KEY_BYTES), data.victim_count(key_count, 1))
         if not count:  # removing the orphans will do
             return True
         keys = victims(db, self._policy, min(VICTIMS_MAX, count), self._samples, self._rng)

@@ -46,6 +46,8 @@ CONFIGURATION_KEY = system_key(b"raft-configuration")  # the record's version is
 UNREADABLE_NAME = "unreadable"
 _VERIFIED = "the other replicas have been verified"
 _NO_SPACE = f"a snapshot fits only in their place, and {_VERIFIED}"
+# An unpacked key takes about 140 bytes more than it counts toward `maxmemory`. This keeps that to a seventh of it.
+_MAXMEMORY_PER_UNPACKED_KEY_BYTES = 1024
 
 
 def configuration_record(engine: Reader, index: int, command: bytes) -> Columns:
@@ -322,8 +324,16 @@ class ReplicaStore:
             pause=pause,
             repairs_files=True,
             required_index=required_index,
+            unpacked_keys_max=self._unpacked_keys_max,
             tunables=self._tunables,
         )
+
+    def _unpacked_keys_max(self) -> int:
+        """This replica's share of the keys that the node may leave unpacked. It may be called in any thread."""
+        keys_max = self._tunables.keydir_unpacked_keys_max
+        if limit_bytes := self.config.maxmemory_bytes:
+            keys_max = min(keys_max, limit_bytes // _MAXMEMORY_PER_UNPACKED_KEY_BYTES)
+        return keys_max // max(1, len(self._journal.logs))
 
     def _open(
         self, opener: Callable[..., Engine], on_damage: OnDamage, pause: Callable[[], None], required_index: int = 0

@@ -101,6 +101,7 @@ class Bitcask(KeydirQueries):
         on_damage: called with each corruption that is detected after opening, before `Damaged` is raised.
         repairs_files: keep key logs, open corrupt files whose keys are known, and repair them (`corrupt_files`).
         required_index: the index after which the caller can commit the batches again (see `lost_frames`).
+        unpacked_keys_max: returns the current number of keys above which the keydir is packed; by default a million.
         tunables: internal limits, which only tests change.
 
     Raises `Locked` if the directory is already open, `WrongEngine` if another engine wrote it, `Damaged` if its data is
@@ -127,18 +128,20 @@ class Bitcask(KeydirQueries):
         on_damage: OnDamage = ignore_damage,
         repairs_files: bool = False,
         required_index: int = 0,
+        unpacked_keys_max: Callable[[], int] | None = None,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         if not 1024 <= segment_bytes < FILE_BYTES_MAX:
             raise ValueError(f"segment_bytes must be from 1024 to {FILE_BYTES_MAX - 1}, not {segment_bytes}")
         disk = disk or Disk()
-        keydir = Keydir(buckets, bucket_of, hidden, groups, tunables)
+        keydir = Keydir(buckets, bucket_of, hidden, groups, tunables, unpacked_keys_max)
         super().__init__(Path(path), keydir, disk, cache_bytes, tunables, on_damage)
         self.repairs_files = repairs_files
         self.segment_bytes = segment_bytes
         self._merge_dead_ratio = merge_dead_ratio
         self.failed = False
         """Set when a write or sync fails. Only reads are allowed until the directory is reopened."""
+        self._packed_at = (-1, -1)  # `written_bytes` and the limit when the keydir was last packed
         self._write_times = WriteTimes()
         self._meter: DataMeter | None = None
         self._appended = (0, 0, 0)  # file number, start and end of the records of the last frame
@@ -738,6 +741,10 @@ class Bitcask(KeydirQueries):
 
     def pack_keydir(self) -> Iterator[None]:
         """Packs the keydir in slices if it has many keys."""
+        keys_max = self._keydir.unpacked_keys_max()
+        if sum(file.rows for file in self.files) <= keys_max or self._packed_at == (self.written_bytes, keys_max):
+            return
+        self._packed_at = (self.written_bytes, keys_max)
         for _ in self._keydir.pack():
             self._positions = None
             yield

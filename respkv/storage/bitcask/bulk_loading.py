@@ -187,7 +187,7 @@ class BulkLoader:
 
     def _is_large(self) -> bool:
         """Whether the keydir will have so many keys that it is packed. Some deleted keys may count too."""
-        size, size_max = 0, self._keydir.tunables.keydir_unpacked_keys_max
+        size, size_max = 0, self._keydir.unpacked_keys_max()
         if sum(len(buffers.rows) for buffers in self._buffers.values()) <= size_max * _ROW.itemsize:
             return False
         for buffers in self._buffers.values():

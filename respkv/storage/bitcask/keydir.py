@@ -77,6 +77,7 @@ class Keydir:
         hidden: int | range = 0,
         groups: Sequence[range] = (),
         tunables: Tunables = DEFAULT_TUNABLES,
+        unpacked_keys_max: Callable[[], int] | None = None,
     ) -> None:
         self.hidden = range(buckets - hidden, buckets) if isinstance(hidden, int) else hidden
         if not 0 <= self.hidden.start <= self.hidden.stop <= buckets or len(self.hidden) == buckets:
@@ -94,6 +95,7 @@ class Keydir:
         self.packing = Packing(tunables.keydir_packed_leaf_keys_max, self.readers)
         self._has_packed_tables = False
         self._dict_keys_max = tunables.keydir_dict_keys_max
+        self.unpacked_keys_max = unpacked_keys_max or (lambda: tunables.keydir_unpacked_keys_max)
         self.tunables = tunables
 
     def __iter__(self) -> Iterator[bytes]:
@@ -152,7 +154,7 @@ class Keydir:
     def pack(self) -> Iterator[None]:
         """Packs all but the smallest tables if the keydir has many keys. Yields after each slice."""
         sizes, keys = list(map(len, self.buckets)), 0
-        if sum(sizes) <= self.tunables.keydir_unpacked_keys_max or sum(sizes) == self.packing.size:
+        if sum(sizes) <= self.unpacked_keys_max() or sum(sizes) == self.packing.size:
             return
         for bucket in compress(count(), map(self.tunables.keydir_small_table_keys.__lt__, sizes)):
             table = self.buckets[bucket]

@@ -79,7 +79,6 @@ class BitcaskMaintenance:
         self._steps: Steps | None = None
         self._task: Task | None = None
         self._tallied_at = NEVER  # `written_bytes` at the last tally
-        self._packed_at = NEVER  # `written_bytes` when the keydir was last packed
         self._choice_due = False
         self._passes = 0
         self._swept_at = NEVER  # `written_bytes` at the last sweep
@@ -142,7 +141,7 @@ class BitcaskMaintenance:
             for file in [file for file in cask.files if file.corrupt]:
                 yield from self._repair(file)
         while True:
-            yield from self._pack_keydir()
+            yield from cask.pack_keydir()
             while cask.discard():
                 yield None
             if unsealed := [file for file in cask.files[:-1] if not file.sealed]:
@@ -163,13 +162,6 @@ class BitcaskMaintenance:
                 yield from self._write_hint(unhinted[0])
             else:
                 return
-
-    def _pack_keydir(self) -> Steps:
-        cask = self._cask
-        may_be_large = sum(file.rows for file in cask.files) > cask.tunables.keydir_unpacked_keys_max
-        if may_be_large and self._packed_at != cask.written_bytes:
-            self._packed_at = cask.written_bytes
-            yield from cask.pack_keydir()
 
     def _repair(self, file: DataFile) -> Steps:
         """Advances the repair of a corrupt file. Raises `Damaged` once if that is impossible."""

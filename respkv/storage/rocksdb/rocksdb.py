@@ -50,6 +50,7 @@ class RocksDB(RocksDBReader):
     """An open RocksDB data directory. Implements `respkv.storage.engine.Engine`, which documents the members;
     `EngineOptions` there documents the arguments. `repairs_files` has no effect, because a corrupt block stays in its
     file and fails every compaction. Nor has `required_index`: the loss of any synced entry raises `Damaged`.
+    `unpacked_keys_max` is not called, because the keys are on disk.
 
     Opening a database writes new files. On a full disk it is opened only for reading, and writes raise that `OSError`.
     The same holds while a frozen view or a reader keeps the engine alive that a full disk has made the caller close.
@@ -58,7 +59,7 @@ class RocksDB(RocksDBReader):
     """
 
     has_keys_in_memory = False
-    expiry_index_bytes = packed_count = 0
+    expiry_index_bytes = 0
 
     def __init__(
         self,
@@ -76,6 +77,7 @@ class RocksDB(RocksDBReader):
         on_damage: OnDamage = ignore_damage,
         repairs_files: bool = False,
         required_index: int = 0,
+        unpacked_keys_max: Callable[[], int] | None = None,
         tunables: Tunables = DEFAULT_TUNABLES,
     ) -> None:
         layout = Layout(buckets, bucket_of, hidden, groups)
