@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 from respkv.keyspace.chains import ChainBatch
 from respkv.storage.batch import EXPIRED, Patch, State
 from respkv.storage.record import Record
+
+PendingWatches = dict[bytes, list[tuple[list[Any], int]]]
+"""By key, replies to WATCH and the position of the key's version in each (`respkv.shard.state.watches`)."""
 
 
 @dataclass(slots=True, eq=False)
@@ -22,7 +26,7 @@ class Changes:
     misses: int = 0
     patched: list[bytes] = field(default_factory=list)  # large strings that were partially updated
     raws: set[bytes] = field(default_factory=set)  # strings modified in place: see `respkv.keyspace.strings`
-    watch_versions: dict[bytes, tuple[int, float]] = field(default_factory=dict)  # see `respkv.shard.state.watches`
+    pending_watches: PendingWatches = field(default_factory=dict)
     after: list[Callable[[], None]] = field(default_factory=list)  # called when the entry is applied
     retained: dict[bytes | None, int] = field(default_factory=dict)  # see `retain`
     retained_bytes: int = 0  # the part of `batch.put_bytes` that `retain` has added

@@ -60,7 +60,7 @@ class StringOps(WriteTxn):
     def set_strings(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Sets each of `keys` to a string without expiry."""
         changes = self._begin_write()
-        if self.observer is not None or changes.raws or changes.watch_versions:
+        if self.observer is not None or changes.raws or changes.pending_watches:
             for key, value in zip(keys, values, strict=True):
                 self.set_string(key, value)
         else:
@@ -77,9 +77,9 @@ class StringOps(WriteTxn):
         changes.batch.put_encoded([], keys, sizes, records)
         self._mark_ready(keys)
         changes.raws.difference_update(keys)
-        if changes.watch_versions:
+        if changes.pending_watches:
             for key in keys:
-                changes.watch_versions.pop(key, None)
+                changes.pending_watches.pop(key, None)
 
     def put_long(self, key: bytes, value: list[memoryview]) -> None:
         """Executes an option-less SET whose large value is given in chunks, which avoids copying it."""

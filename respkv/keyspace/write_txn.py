@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from respkv.keyspace.chains import ChainBatch
-from respkv.keyspace.changes import Changes
+from respkv.keyspace.changes import Changes, PendingWatches
 from respkv.keyspace.collections.dropped import DropTracker
 from respkv.keyspace.collections.page_cache import PageCache
 from respkv.keyspace.events import Observer
@@ -145,13 +145,12 @@ class WriteTxn(ReadView):
         return self._begin_write().after
 
     @property
-    def watch_versions(self) -> dict[bytes, tuple[int, float]]:
-        """The version number and WATCH time of each key that was watched after the open write transaction wrote it.
+    def pending_watches(self) -> PendingWatches:
+        """The keys that were watched after the open write transaction wrote them.
 
-        A further write removes the key from this dict. That invalidates the version, so the watching client's EXEC
-        aborts.
+        A further write removes the key from this dict, so that the watching client's EXEC aborts.
         """
-        return self._begin_write().watch_versions
+        return self._begin_write().pending_watches
 
     @property
     def is_full(self) -> bool:
@@ -189,7 +188,7 @@ class WriteTxn(ReadView):
 
     def _begin_write(self, key: bytes | None = None, keeps_value: bool = False) -> Changes:
         """Returns the open transaction's changes. If `key` is given, first signals it as ready to any clients blocked
-        on it, removes it from `watch_versions` and, unless `keeps_value`, stops reporting its OBJECT ENCODING as
+        on it, removes it from `pending_watches` and, unless `keeps_value`, stops reporting its OBJECT ENCODING as
         `raw`."""
         changes = self._changes
         if changes is None:
@@ -199,8 +198,8 @@ class WriteTxn(ReadView):
                 self.ready[key] = None
             if changes.raws and not keeps_value:
                 changes.raws.discard(key)
-            if changes.watch_versions:
-                changes.watch_versions.pop(key, None)
+            if changes.pending_watches:
+                changes.pending_watches.pop(key, None)
         return changes
 
     def _mark_ready(self, keys: Iterable[bytes]) -> None:

@@ -43,9 +43,7 @@ OF_CLUSTERS = "cluster"
 """How the names of clients end that use the cluster view."""
 
 AT_FAILOVER = {
-    "arq": "AssertionError: it was not queued",  # for the same reason as pottery
     "cashews": "CacheBackendInteractionError",  # its one-second reply timeout can be shorter than an election
-    "pottery": "WatchError",  # a new leader aborts an EXEC whose WATCH went to an earlier leader
 }
 
 # Celery counts a chord's results with scripts. If one fails, it reports only the class of the error.

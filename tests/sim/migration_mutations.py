@@ -28,6 +28,7 @@ from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.migration import PURGED
 from respkv.shard.protocol.operations import system_op
 from respkv.shard.state import migration as ops
+from respkv.shard.state import watches
 from respkv.shard.state.locks import Locks
 from respkv.shard.state.machine import Machine
 from tests.sim.planting import Replace, mutation, wrap
@@ -183,6 +184,11 @@ def writes_behind_handover(replace: Replace) -> None:
 @mutation("rule 20: a watch outlasts the handover of its key")
 def watches_outlast_handover(replace: Replace) -> None:
     replace(Machine, "_forget_moved_keys", lambda _self, _moved: None)
+
+
+@mutation("rule 20: the target takes the source's log index in a watched key's version for its own")
+def versions_without_slot_epoch(replace: Replace) -> None:
+    replace(watches, "_version", lambda _db, index: index)
 
 
 @mutation("a migration obeys `appendfsync no`")

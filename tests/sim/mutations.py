@@ -6,7 +6,6 @@ with `finds`. The others need random faults: `find` tries one seed after another
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Callable
 from typing import Any, cast
@@ -53,6 +52,7 @@ from respkv.shard.state import legacy
 from respkv.shard.state.clock import ShardTime
 from respkv.shard.state.executor import Executor
 from respkv.shard.state.machine import Machine
+from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.wait_queues import WaitQueues
 from respkv.shard.state.watches import Watches
 from respkv.storage.batch import CLEAR_FIELD, Patch
@@ -570,31 +570,53 @@ def gives_up_early(replace: Replace) -> None:
 
 @mutation("EXEC ignores the watched keys")
 def watched_keys_ignored(replace: Replace) -> None:
-    replace(Executor, "_is_unchanged_since_watch", lambda self, watched: True)
+    replace(Executor, "_are_unchanged_since_watch", lambda self, watched: True)
 
 
 @mutation("watched keys are compared by value")
 def watched_by_value(replace: Replace) -> None:
-    def is_the_same(self: Executor, watched: Watched) -> bool:
-        return not self._db.has_written(watched.key) and self._db.fingerprint(watched.key) == watched.fingerprint
+    def is_the_same(self: Executor, watched: list[Watched]) -> bool:
+        db = self._db
+        return all(not db.has_written(each.key) and db.fingerprint(each.key) == each.fingerprint for each in watched)
 
-    replace(Executor, "_is_unchanged_since_watch", is_the_same)
+    replace(Executor, "_are_unchanged_since_watch", is_the_same)
 
 
-@mutation("two leaders can give a watched key the same version")
+@mutation("a WATCH under a new leader makes older versions of its key valid")
 def versions_of_another_leader(replace: Replace) -> None:
+    @wrap(replace, Watches, "are_current")
+    def are_current(original: Any, self: Watches, db: Any, watched: list[Watched]) -> bool:
+        return bool(original(self, db, [each for each in watched if each.key not in self.watch_versions]))
 
-    @wrap(replace, Watches, "clear")
-    def clear(original: Any, self: Watches) -> None:
+
+@mutation("a new leader aborts every transaction whose WATCH it did not answer")
+def watches_end_with_the_leadership(replace: Replace) -> None:
+    @wrap(replace, Machine, "reset_leader_state")
+    def reset_leader_state(original: Any, self: Machine) -> None:
         original(self)
-        self._numbers = itertools.count()
+        self._shared.recent_writes.forget(self.applied + 1)
+
+
+@mutation("a new leader overlooks the writes that it applied as a follower")
+def write_history_only_of_the_leader(replace: Replace) -> None:
+    @wrap(replace, Machine, "reset_leader_state")
+    def reset_leader_state(original: Any, self: Machine) -> None:
+        original(self)
+        self._shared.recent_writes.forget(0)
+
+
+@mutation("the write history claims to cover the time before a restart or snapshot")
+def write_history_without_a_start(replace: Replace) -> None:
+    @wrap(replace, RecentWrites, "__init__")
+    def init(original: Any, self: RecentWrites, _applied: int, bytes_max: int) -> None:
+        original(self, 0, bytes_max)
 
 
 @mutation("entries of version 0.1.0 check watched keys by a leader's versions", seed=1, **_LEGACY)
 def old_entries_by_versions(replace: Replace) -> None:
 
     @wrap(replace, Executor, "run")
-    def run_by_stamps(original: Any, self: Executor, *args: Any, is_untouched: Any = None, **options: Any) -> Any:
+    def run_by_stamps(original: Any, self: Executor, *args: Any, are_untouched: Any = None, **options: Any) -> Any:
         return original(self, *args, **options)
 
 

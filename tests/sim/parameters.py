@@ -193,6 +193,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         log_chunk_bytes=mib,
         large_value_bytes=mib,
         slow_response_bytes=parameters.slow_response_bytes,
+        write_history_bytes_max=4 * mib,
         entry_replies_bytes_max=min(mib, Tunables().entry_replies_bytes_max),
         page_items_max=parameters.page_items,
         replication_message_bytes=parameters.message_bytes,

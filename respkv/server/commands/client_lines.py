@@ -8,6 +8,8 @@ from respkv.server.clients.connection import Connection
 from respkv.server.clients.registry import ClientRegistry
 from respkv.server.routing import SlotRouter
 from respkv.server.session.subscriptions import CHANNEL, PATTERN, SHARD_CHANNEL
+from respkv.shard.handle import ShardHandle
+from respkv.shard.protocol.transaction import Watched
 
 
 def client_line(clients: ClientRegistry, router: SlotRouter, connection: Connection, command: str) -> bytes:
@@ -86,9 +88,11 @@ def flags_of(router: SlotRouter, connection: Connection) -> str:
 
 def _is_dirty(router: SlotRouter, connection: Connection) -> bool:
     """Returns whether a key that the client watches has changed. Only this node's replicas are checked."""
-    for key, watched in connection.session.watched.items():
-        handle = router.handle_of(client_key(key)[1])
+    by_shard: dict[ShardHandle, list[Watched]] = {}
+    for key, each in connection.session.watched.items():
+        by_shard.setdefault(router.handle_of(client_key(key)[1]), []).append(each)
+    for handle, watched in by_shard.items():
         machine = handle.machine
-        if machine is not None and not machine.is_unchanged_since_watch(watched, check_version=handle.leads):
+        if machine is not None and not machine.are_unchanged_since_watch(watched, check_versions=handle.leads):
             return True
     return False

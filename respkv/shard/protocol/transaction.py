@@ -5,8 +5,8 @@
 | `EXEC_OP`  | MessagePack `[watched, commands]` (`Transaction`) | the commands' replies, or a null array      |
 | `WATCH_OP` | keys                                              | for each key, its fingerprint and a version |
 
-A fingerprint is a checksum of a key's contents. A key's version is a number from the leader that stays valid until the
-key is written.
+A fingerprint is a checksum of a key's contents. A key's version is a number that only leaders interpret
+(`respkv.shard.state.watches`).
 
 All writes of a transaction are in one Raft entry, so no read sees an intermediate state. As in Redis, a command's error
 is an element of the reply, and nothing is rolled back.

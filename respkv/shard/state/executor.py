@@ -161,7 +161,7 @@ class Executor:
         self._settings = settings
         self._lookups = lookups
         self._counts: LookupCounts | Result = lookups  # an execution's lookups count once its entry is applied
-        self._is_untouched: Callable[[Watched], bool] = self._is_unchanged_since_watch
+        self._are_untouched: Callable[[list[Watched]], bool] = self._are_unchanged_since_watch
         self._admit: Admit | None = None
         self._queried_s = 0.0  # by the brief queries of the current execution
         self._handlers: dict[bytes, Callable[[list[bytes], Db], Reply]] = {  # one for each row of `OPERATIONS`
@@ -195,7 +195,7 @@ class Executor:
         now_ms: int,
         runs: Iterable[Run],
         body: Sequence[memoryview] = (),
-        is_untouched: Callable[[Watched], bool] | None = None,
+        are_untouched: Callable[[list[Watched]], bool] | None = None,
         may_stop: Callable[[int], bool] = lambda _count: False,
         admit: Admit | None = None,
     ) -> Result:
@@ -203,7 +203,7 @@ class Executor:
 
         Args:
             body: the values of the large SETs in `runs`, in chunks.
-            is_untouched: returns whether a watched key is unchanged. It replaces the usual check for WATCH.
+            are_untouched: returns whether watched keys are unchanged. It replaces the usual check for WATCH.
             may_stop: after `slow_run_s`, the execution stops after the n-th command if `may_stop(n)` is true.
             admit: `admit(position, size)` returns whether the command at `position` may have a large reply.
 
@@ -213,7 +213,7 @@ class Executor:
         """
         db, observer, result = self._db, self._db.observer, Result()
         db.now_ms = now_ms
-        self._is_untouched = is_untouched or self._is_unchanged_since_watch
+        self._are_untouched = are_untouched or self._are_unchanged_since_watch
         self._counts, self._admit, self._queried_s = result, admit, 0.0
         db.begin()
         db.ready.clear()
@@ -230,6 +230,8 @@ class Executor:
             if observer is not None:
                 result.observed = observer.take()
             self._counts, self._admit = self._lookups, None
+        if result.changes.pending_watches:
+            self._shared.watches.finish_execution(result.changes)
         result.hits += result.changes.hits
         result.misses += result.changes.misses
         return result
@@ -486,7 +488,7 @@ class Executor:
         transaction = transaction_of(args)
         if transaction.announces_size:
             return replies_or_size(self._db, transaction.commands, self.run_command)
-        if not all(map(self._is_untouched, transaction.watched)):
+        if transaction.watched and not self._are_untouched(transaction.watched):
             return NULL_ARRAY
         replies: list[Reply] = []
         meter = Meter(self._db.tunables)
@@ -525,11 +527,13 @@ class Executor:
         position = len(self._counts.replies) if isinstance(self._counts, Result) else None
         return self._cross_shard.execute(self._local, args, position)
 
-    def _is_unchanged_since_watch(self, watched: Watched) -> bool:
-        """Whether a watched key has been neither written nor expired since WATCH."""
-        db, key = self._db, watched.key
-        is_unwritten = not db.has_written(key) and self._shared.watches.is_current(watched)
-        return is_unwritten and db.exists(key) == bool(watched.fingerprint)
+    def _are_unchanged_since_watch(self, watched: list[Watched]) -> bool:
+        """Whether the watched keys have been neither written nor expired since WATCH."""
+        db = self._db
+        for each in watched:
+            if db.has_written(each.key) or db.exists(each.key) != bool(each.fingerprint):
+                return False
+        return self._shared.watches.are_current(db, watched)
 
     def _set_system_record(self, name: bytes, known: bytes, version: bytes, content: bytes) -> Reply:
         """Compare-and-set on a system record, which holds cluster-wide state such as the ACL users.

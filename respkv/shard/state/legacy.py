@@ -40,14 +40,14 @@ def apply_in_slices(machine: Machine, index: int, term: int, head: bytes, body: 
 def _run(machine: Machine, now_ms: int, entry: LegacyEntry, body: Sequence[memoryview] = ()) -> Result:
     db = machine.db
 
-    def is_untouched(watched: Watched) -> bool:
-        return not db.has_written(watched.key) and db.fingerprint(watched.key) == watched.fingerprint
+    def are_untouched(watched: list[Watched]) -> bool:
+        return all(not db.has_written(each.key) and db.fingerprint(each.key) == each.fingerprint for each in watched)
 
     runs: list[Run] = [run for run in entry.runs if not (isinstance(run, Guarded) and run.commands == [[EXEC_OP]])]
     patches, ahead_ms = db.patches, db.ahead_ms
     db.patches, db.ahead_ms = False, 0
     try:
-        return machine.run(now_ms, runs, body, is_untouched=is_untouched)
+        return machine.run(now_ms, runs, body, are_untouched=are_untouched)
     except CommandHitCorruption as hit:
         raise hit.corruption from None
     finally:

@@ -84,13 +84,14 @@ class Machine:
         self.time = time or ShardTime(engine, self._unix_ms, clock)
         self.db = Db(engine, clock.now) if shared is None else shared.db.reader()
         if shared is None:
+            recent_writes = RecentWrites(engine.applied, engine.tunables.write_history_bytes_max)
             shared = SharedState(
                 self.db,
                 Indexes(
                     self.db, clock.now, self.settings.on_index_work, self.settings.compute, self.settings.announce_stall
                 ),
-                SlowQueries(self._run_in_background, clock.now, self.settings.on_index_work), Watches(clock),
-                WaitQueues(engine.applied), RecentWrites(engine.applied),
+                SlowQueries(self._run_in_background, clock.now, self.settings.on_index_work),
+                Watches(clock, recent_writes), WaitQueues(engine.applied), recent_writes,
                 Locks(engine, clock, self.settings.on_lock_change),
             )  # fmt: skip
             self._advance_clock()
@@ -204,7 +205,7 @@ class Machine:
         message. It is also so if it may have seen a key expire, since only an entry's timestamp makes that final.
         """
         changes = result.changes
-        if changes.batch.changes or changes.batch.cleared or changes.after or changes.watch_versions or result.served:
+        if changes.batch.changes or changes.batch.cleared or changes.after or changes.pending_watches or result.served:
             return True
         if result.observed is not None and any(result.observed):
             return True
@@ -252,11 +253,9 @@ class Machine:
         self._read_at = _NEVER
         if result is not None:
             self.keep_effects(result)
-        if self.watches.watch_versions or (result is not None and result.changes.watch_versions):
+        if self.watches.watch_versions or (result is not None and result.changes.pending_watches):
             self.watches.applied(columns.keys, None if result is None else result.changes)
-        cross_shard = self.settings.cross_shard
-        if cross_shard is not None and cross_shard.is_enabled:
-            self._shared.recent_writes.note(self.engine.applied, columns)
+        self._shared.recent_writes.note(self.engine.applied, columns)
         if self.migration.copy is not None:
             self.migration.copy.note(columns)
         if columns.fields and RECORDS_BUCKET in columns.buckets:
@@ -440,14 +439,17 @@ class Machine:
         for key in keys:
             self.db.check_expiry_applied(key)
 
-    def is_unchanged_since_watch(self, watched: Watched, *, check_version: bool) -> bool:
-        """Whether a key's contents have the same checksum (fingerprint) as at WATCH, for CLIENT LIST.
+    def are_unchanged_since_watch(self, watched: list[Watched], *, check_versions: bool) -> bool:
+        """Whether the keys' contents have the same checksums (fingerprints) as at WATCH, for CLIENT LIST.
 
-        `check_version`, for use on the leader, also requires that no applied entry has written the key since.
+        `check_versions`, for use on the leader, also requires that no applied entry has written the keys since.
         """
         self.db.now_ms = self.time.now_ms()
-        if check_version and not self.watches.is_current(watched):
+        if check_versions and not self.watches.are_current(self.db, watched):
             return False
+        return all(map(self._has_fingerprint, watched))
+
+    def _has_fingerprint(self, watched: Watched) -> bool:
         try:
             return without_waiting(self.fetcher, self.db.fingerprint, watched.key) == watched.fingerprint
         except ColdRead:  # a recent write would be cached

@@ -1,58 +1,103 @@
-"""Remembers which keys the last few log entries of a shard wrote, to validate reads that span shards.
+"""The write history: which keys the latest log entries of a shard wrote. Every replica keeps it in memory.
 
-Such a read fetches its values from each shard, and then asks each shard whether they are still current. If all are,
-they were current together at the moment between the two phases.
+It validates a WATCH that another leader has answered, and a read that spans shards. Such a read fetches its values from
+each shard, and then asks each shard whether they are still current. If all are, they were current together at the
+moment between the two phases.
+
+Only a 64-bit hash of each key is kept. A collision can make a key count as written, but never hides a write.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from array import array
+from bisect import bisect_right
+from collections.abc import Mapping
+from itertools import pairwise
+from struct import pack
 from typing import Final
 
 from respkv.keyspace.db import Db
 from respkv.keyspace.system import timer_key
 from respkv.storage.batch import CLEAR_FIELD, Columns
 
-ENTRIES_MAX: Final = 32
-KEYS_MAX: Final = 4096  # an entry with more keys counts as writing all keys
+_WORD_BYTES: Final = 8
+_ENTRY_WORDS: Final = 2
+_SEARCHES_MAX: Final = 8  # for more keys, one pass with a set is faster than a search for each
 
 
 class RecentWrites:
-    """The keys of the last `ENTRIES_MAX` entries that a replica has applied after the log index `applied`."""
+    """The write history after the log index `applied`. Beyond `bytes_max`, its oldest quarter is dropped."""
 
-    def __init__(self, applied: int) -> None:
-        self._known_after = applied
-        self._entries: deque[tuple[int, list[bytes]]] = deque()
-
-    def note(self, index: int, columns: Columns) -> None:
-        """Records the keys that the applied entry `index` wrote. `columns` holds its writes as parallel lists."""
-        entries, fields = self._entries, columns.fields
-        if len(columns.keys) > KEYS_MAX or (fields and fields[0] == CLEAR_FIELD):
-            self.forget(index)
-            return
-        entries.append((index, columns.keys))
-        if len(entries) > ENTRIES_MAX:
-            self._known_after = entries.popleft()[0]
+    def __init__(self, applied: int, bytes_max: int) -> None:
+        self._words_max = bytes_max // _WORD_BYTES
+        self.forget(applied)
 
     def forget(self, index: int) -> None:
         """Counts the applied entry `index` as writing all keys."""
-        self._known_after = index
-        self._entries.clear()
+        self._hashes = array("q")
+        self._dropped = 0  # the number of hashes before those, which `_ends` still counts
+        # For each entry, its index and the end of its hashes. The first one only marks where the history starts.
+        self._indexes, self._ends = array("q", [index]), array("q", [0])
+
+    def note(self, index: int, columns: Columns) -> None:
+        """Records the keys that the applied entry `index` wrote. `columns` holds its writes as parallel lists."""
+        if columns.fields and columns.fields[0] == CLEAR_FIELD:
+            self.forget(index)
+            return
+        hashes = self._hashes
+        hashes.extend(map(hash, columns.keys))
+        self._indexes.append(index)
+        self._ends.append(self._dropped + len(hashes))
+        if len(hashes) + len(self._ends) * _ENTRY_WORDS > self._words_max:
+            self._trim()
+
+    def _trim(self) -> None:
+        ends = self._ends
+
+        def offset(at: int) -> int:
+            return ends[at] + at * _ENTRY_WORDS
+
+        first = bisect_right(range(len(ends) - 1), offset(len(ends) - 1) - self._words_max * 3 // 4, key=offset)
+        del self._hashes[: ends[first] - self._dropped], self._indexes[:first], ends[:first]
+        self._dropped = ends[0]
+
+    def are_unwritten(self, keys_by_index: Mapping[int, list[bytes]]) -> bool:
+        """Whether no applied entry after each log index wrote its stored keys. False if an index is too old to tell."""
+        indexes = sorted(keys_by_index)
+        if indexes and indexes[0] < self._indexes[0]:
+            return False
+        starts = [self._ends[bisect_right(self._indexes, index) - 1] - self._dropped for index in indexes]
+        wanted: set[int] = set()
+        for index, (start, end) in zip(indexes, pairwise([*starts, len(self._hashes)]), strict=True):
+            wanted.update(map(hash, keys_by_index[index]))
+            if self._has_any(wanted, start, end):
+                return False
+        return True
+
+    def _has_any(self, wanted: set[int], start: int, end: int) -> bool:
+        with memoryview(self._hashes)[start:end] as hashes:
+            if len(wanted) > _SEARCHES_MAX:
+                return not wanted.isdisjoint(hashes)
+            packed = hashes.tobytes()
+        return any(pack("q", each) in packed for each in wanted)
 
     def are_unchanged(self, db: Db, keys: list[bytes], index: int, read_at_ms: int) -> bool:
         """Whether `keys` (with database prefix) are as a read saw them at log index `index` and time `read_at_ms`.
 
         Returns False if that index is too old to tell.
         """
-        if index < self._known_after or (db.batch is not None and (db.batch.cleared or any(map(db.has_written, keys)))):
+        if db.batch is not None and (db.batch.cleared or any(map(db.has_written, keys))):
             return False
-        wanted = set(keys)
-        if not all(wanted.isdisjoint(written) for at, written in self._entries if at > index):
+        if not self.are_unwritten({index: keys}):
             return False
-        return not db.engine.expiring_count or not any(_may_have_expired(db, key, read_at_ms) for key in wanted)
+        return not db.engine.expiring_count or not any(_may_have_expired(db, key, read_at_ms) for key in keys)
 
 
 def _may_have_expired(db: Db, key: bytes, since_ms: int) -> bool:
     """Whether `key`, or one of its hash fields, may have expired after `since_ms`."""
-    expiry = db.engine.expiry
-    return since_ms < (expiry(key) or 0) <= db.now_ms or 0 < (expiry(timer_key(key)) or 0) <= db.now_ms
+    return since_ms < (db.engine.expiry(key) or 0) <= db.now_ms or may_have_expired_fields(db, key)
+
+
+def may_have_expired_fields(db: Db, key: bytes) -> bool:
+    """Whether `key` may hold hash fields that have expired, and that no entry has removed yet."""
+    return 0 < (db.engine.expiry(timer_key(key)) or 0) <= db.now_ms

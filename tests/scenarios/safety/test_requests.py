@@ -151,6 +151,51 @@ def test_a_watch_under_a_new_leader_does_not_revive_an_older_one():
         assert run_transaction(client) is None
 
 
+@finds("watches_end_with_the_leadership", "write_history_only_of_the_leader")
+def test_after_a_transfer_and_a_failover_only_a_conflict_aborts_a_transaction():
+    with Sim(shards=2) as sim:
+        sim.transfer(1, "a")
+        (first, first_written), (second, second_written) = (sim.keys_of_shard(shard, 2) for shard in (0, 1))
+        clients = [sim.connect("c") for _ in range(3)]
+        for client, keys in zip(clients, (f"{first} {second}", first_written, second_written), strict=True):
+            client(f"WATCH {keys}")
+        sim.call("c", f"MSET {first_written} 1 {second_written} 1")
+        sim.call("c", f"DEL {first_written} {second_written}")
+        sim.transfer(0, "b")
+        sim.kill("a")
+        sim.run_until("leader_elected")
+        assert list(map(run_transaction, clients)) == [[1], None, None]
+
+
+@finds("write_history_without_a_start")
+def test_a_write_that_the_new_leader_got_in_a_snapshot_aborts_the_transaction():
+    with Sim(journal_keep_bytes=0, journal_segment_bytes=4096, cluster_timeout_ms=100_000) as sim:
+        client = sim.connect("b")
+        client("SET key old")
+        client("WATCH key")
+        sim.isolate("c", notice=True)
+        sim.call("a", "SET key old")
+        trim_logs(sim, "a")
+        sim.heal()
+        sim.run_until("snapshot_installed", on="c")
+        sim.transfer(0, "c")
+        assert run_transaction(client) is None
+
+
+@finds("write_history_without_a_start")
+def test_a_write_before_the_restart_of_the_new_leader_aborts_the_transaction():
+    with Sim() as sim:
+        client = sim.connect("b")
+        client("SET key old")
+        client("WATCH key")
+        sim.call("c", "SET key old")
+        sim.run(1)
+        sim.restart("c")
+        sim.run(1)
+        sim.transfer(0, "c")
+        assert run_transaction(client) is None
+
+
 # -- blocked clients
 
 

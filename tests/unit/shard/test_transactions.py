@@ -183,24 +183,98 @@ def test_a_write_in_flight_during_watch_aborts_exec(leader: Leader) -> None:
     assert leader.exec(own, "GET k") == [b"2"]
 
 
-def test_versions_from_another_leader_are_invalid(leader: Leader, tmp_path: Path) -> None:
-    versions = leader.watch(b"k")
-    with leading(tmp_path / "other") as other:
-        other.watch(b"k")
-        assert other.exec(versions) is NULL_ARRAY
-    leader.machine.watches.clear()  # as on every role change
-    assert leader.exec(versions) is NULL_ARRAY
+def test_a_leader_keeps_a_watch_for_longer_than_its_write_history(leader: Leader) -> None:
+    first = watch_after(leader, "SET k 1")
+    leader("SET other 1")
+    second = leader.watch(b"k")
+    leader.machine._shared.recent_writes.forget(leader.machine.applied + 1)
+    assert leader.exec(first + second) == []
 
 
 @pytest.mark.slow
 def test_versions_are_limited_in_age_and_number(leader: Leader) -> None:
     first, *others = [leader.watch(b"%d" % number) for number in range(4)]
     leader.watch(*[b"key %d" % number for number in range(watches.VERSIONS_MAX - len(others))])
+    leader("FLUSHALL")  # ends the write history
     assert leader.exec(first) is NULL_ARRAY
     assert [leader.exec(other) for other in others] == [[], [], []]
     leader.time.advance(watches.WATCH_S + 1)
     leader("SET other 1")
     assert leader.machine.watches.watch_versions == {}
+
+
+# --- another leader ---
+
+
+@pytest.fixture
+def successor(leader: Leader, tmp_path: Path) -> Iterator[Leader]:
+    with leading(tmp_path / "successor") as successor:
+        successor.entries = leader.entries
+        yield successor
+
+
+LARGE_HASH = "HSET k " + " ".join(f"field{number} {'v' * 50}" for number in range(1000))
+
+
+@pytest.mark.parametrize(
+    ("before", "entries"),
+    [
+        ("SET k 1", [["SET k 1"]]),
+        ("DEL k", [["SET k 1", "DEL k"]]),
+        ("DEL k", [["SET k 1", "FLUSHALL"]]),
+        ("MSET a 1 b 1", [["MOVE a 1"], ["SET k 1", "FLUSHDB"]]),
+        ("SET k 1", [["SWAPDB 0 1"], ["SWAPDB 0 1"]]),
+        ("SET k 1", [["COPY k k DB 1"], ["SWAPDB 0 1"]]),
+        ("SET k 1", [["EXPIRE k 100"]]),
+        ("SET k 1 PX 10", []),
+        ("DEL k", [["SET k 1 PX 10"]]),
+        ("SETRANGE k 100000 x", [["SETBIT k 7 1"]]),
+        pytest.param(LARGE_HASH, [["HSET k field500 " + "w" * 50]], id="one page"),
+    ],
+    ids=str,
+)
+def test_another_leader_finds_a_change(leader: Leader, successor: Leader, before: str, entries: list) -> None:
+    leader(before)
+    watching = leader.watch(b"k")
+    for lines in entries:
+        leader(*lines)
+    successor.follow()
+    successor.now_ms += 20
+    successor.watch(b"k")
+    assert successor.exec(watching) is NULL_ARRAY
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_another_leader_finds_an_expired_field(leader: Leader, successor: Leader, is_removed: bool) -> None:
+    leader(LARGE_HASH, "HPEXPIRE k 10 FIELDS 1 field500")
+    watching = leader.watch(b"k")
+    leader.now_ms += 20
+    successor.now_ms += 20
+    if is_removed:
+        leader.apply(Ops([[EXPIRE_OP, *leader.machine.due(10)]]))
+    successor.follow()
+    assert successor.exec(watching) is NULL_ARRAY
+
+
+def test_another_leader_tells_which_watch_came_after_the_last_write(leader: Leader, successor: Leader) -> None:
+    replies = leader.apply(*[ops("SET k 1"), Ops([[WATCH_OP, b"k"]])] * 2)
+    successor.follow()
+    assert [successor.exec(watched((b"k",), reply)) for reply in replies[1::2]] == [NULL_ARRAY, []]
+
+
+def test_a_watch_does_not_inherit_the_age_of_an_earlier_one(leader: Leader, successor: Leader) -> None:
+    earlier = leader.watch(b"k")
+    leader("FLUSHALL")
+    later = leader.watch(b"k")
+    successor.follow()
+    assert [successor.exec(earlier), successor.exec(later)] == [NULL_ARRAY, []]
+
+
+@pytest.mark.parametrize("version", [0, 1, 1 << 62])
+def test_the_random_versions_of_released_leaders_are_invalid(leader: Leader, version: int) -> None:
+    leader.watch(b"k")
+    leader("SET other 1")
+    assert leader.exec([Watched(b"k", b"", version)]) is NULL_ARRAY
 
 
 # --- validation of forwarded transactions ---

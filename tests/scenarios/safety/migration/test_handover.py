@@ -70,6 +70,21 @@ def test_a_time_to_live_does_not_grow_when_the_key_leaves_a_shard_whose_clock_is
         sim.verify()
 
 
+@finds("versions_without_slot_epoch")
+def test_exec_fails_if_its_watched_key_was_written_before_it_moved_to_a_shard_with_a_shorter_log():
+    with Sim(shards=3, replicas=1) as sim:
+        client = sim.connect("a")
+        for _ in range(30):
+            client("INCR s{g}")
+        client("WATCH s{g}")
+        sim.call("c", "INCR s{g}")
+        stage(sim, "g", target=2)
+        finish_move(sim)
+        for _ in range(40):
+            client("INCR other{g}")
+        assert client.pipeline("MULTI", "GET s{g}", "EXEC")[-1] is None
+
+
 @finds("watches_outlast_handover")
 def test_exec_fails_if_its_watched_key_was_created_and_deleted_on_another_shard():
     with Sim(shards=3, replicas=1) as sim:

@@ -1,0 +1,52 @@
+"""What clients keep across a change of leader when nodes of a release and current nodes are in one cluster."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import redis
+
+from tests.released.version import CURRENT, Program, cluster, peers_since
+from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster
+
+pytestmark = pytest.mark.parametrize("version", peers_since(1), ids=str)
+
+
+def test_watch_misses_no_conflict_and_survives_between_current_leaders(released: Program, tmp_path: Path) -> None:
+    released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "1")
+    with cluster(tmp_path / "data", released, **STABLE_LEADERS) as nodes:
+        first, second, old = nodes.nodes
+        for node in (first, second):
+            node.stop()
+            CURRENT.run(node)
+        nodes.start()
+        nodes.transfer_leadership(first)
+        assert watch_across(nodes, second) == ["unwritten"] * 3
+        assert watch_across(nodes, old, first) == ["unwritten"] * 3
+        assert "written" not in watch_across(nodes, old)
+        assert watch_across(nodes) == ["unwritten"] * 3
+        assert "written" not in watch_across(nodes, second)
+
+
+def watch_across(nodes: TestCluster, *leaders: NodeProcess) -> list[str]:
+    """Watches two keys through each node while `leaders` take over in turn. Returns those whose transactions ran."""
+    with ExitStack() as stack:
+        nodes.nodes[0].call("MSET", "written", "1", "unwritten", "1")
+        clients = [stack.enter_context(node.client()) for node in nodes.nodes]
+        watching = [(key, stack.enter_context(each.pipeline())) for each in clients for key in ("written", "unwritten")]
+        for key, pipeline in watching:
+            pipeline.watch(key)
+        nodes.nodes[0].call("SET", "written", "1")
+        for leader in leaders:
+            nodes.transfer_leadership(leader)
+        return [key for key, pipeline in watching if runs(pipeline)]
+
+
+def runs(pipeline: redis.client.Pipeline) -> bool:
+    pipeline.multi()
+    try:
+        return bool(pipeline.incr("transactions").execute())
+    except redis.WatchError:
+        return False
