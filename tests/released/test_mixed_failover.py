@@ -14,8 +14,8 @@ from tests.support.cluster import STABLE_LEADERS, NodeProcess, TestCluster
 pytestmark = pytest.mark.parametrize("version", peers_since(1), ids=str)
 
 
-def test_watch_misses_no_conflict_and_survives_between_current_leaders(released: Program, tmp_path: Path) -> None:
-    released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "1")
+def test_watches_and_large_logged_replies_work_beside_a_released_node(released: Program, tmp_path: Path) -> None:
+    released.python("-m", "respkv", "cluster", str(tmp_path / "data"), "--init-only", "--shards", "3")
     with cluster(tmp_path / "data", released, **STABLE_LEADERS) as nodes:
         first, second, old = nodes.nodes
         for node in (first, second):
@@ -23,11 +23,19 @@ def test_watch_misses_no_conflict_and_survives_between_current_leaders(released:
             CURRENT.run(node)
         nodes.start()
         nodes.transfer_leadership(first)
+        check_large_logged_reply(old)
         assert watch_across(nodes, second) == ["unwritten"] * 3
         assert watch_across(nodes, old, first) == ["unwritten"] * 3
         assert "written" not in watch_across(nodes, old)
         assert watch_across(nodes) == ["unwritten"] * 3
         assert "written" not in watch_across(nodes, second)
+
+
+def check_large_logged_reply(follower: NodeProcess) -> None:
+    """The follower applies an entry with a larger reply than it would log itself."""
+    with follower.client() as client:
+        client.rpush("jobs", bytes(1_000_000))
+        assert client.lpop("jobs") == bytes(1_000_000)
 
 
 def watch_across(nodes: TestCluster, *leaders: NodeProcess) -> list[str]:

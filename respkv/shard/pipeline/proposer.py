@@ -7,10 +7,12 @@ changes nothing needs no entry (`respkv.shard.pipeline.unlogged`).
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from respkv.keyspace.changes import Changes
 from respkv.raft.chunking import Body
 from respkv.raft.group import Group
+from respkv.reply_limit import size_of
 from respkv.shard.pipeline.batch_runner import BatchRunner
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, ClientBatch
 from respkv.shard.pipeline.execution import Execution
@@ -25,10 +27,22 @@ from respkv.storage.batch import Columns
 from respkv.storage.errors import Damaged
 from respkv.tunables import Tunables
 
+SERVED_BYTES_MAX: Final = 16 << 20
+_SMALL_REPLY_BYTES: Final = 64 << 10
+
 
 def served_origins(result: Result, tunables: Tunables) -> list[Origin]:
-    """Returns the replies that an execution produced for blocked clients, encoded for its log entry."""
-    return [Origin(node, -number, encode_replies([reply], tunables)) for (node, number), reply in result.served]
+    """Returns the replies that an execution produced for blocked clients, encoded for its log entry.
+
+    Beyond `SERVED_BYTES_MAX`, only small ones are kept, because one XADD can serve thousands of readers.
+    """
+    origins, total_bytes = [], 0
+    for (node, number), reply in result.served:
+        fits = total_bytes < SERVED_BYTES_MAX or size_of(reply) <= _SMALL_REPLY_BYTES
+        encoded = encode_replies([reply], tunables) if fits else b""
+        total_bytes += len(encoded)
+        origins.append(Origin(node, -number, encoded))
+    return origins
 
 
 class Proposer:

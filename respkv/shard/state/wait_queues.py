@@ -27,7 +27,7 @@ twice. A leader that cannot tell from this history whether a client was served r
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from enum import IntEnum, auto
 from heapq import heapify, heappop, heappush
@@ -65,6 +65,7 @@ from respkv.shard.protocol.operations import keys_of
 from respkv.shard.protocol.runs import command_of, wrap_like
 
 _SERVED_MAX: Final = 10_000
+_REPLIES_BYTES_MAX: Final = 64 << 20  # of the remembered clients; the oldest lose their replies first
 WOKEN_TICKS_MAX: Final = 10
 
 Name = tuple[str, int]
@@ -147,6 +148,8 @@ class WaitQueues:
         self.count_by_node: Counter[str] = Counter()
         self.known_from = applied
         self._served: dict[Name, tuple[int, bytes]] = {}  # entry index and encoded reply; oldest first
+        self._reply_sizes: deque[tuple[Name, int]] = deque()  # of the replies that `_served` still has
+        self._replies_bytes = 0
         self._now_served: dict[Name, Any] = {}  # by the current execution
         self._deliveries: list[Delivery] = []  # of the current execution; also to clients that were never queued
         self._undo_log: list[tuple[Waiter, bool]] = []  # undo log of the last execution; True: added, False: removed
@@ -383,6 +386,13 @@ class WaitQueues:
         self._served[name] = index, reply
         if len(self._served) > _SERVED_MAX:
             self.known_from = self._served.pop(next(iter(self._served)))[0]
+        self._reply_sizes.append((name, len(reply)))
+        self._replies_bytes += len(reply)
+        while self._replies_bytes > _REPLIES_BYTES_MAX or len(self._reply_sizes) > _SERVED_MAX:
+            oldest, size_bytes = self._reply_sizes.popleft()
+            self._replies_bytes -= size_bytes
+            if oldest in self._served:
+                self._served[oldest] = self._served[oldest][0], b""
 
     def has_served(self, name: Name) -> bool:
         """Returns whether an entry after `known_from` has served a client."""

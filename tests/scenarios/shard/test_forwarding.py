@@ -225,6 +225,25 @@ def test_replies_too_large_for_the_log_are_lost_with_the_link_to_the_leader(sim,
     assert_converged(sim, b"x")
 
 
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_a_popped_job_of_a_megabyte_survives_the_loss_of_the_leader(sim, is_blocked):
+    job = bytes(1_000_000)
+    if is_blocked:
+        client = sim.send("b", "BLPOP jobs 0")
+        sim.run(0.05)
+        sim.isolate("b")
+        sim.call("a", [b"RPUSH", b"jobs", job])
+    else:
+        sim.call("a", [b"RPUSH", b"jobs", job])
+        sim.hold(FORWARDED, targets="b")
+        client = sim.send("b", "BLPOP jobs 0")
+        sim.run(0.05)
+    assert sim.call("a", "LLEN jobs") == 0
+    sim.kill("a")
+    sim.heal()
+    assert client.reply() == [b"jobs", job]
+
+
 # -- scripts, which may be what made a leader fail
 
 
