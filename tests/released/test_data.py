@@ -21,11 +21,12 @@ def directories(*names: str) -> pytest.MarkDecorator:
     """Runs a test on each of the data directories `names` that a version has.
 
     CI adds the restart, which doubles the cost, only to the latest release's first directory. Of an earlier release,
-    it opens the first only if there is no other.
+    it opens the first only if there is no other, and leaves out `killed`, since `powerless` was killed too.
     """
     found = [(version, name) for version in VERSIONS for name in names if name in version.json("contents")]
     found.remove((LATEST, names[0]))
     in_ci = [(version, name) for version, name in found if name != names[0] or (version, names[1]) not in found]
+    in_ci = [(version, name) for version, name in in_ci if name != "killed" or version == LATEST]
     cases = [(LATEST, names[0], True), *((*each, False) for each in in_ci), *(variant(*each, True) for each in found)]
     return pytest.mark.parametrize(("version", "name", "restarts"), cases, ids=str)
 
