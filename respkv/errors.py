@@ -442,6 +442,15 @@ def cluster_down(reason: str = "no leader for the shard of this key") -> RespErr
     return RespError(f"CLUSTERDOWN {reason}; the command was not applied")
 
 
+def leader_late() -> RespError:
+    return cluster_down("the shard's leader did not get to the command in time")
+
+
+def dropped() -> RespError:
+    """The error for a command that an overloaded node has dropped. Only a client that has half-closed receives it."""
+    return RespError("TRYAGAIN the node is overloaded and the client has closed its side; the command was not applied")
+
+
 def held_too_long(seconds: float) -> RespError:
     """The error for a cross-shard transaction that was aborted because other writes had to wait too long for it."""
     return cluster_down(f"the transaction held several shards for {seconds:.0f} s (split it, or use a hash tag)")

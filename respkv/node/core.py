@@ -49,6 +49,7 @@ from respkv.server.components import NodeParts
 from respkv.server.host.process import NodeControl
 from respkv.server.server import Server, drop_connection
 from respkv.shard.handle import ShardHandle
+from respkv.shard.overload.budget import Budget
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.protocol import messages as shard_messages
@@ -180,6 +181,7 @@ class NodeCore:
         self.journal = directory.journal
         self.replicas: dict[int, Replica] = {}
         self.handles: list[ShardHandle] = []
+        self.budget = Budget(environment.clock)
         self.pace = BatchPacer(environment.clock.now)
         self.scheduler = Scheduler(self, self.replicas, environment.call_soon, self.pace, environment.fatal)
         self.time_of_day = TimeOfDay(config.node, clock=environment.clock, tunables=environment.tunables)
@@ -299,6 +301,7 @@ class NodeCore:
                 peer_version=peers.version_of,
                 peer_knows=peers.knows,
                 backlog=NodeBacklog(peers, is_draining=lambda: self.server.gate.is_closed),
+                budget=self.budget,
                 restore=self._restore,
                 clock=self._environment.clock,
                 tunables=self._environment.tunables,
@@ -344,6 +347,7 @@ class NodeCore:
             messenger=Messenger(self.config.node, self.peers, self._handlers),
             control=NodeControl(stop=environment.stop, sync_journal=self._sync_journal),
             wake=self.scheduler.schedule,
+            budget=self.budget,
             fetch_pool=environment.fetch_pool,
             worker=environment.worker,
             disk=environment.disk,

@@ -91,6 +91,7 @@ from respkv.server.session.session import Session
 from respkv.shard.cross_shard.cuts import Cuts
 from respkv.shard.cross_shard.service import CrossShard
 from respkv.shard.handle import ShardHandle
+from respkv.shard.overload.budget import Budget
 from respkv.shard.replica.replica import Replica
 from respkv.system.clock import Clock
 from respkv.system.fetch_pool import FetchPool
@@ -121,6 +122,7 @@ class NodeParts:
     messenger: Messenger
     control: NodeControl
     wake: Callable[[], None]
+    budget: Budget
     worker: Worker
     fetch_pool: FetchPool
     disk: Disk
@@ -148,6 +150,7 @@ class ServerComponents:
         self.replicas = LocalReplicas()
         self.control = node.control
         self.clock = clock = node.clock
+        self.budget = node.budget
         self.messenger = node.messenger
         self._tunables = node.tunables
         self._on_fault = node.on_client_fault
@@ -352,7 +355,7 @@ class ServerComponents:
             config, self.router.topology.live_shards, self.handles, self.peers.links, self.access, self.clock
         )
         self.hooks = Hooks(self.pause, self.tracking, self.monitors, self.replicas)
-        self.shares = TimeSlices(wake)
+        self.shares = TimeSlices(self.budget, wake, self._on_fault)
         self.stalls = Stalls(self.handles, self.peers.flush, self.shares, self.clock, self._tunables)
         self.cross_shard_route = CrossShardRoute(
             self.router,

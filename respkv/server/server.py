@@ -12,6 +12,7 @@ from respkv.config.live import Live
 from respkv.control.planning.migration import moved_slots
 from respkv.keyspace.collections.encodings import LIMITS, Encodings
 from respkv.keyspace.hash_slot import slot_of
+from respkv.keyspace.suspension import SLICE_S
 from respkv.server.auth import users
 from respkv.server.clients import slow_path
 from respkv.server.clients.connection import Connection
@@ -22,6 +23,7 @@ from respkv.server.dispatch.scripts import ScriptBridge
 from respkv.server.events.flushes import log_script_flush
 from respkv.server.events.script_messages import ScriptMessages
 from respkv.shard.handle import observe_load
+from respkv.shard.overload.budget import ITERATION_S
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.replica.replica import Replica
 from respkv.version import has_short_doubles
@@ -215,6 +217,9 @@ class Server(ServerComponents):
     def tick(self) -> None:
         """Enforces the limits and removes expired keys. The node calls this about ten times per second."""
         self.runner.tick()
+        self.shares.tick()
+        self.budget.tick()
+        self.budget.stats.served_s.clear()
         self.clients.capacity.tick()
         self.disk_space.poll()
         self.cluster_view.observe()
@@ -247,7 +252,8 @@ class Server(ServerComponents):
         """Resumes the clients that had used up their time slice, then executes the commands that have arrived."""
         if self.migrations.is_active:
             self.migrations.begin_iteration()
-        self.shares.begin_iteration(self._on_fault)
+        if self.shares.waiting:
+            self.shares.resume_waiting()
         self.runner.run_arrived()
 
     def send_queued(self) -> None:
@@ -271,11 +277,11 @@ class Server(ServerComponents):
 
     def end_iteration(self) -> None:
         """Writes all replies that this loop iteration has completed, and schedules another one if work is left."""
+        self.budget.left_s, self.budget.costly_reads_s = ITERATION_S, SLICE_S  # resumed backlogs use the next budget
         self.writer.flush_scheduled()
         self.send_replies()
-        if self.runner.arrived:
+        if self.runner.arrived or self.shares.waiting:
             self.writer.wake()
-        self.shares.end_iteration()
         if self.migrations.is_active:
             self.migrations.end_iteration()
 

@@ -6,7 +6,8 @@ The handle creates these components and connects them. None of them calls the ha
 | ----------------- | ----------------------------------------------------------------- |
 | `Batcher`         | collects this node's writes into a batch                          |
 | `InFlightBatches` | tracks each batch until it is applied or fails                    |
-| `IndexThrottle`   | holds back the writes to a search index that is behind            |
+| `Turns`           | holds costly commands, and queues them one turn at a time         |
+| `IndexThrottle`   | finds the writes to a search index that is behind                 |
 | `LeaderHint`      | knows which node leads, and whether this one holds the lease      |
 | `LeaderRole`      | on the leader: executes batches and proposes their writes         |
 | `ForwardClient`   | on other nodes: sends batches and reads to the leader             |
@@ -20,7 +21,7 @@ The handle creates these components and connects them. None of them calls the ha
 | `ActiveExpiry`    | on the leader: proposes the removal of expired keys               |
 | `LocalState`      | selects the state machine that serves reads                       |
 
-The batches of one node enter the Raft log in the order in which they were queued.
+The commands of one sender enter the Raft log in the order in which they were submitted.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from respkv.cluster.topology import Shard
 from respkv.raft.group import Group
 from respkv.raft.messages import EXTEND_TIMEOUT, ExtendTimeout
 from respkv.reply import RespError
+from respkv.shard.overload.budget import Budget
 from respkv.shard.pipeline.admission import Admission, Level, Resource, Restriction, strictest
 from respkv.shard.pipeline.applier import Applier
 from respkv.shard.pipeline.background import Load
@@ -55,6 +57,7 @@ from respkv.shard.pipeline.outcome_server import OutcomeServer
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.reads import Reads
 from respkv.shard.pipeline.throttle import IndexThrottle
+from respkv.shard.pipeline.turns import Turns
 from respkv.shard.protocol.blocking import detach_blocks
 from respkv.shard.protocol.large_values import Offload
 from respkv.shard.protocol.messages import (
@@ -64,7 +67,9 @@ from respkv.shard.protocol.messages import (
     ForwardLarge,
     ForwardResponse,
     IndexesBehind,
+    MayCut,
     MayOvertake,
+    Measured,
     OldestInFlight,
     OutcomeQuery,
     OutcomeReport,
@@ -112,6 +117,7 @@ class ShardHandle:
         peer_version: Callable[[str], int],
         peer_knows: PeerKnows,
         backlog: Backlog,
+        budget: Budget,
         restore: Callable[[list[bytes]], None],
         clock: Clock,
         tunables: Tunables,
@@ -125,6 +131,7 @@ class ShardHandle:
         self.wake = wake
         self.peer_version = peer_version
         self._backlog = backlog
+        self.budget = budget
         self._has_intact_copy: Callable[[Damaged], bool] | None = None
         self.admission = Admission()
         self.restriction: Restriction | None = None  # the strictest of `restrictions`
@@ -141,12 +148,27 @@ class ShardHandle:
         self._epochs = SlotEpochs(batcher, state)
         self.leadership = leadership = LeaderHint(shard, node, clock)
         self.inflight = inflight = InFlightBatches(
-            shard, leadership, send=send, wake=wake, screen=self._screen, is_observed=state.is_observed
+            shard,
+            leadership,
+            send=send,
+            wake=wake,
+            screen=self._screen,
+            is_observed=state.is_observed,
+            new_deadline=batcher.new_deadline,
         )
         self.throttle = IndexThrottle(batcher, inflight, leadership, state, send=send, peer_knows=peer_knows)
+        self.turns = Turns(batcher, inflight, self.throttle, budget, backlog, self._is_under_way)
         self.blocked = BlockedClients(leadership, node, batcher, state, send=send, restore=restore)
         self.reads = reads = Reads(
-            batcher, inflight, leadership, state, backlog, send=send, wake=wake, has_intact_copy=self.has_intact_copy
+            batcher,
+            inflight,
+            leadership,
+            state,
+            backlog,
+            budget,
+            send=send,
+            wake=wake,
+            has_intact_copy=self.has_intact_copy,
         )
         self._outcome_server = OutcomeServer(node, leadership, self._unanswered_batches)
         self._outcome_client = OutcomeClient(
@@ -161,11 +183,19 @@ class ShardHandle:
             clock=clock,
         )
         self.forwarding = ForwardClient(
-            shard.id, batcher, inflight, reads, leadership, self._outcome_client, send=send, peer_knows=peer_knows
+            shard.id,
+            batcher,
+            inflight,
+            reads,
+            leadership,
+            self._outcome_client,
+            self.turns,
+            send=send,
+            peer_knows=peer_knows,
         )
-        responder = Responder(leadership, backlog, send, tunables)
+        responder = Responder(leadership, backlog, send, tunables, peer_knows)
         self.requests = ForwardServer(
-            batcher, inflight, reads, state, responder, self.restrictions, self._outcome_server
+            batcher, inflight, reads, state, responder, self.restrictions, self._outcome_server, budget
         )
 
         # Bound directly, to keep a call layer off the per-command path.
@@ -227,6 +257,8 @@ class ShardHandle:
             state,
             hooks=hooks,
             backlog=self._backlog,
+            budget=self.budget,
+            turns=self.turns,
             pace=pace or BatchPacer(self._now),
             wake=wake,
             set_busy=partial(self.refuse, "shard"),
@@ -278,6 +310,10 @@ class ShardHandle:
     def _unanswered_batches(self) -> list[ClientBatch]:
         running = [] if self.leader_role is None else self.leader_role.execution.batches
         return running + self.inflight.queued_or_proposed()
+
+    def _is_under_way(self, batch: ClientBatch) -> bool:
+        role = self.leader_role
+        return self.inflight.is_under_way(batch) or (role is not None and batch in role.execution.batches)
 
     # -- commands
 
@@ -391,8 +427,8 @@ class ShardHandle:
     def _close_batch(self) -> None:
         self.inflight.close(self.batcher)
 
-    def _screen(self, batch: ClientBatch) -> set[bytes] | None:
-        return self.throttle.screen(batch)
+    def _screen(self, batch: ClientBatch) -> bool:
+        return self.turns.screen(batch)
 
     def _on_first_write(self) -> None:
         if len(self.inflight.proposals) < IN_FLIGHT_MAX:  # otherwise `wake` is called when an entry completes
@@ -401,6 +437,8 @@ class ShardHandle:
     def pump(self) -> None:
         """Proposes or forwards the open batch and serves pending reads. Call it once per event loop iteration."""
         self.leadership.review()
+        if self.budget.is_contended or self.inflight.held:
+            self.turns.advance()
         leads = self.leader_role is not None and self.leader_role.pump()
         if not leads and (self.batcher.callers or self.inflight.queue or self.reads.waiting):
             self.forwarding.forward_all(self._node)
@@ -421,6 +459,7 @@ class ShardHandle:
         self._outcome_client.tick(now)
         self.throttle.tick(now)
         self.inflight.fail_overdue(now, self._unavailable)
+        self.turns.tick(now, self._unavailable)
         self.reads.tick(now, self._unavailable)
         self.blocked.fail_unresolved(now)
         self.blocked.deliver_logged(now)
@@ -441,7 +480,11 @@ class ShardHandle:
             return errors.cluster_down("the shard and the cluster map disagree about its slots")
         if self.leads and self.state.fetcher.is_hung:
             return errors.cluster_down("the leader's disk does not answer reads")
-        return errors.cluster_down()
+        return errors.leader_late() if self._has_leader() else errors.cluster_down()
+
+    def _has_leader(self) -> bool:
+        name, term = self.leadership.leader() or ("", -1)
+        return self.leads or (self.peer_version(name) > 0 and (term >= 0 or self._outcome_client.has_position))
 
     def remove_expired(self) -> None:
         """Proposes the removal of expired keys if this node is the leader."""
@@ -458,7 +501,7 @@ class ShardHandle:
 
     # -- peer messages and node events
 
-    def receive(self, peer: str, wire: Any) -> None:
+    def receive(self, peer: str, wire: Any) -> None:  # noqa: C901 - one case for each kind of message
         """Handles a message that node `peer` sent for this shard.
 
         Raises:
@@ -479,13 +522,16 @@ class ShardHandle:
                 self.reads.on_delayed(message)
                 self.forwarding.on_delayed(message)
                 self.wake()
-            case MayOvertake():
-                self.requests.on_may_overtake(peer, message)
+            case MayOvertake() | MayCut():
+                self.requests.on_permission(peer, message)
                 self.wake()
+            case Measured():
+                self.budget.note_measured(message.costs)
             case OldestInFlight() if self.leader_role is not None:
                 self.leader_role.proposer.unlogged_replies.forget_before(peer, message.request)
             case IndexesBehind():
                 self.throttle.on_report(message)
+                self.wake()
             case OutcomeQuery():
                 self._send(peer, self._outcome_server.report(peer, message, self.group).wire())
             case OutcomeReport():

@@ -15,6 +15,7 @@ import fcntl
 import io
 import os
 import resource
+import select
 import socket
 import struct
 import sys
@@ -315,6 +316,15 @@ def set_keepalive(sock: Any, idle_s: int, interval_s: int, probes: int) -> None:
     for name, value in ((idle, idle_s), ("TCP_KEEPINTVL", interval_s), ("TCP_KEEPCNT", probes)):
         if hasattr(socket, name):
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def has_hung_up(fd: int) -> bool:
+    """Whether a socket's peer has closed its side, even if input is unread. Only Linux sees more than a reset."""
+    if fd < 0:
+        return False
+    poll = select.poll()
+    poll.register(fd, getattr(select, "POLLRDHUP", 0))
+    return bool(poll.poll(0))
 
 
 def cork(sock: Any) -> None:

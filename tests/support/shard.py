@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from respkv.cluster.map import FIRST_VERSION
 from respkv.peers.messages import Greeting
 from respkv.shard.handle import ShardHandle
+from respkv.shard.overload.budget import Budget
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.state.script_calls import NoServer
@@ -49,6 +50,7 @@ def lone_handle(shard, node, *, send, clock, wake=_ignore, tunables=DEFAULT_TUNA
         peer_version=lambda _peer: FIRST_VERSION,
         peer_knows=lambda _peer, message_type: Greeting().knows(message_type),
         backlog=Backlog(),
+        budget=Budget(clock),
         restore=lambda command: handle.blocked.push_back(command),  # noqa: PLW0108 - `handle` is not assigned yet
         clock=clock,
         tunables=tunables,

@@ -36,3 +36,10 @@ class NodeBacklog(Backlog):
 
     def is_congested(self, client: Connection | str) -> bool:
         return not isinstance(client, str) and client.is_write_blocked and not self._is_draining()
+
+    def has_departed(self, sender: object) -> bool:
+        # A deferred message would be sent although the write before it was dropped.
+        return isinstance(sender, Connection) and sender.has_departed and not sender.deferred_messages
+
+    def drop_later_commands(self, client: Connection) -> None:
+        client.drop_later_commands()

@@ -6,7 +6,7 @@ gets a provisional OK when it is submitted, which `fail` replaces if the write f
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice, takewhile
 from typing import Any, cast
 
@@ -17,6 +17,7 @@ from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.session.session import REPLY_ON
+from respkv.shard.pipeline.callers import Sink
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
 
 
@@ -106,6 +107,10 @@ class PipelineBatch(QueuedReplies):
         encoded = encode(error, self.protocol)
         self.replies[:] = [encoded if reply is ok else reply for reply in self.replies]
 
+    def separate(self, token: int) -> Sink:
+        self.replies[token] = b""  # a provisional OK would share the outcome of its former batch
+        return self, token
+
     def expect(self, value_bytes: int) -> None:
         self.expected_bytes += value_bytes
 
@@ -129,7 +134,7 @@ class CrossClientBatch(QueuedReplies):
     against any one client's limit on bytes in flight.
     """
 
-    __slots__ = ("_protocols", "commands", "connections", "replies", "submitted")
+    __slots__ = ("_protocols", "_separated", "commands", "connections", "replies", "submitted")
 
     def __init__(self, *, is_tentative: bool = False) -> None:
         super().__init__(is_tentative=is_tentative)
@@ -138,6 +143,7 @@ class CrossClientBatch(QueuedReplies):
         self.submitted: list[list[bytes]] = []  # `commands` in the form in which they are sent to the shard
         self.replies: list[bytes] = []
         self._protocols: list[int] = []
+        self._separated: set[Connection] | None = None  # the clients that have moved to batches of their own
 
     def add(self, connection: Connection, args: list[bytes], submitted: list[bytes]) -> None:
         """Adds the command of a client whose reply queue is empty."""
@@ -150,10 +156,26 @@ class CrossClientBatch(QueuedReplies):
 
     @property
     def senders(self) -> list[Connection]:
-        return self.connections
+        return (
+            [each for each in self.connections if each not in self._separated] if self._separated else self.connections
+        )
 
     def client_of(self, token: int) -> Connection:
         return self.connections[token]
+
+    sender_of = client_of
+
+    def separate(self, token: int) -> Sink:
+        if len(self.connections) == 1:
+            return self, token
+        connection, own = self.connections[token], CrossClientBatch(is_tentative=self.is_tentative)
+        own.connections, own.commands, own._protocols = [connection], [self.commands[token]], [self._protocols[token]]
+        own.replies, own.handles = [b""], list(self.handles)
+        if self in (queue := connection.reply_queue):
+            queue[queue.index(self)] = own
+        self._separated = self._separated or set()
+        self._separated.add(connection)
+        return own, 0
 
     def reply_bytes_for(self, connection: object) -> int:
         index = self.connections.index(cast("Connection", connection))
@@ -185,7 +207,10 @@ class CrossClientBatch(QueuedReplies):
     def done(self) -> None:
         writer = self.connections[0].writer
         writer.wake()
-        for connection, reply in zip(self.connections, self.replies, strict=True):
+        answered: Iterable[tuple[Connection, bytes]] = zip(self.connections, self.replies, strict=True)
+        if self._separated:
+            answered = [each for each in answered if each[0] not in self._separated]
+        for connection, reply in answered:
             queue = connection.reply_queue
             is_next = len(queue) == 1 and not (connection.flow.reasons or connection.closing or connection.half_closed)
             if is_next and type(reply) is bytes:

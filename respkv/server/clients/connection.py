@@ -25,7 +25,7 @@ from respkv.server.clients.departed import DiscardingTransport, commands_to_fini
 from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED, FlowControl
 from respkv.server.clients.reply_queue import COMMAND_BYTES_MAX, ENTRIES_MAX, QueuedReplies, ReplyQueue
 from respkv.server.clients.reply_writer import ReplyWriter
-from respkv.server.clients.slow_path import SESSION_REASONS, session_reasons
+from respkv.server.clients.slow_path import DROPPED, SESSION_REASONS, session_reasons
 from respkv.server.clients.sockets import address_of, is_loopback_client, shutdown_socket
 from respkv.server.session.session import REPLY_ON, Session
 from respkv.system import platform
@@ -122,6 +122,7 @@ class Connection(asyncio.Protocol):
         deferred_messages: those that wait for earlier commands (`respkv.server.dispatch.order`), with their batches.
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
         half_closed: the client has closed its side but is still owed replies, or it has departed.
+        drops_commands: its client has departed from an overloaded node, so all further commands get an error.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
         is_parked: a read waits for the disk, and must run before any further event of this connection.
         is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).
@@ -161,7 +162,7 @@ class Connection(asyncio.Protocol):
         self.chunk = b""
         self._has_large_request = False
         self._blocked: BlockedCommand | None = None
-        self.is_parked = self.is_quiet = False
+        self.is_parked = self.is_quiet = self.drops_commands = False
         self.protocol_error: str | None = None
         self.closing = self.half_closed = self.flush_scheduled = self.batchable = self.has_defaults = False
         self.slow_path_reasons = registry.slow_path_reasons
@@ -224,7 +225,7 @@ class Connection(asyncio.Protocol):
         self.chunk = data
         executor.arrived.append(self)
         if len(data) > SMALL_READ_BYTES:
-            executor.run_arrived()
+            executor.run_input_of(self)
             self.parser.free_buffer()
 
     def eof_received(self) -> bool:
@@ -457,6 +458,10 @@ class Connection(asyncio.Protocol):
         self.batchable = False
         self.flow.backlog.clear()
 
+    def drop_later_commands(self) -> None:
+        self.drops_commands = True
+        self.set_slow_path(DROPPED, True)
+
     def close_when_drained(self) -> None:
         """Stops executing commands and closes the connection as soon as no reply is outstanding."""
         self.close_after_replies()
@@ -549,6 +554,11 @@ class Connection(asyncio.Protocol):
     def is_local(self) -> bool:
         """Whether the client connected through the Unix socket or from a loopback address."""
         return self.session.is_unix or is_loopback_client(self.session.address)
+
+    @property
+    def has_departed(self) -> bool:
+        """Whether the client has closed at least its side. While reading is paused, only the kernel knows."""
+        return self.half_closed or self.transport is None or (bool(self.flow.reasons) and platform.has_hung_up(self.fd))
 
     @property
     def is_held(self) -> bool:

@@ -22,6 +22,8 @@ IN_TRANSACTION: Final = 1 << 11
 EXPECTS_DEBUGGER: Final = 1 << 12  # its scripts are refused
 SESSION_REASONS: Final = UNAUTHENTICATED | SUBSCRIBED | MUTED | IN_TRANSACTION | EXPECTS_DEBUGGER
 
+DROPPED: Final = 1 << 16  # see `Connection.drops_commands`
+
 
 def session_reasons(session: Session) -> int:
     """Returns the slow-path reasons that follow from one client's state, as a bit mask."""

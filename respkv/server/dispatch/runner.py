@@ -8,19 +8,22 @@ clients are served in between.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from itertools import repeat
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice, repeat
 from operator import attrgetter
 from typing import Any, Final
 
+from respkv import errors
 from respkv.commands.core.table import find
 from respkv.reply import RespError
+from respkv.resp.encoder import encode
 from respkv.server.clients.batches import PipelineBatch
 from respkv.server.clients.connection import SMALL_READ_BYTES, Connection
-from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED, YIELDED
+from respkv.server.clients.flow_control import BUSY, HELD, WRITE_BLOCKED
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.clients.reply_writer import ReplyWriter
 from respkv.server.dispatch.batched.keyed import KeyedCommand
+from respkv.server.dispatch.batched.parked import UnpipelinedRead
 from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import REPLY_BYTES_MAX, BatchedRoute, UnpipelinedWrite
 from respkv.server.dispatch.general import GeneralRoute
@@ -28,9 +31,12 @@ from respkv.server.events.placement import count_through_script
 from respkv.server.events.tracking import Tracking
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.timekeeper import Timekeeper
+from respkv.shard.overload.budget import SHARE_S
+from respkv.shard.overload.costs import is_cheap
 
 BURST_COMMANDS: Final = 512
 BURSTS_IN_FLIGHT_MAX: Final = 2  # per client
+ARRIVALS_MAX: Final = 1024  # per loop iteration; it bounds the cheap commands, which do not wait for the budget
 _STOP_REASONS: Final = HELD | WRITE_BLOCKED
 _IS_TENTATIVE: Final = attrgetter("is_tentative")
 
@@ -65,6 +71,7 @@ class CommandRunner:
         self._tracking = tracking
         self._writer = writer
         self._shares = shares
+        self._budget = shares.budget
         self._timekeeper = timekeeper
         self._now = timekeeper.clock.now
         self._stats = timekeeper.stats
@@ -95,7 +102,13 @@ class CommandRunner:
 
     def run_input_of(self, connection: Connection) -> None:
         """Works like `run_arrived`, and also runs a parked read of `connection`."""
-        self.run_arrived()
+        if connection.chunk and len(self.arrived) > ARRIVALS_MAX:  # the others wait for their loop iteration
+            others, self.arrived = self.arrived, [connection]
+            others.remove(connection)
+            self.run_arrived()
+            self.arrived[:0] = others
+        else:
+            self.run_arrived()
         if connection.is_parked:
             self._batched.parked.due.append(connection)
             self._writer.wake()
@@ -115,13 +128,13 @@ class CommandRunner:
         self._stats.batched_s += self._now() - began_at
 
     def run_arrived(self) -> None:
-        """Parses and executes the input of the connections in `arrived`.
+        """Parses and executes the input of the first `ARRIVALS_MAX` connections in `arrived`.
 
         Replies are only queued, so the caller must ensure that they are sent afterwards.
         """
         lookup, parked = self._batched.unpipelined.get, self._batched.parked
-        while arrived := self.arrived:
-            self.arrived = []
+        if arrived := self.arrived[:ARRIVALS_MAX]:
+            del self.arrived[:ARRIVALS_MAX]
             began_at = self._now()  # no shard changes its state during this pass, so all reads are as of this time
             readers: list[Connection] = []
             resolved: list[KeyedCommand] = []
@@ -179,8 +192,12 @@ class CommandRunner:
         self, connections: list[Connection], resolved: list[KeyedCommand], reads: list[list[bytes]], now: float
     ) -> None:
         """Answers one read for each of several clients that have nothing else in flight."""
-        writer, handled = self._writer, len(reads)
-        replies = self._batched.read(connections, resolved, reads, now, FOREVER, in_order=False)
+        writer, handled, budget = self._writer, len(reads), self._budget
+        until = now + budget.left_s if budget.left_s > 0 else 0.0
+        replies = self._batched.read(connections, resolved, reads, now, until, in_order=False)
+        if len(replies) < handled:
+            replies += self._read_if_cheap(islice(zip(connections, resolved, reads, strict=True), len(replies), None))
+        budget.left_s -= self._now() - now
         for connection, args, reply in zip(connections, reads, replies, strict=True):
             if reply is not None:
                 session = connection.session
@@ -192,6 +209,14 @@ class CommandRunner:
                 self._submit(connection, [args], sum(map(len, args)))
         self._stats.reads += handled
         self._stats.commands += handled
+
+    def _read_if_cheap(self, reads: Iterable[UnpipelinedRead]) -> Iterator[bytes | None]:
+        """Yields the reply to each read that needs no budget, and None for the others."""
+        for connection, command, args in reads:
+            if is_cheap(args):
+                yield from self._batched.read([connection], [command], [args], self._now(), FOREVER, in_order=False)
+            else:
+                yield None
 
     def _run_unpipelined_writes(self, writes: list[UnpipelinedWrite], now: float) -> None:
         """Submits one write for each of several clients that have nothing else in flight."""
@@ -214,16 +239,17 @@ class CommandRunner:
         Execution stops when the client must wait for an earlier command or for CLIENT PAUSE, has too much in flight,
         does not consume its replies, or has used up its time slice.
         """
-        shares, flow, is_single = self._shares, connection.flow, len(commands) == 1
+        budget, flow = self._budget, connection.flow
         if connection.reply_queue and _must_wait(connection, len(commands)):
             return commands
-        began_at = 0.0 if is_single else self._now()
-        until = FOREVER if is_single else shares.until(began_at)
+        if connection.drops_commands:
+            return self._drop(connection, commands)
+        now = began_at = self._now()
+        until = now + SHARE_S if budget.left_s > 0 or _needs_no_budget(commands) else now
         try:
             while commands and not (flow.reasons & _STOP_REASONS or connection.closing):
-                if not is_single and self._now() >= until:
-                    flow.pause(YIELDED)
-                    shares.defer_commands(connection)
+                if now >= until:
+                    self._shares.defer_commands(connection, commands)
                     break
                 burst_size = size * BURST_COMMANDS // max(len(commands), BURST_COMMANDS)
                 burst = commands[:BURST_COMMANDS]
@@ -238,10 +264,16 @@ class CommandRunner:
                 if not commands or (connection.reply_queue and (rest or _ends_execution(connection))):
                     break
                 self._writer.send_queued()
+                now = self._now()
         finally:
-            if not is_single:
-                shares.spent_s += self._now() - began_at
+            budget.left_s -= self._now() - began_at
         return commands
+
+    def _drop(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
+        self._budget.stats.dropped += len(commands)
+        error = encode(errors.dropped(), connection.session.protocol)
+        connection.enqueue(PipelineBatch(connection, 0, [error] * len(commands), commands))
+        return []
 
     def execute_backlog(self, connection: Connection, commands: list[list[bytes]]) -> list[list[bytes]]:
         """Executes commands that had to wait, and accounts for their time. Returns those that have to wait again."""
@@ -303,6 +335,11 @@ class CommandRunner:
             if done == len(commands) or batch.is_tentative or connection.flow.reasons & HELD:
                 break
         return None
+
+
+def _needs_no_budget(commands: list[list[bytes]]) -> bool:
+    """True for a single command that is cheap, or that may block, because blocked clients keep their order."""
+    return len(commands) == 1 and (is_cheap(commands[0]) or _may_block(commands[0]))
 
 
 def _may_block(args: list[bytes]) -> bool:

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from respkv import errors
 from respkv.commands.core.table import Growth, Spec
+from respkv.keyspace.suspension import ReadTooSlow
 from respkv.keyspace.values import ColdRead, ReadNeedsLog
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import size_of
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.call import Call
 from respkv.shard.handle import ShardHandle
+from respkv.shard.overload.costs import is_cheap
 from respkv.shard.pipeline.callers import Caller, Entrance
 from respkv.shard.state.settings import LookupCounts
 from respkv.storage.engine import LargeValueReader
@@ -91,10 +94,15 @@ def read_local(
     if machine is None or handle.lease.lease_until <= now:
         return NOT_LOCAL
     try:
-        if keys is not None:
-            return machine.answer(spec, args, keys, now)
-        large_value = machine.large_value(args)
-        return machine.read(args) if large_value is None else LargeValue(large_value)
+        if keys is None and (large_value := machine.large_value(args)) is not None:
+            return LargeValue(large_value)
+        if handle.budget.is_contended:
+            run = partial(machine.read, args) if keys is None else partial(machine.answer, spec, args, keys, now)
+            return handle.budget.read(args, run)
+        return machine.read(args) if keys is None else machine.answer(spec, args, keys, now)
+    except ReadTooSlow:
+        handle.budget.note_slow_read(args)
+        return NOT_LOCAL
     except ColdRead:
         raise
     except (Damaged, ReadNeedsLog):
@@ -111,6 +119,8 @@ def read_together(reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: f
     for handle, spec, args in reads:
         machine = handle.machine
         if machine is None or handle.lease.lease_until <= now:
+            break
+        if handle.budget.is_contended and not is_cheap(args):  # it may need a turn
             break
         counted.setdefault(machine.lookups, (machine.lookups.hits, machine.lookups.misses))
         try:

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from respkv.server.clients.connection import Connection
-from respkv.server.clients.flow_control import YIELDED
 from respkv.server.limits.fairness import TimeSlices
 from respkv.server.session.subscriptions import Subscriptions
 from respkv.server.session.transaction import ARGUMENT_BYTES, Transaction
@@ -83,8 +82,7 @@ class Stalls:
         parser, tunables = connection.parser, self._tunables
         has_many_arguments = parser.argument_count >= tunables.slow_arguments
         if has_many_arguments and not connection.flow.reasons:  # or the loop would parse megabytes in one iteration
-            connection.flow.pause(YIELDED)
-            self._shares.defer_commands(connection)
+            self._shares.defer_commands(connection, [])
         if parser.pending_bytes < tunables.slow_request_bytes:
             return has_many_arguments
         self.renew()  # a later read may copy the whole buffer to grow it

@@ -14,7 +14,7 @@ _WAIT_QUEUE_OPS: Final = (BLOCK_OP, WITHDRAW_OP)
 
 
 class Backlog:
-    """The interface through which a shard asks how many reply bytes still await a client. This base class reports none.
+    """The interface through which a shard asks about a client and its undelivered replies. This class reports none.
 
     A client is a connection, or the name of a node that forwards commands.
     """
@@ -34,6 +34,13 @@ class Backlog:
     def is_congested(self, client: Any) -> bool:
         """Whether `client` must consume its earlier replies before more of its reads are forwarded to a leader."""
         return False
+
+    def has_departed(self, sender: Any) -> bool:
+        """Whether `sender` is a client that has closed its connection, and whose waiting commands may be dropped."""
+        return False
+
+    def drop_later_commands(self, client: Any) -> None:
+        """Makes a departed client's connection drop all commands that it has not submitted yet."""
 
 
 class ReplyBudget:

@@ -7,10 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from respkv import errors
+from respkv.keyspace.suspension import SLICE_S, Check
 from respkv.reply import RespError
 from respkv.resp.encoder import free_gradually
+from respkv.shard.overload.budget import ITERATION_S, Budget
+from respkv.shard.overload.costs import delivery_s, signature_of
+from respkv.shard.pipeline import splitting
 from respkv.shard.pipeline.backlog import Backlog, ReplyBudget
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch, replace_command
 from respkv.shard.pipeline.callers import Sink
@@ -19,7 +24,7 @@ from respkv.shard.pipeline.hooks import ServerHooks
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.protocol.operations import REFUSED_OP
 from respkv.shard.protocol.runs import Ops, Run
-from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result
+from respkv.shard.state.executor import CommandAborted, CommandHitCorruption, Result, ScriptFlush
 from respkv.shard.state.machine import Machine
 from respkv.storage.errors import Damaged
 
@@ -34,9 +39,17 @@ def _may_stop(batches: list[ClientBatch], count: int) -> bool:
         return False
     for batch in batches:
         if count <= len(batch.sinks):
-            return batch.is_divisible or (count == len(batch.sinks) and type(batch.runs[-1]) is Ops)
+            return batch.is_divisible if count < len(batch.sinks) else type(batch.runs[-1]) is Ops
         count -= len(batch.sinks)
     return False
+
+
+def _prepare_replies(replies: list[Any], sinks: list[Sink], check: Check) -> None:
+    for position, (caller, token) in enumerate(sinks):
+        original = [replies[position]]
+        replies[position] = caller.prepared(token, original[0], check)
+        if replies[position] is not original[0]:
+            free_gradually(original, check)
 
 
 class BatchRunner:
@@ -49,6 +62,7 @@ class BatchRunner:
         execution: Execution,
         hooks: ServerHooks,
         backlog: Backlog,
+        budget: Budget,
         wake: Callable[[], None],
         has_intact_copy: Callable[[Damaged], bool],
     ) -> None:
@@ -59,6 +73,7 @@ class BatchRunner:
         self._execution = execution
         self._hooks = hooks
         self._backlog = backlog
+        self._budget = budget
         self._wake = wake
         self._has_intact_copy = has_intact_copy
 
@@ -74,9 +89,16 @@ class BatchRunner:
             runs += batch.runs
             body += map(memoryview, batch.body)
             sinks += batch.sinks
-        budget = ReplyBudget(batches, self._backlog)
+        replies, budget, execution = ReplyBudget(batches, self._backlog), self._budget, self._execution
         try:
-            result = machine.run(now_ms, runs, body, may_stop=partial(_may_stop, batches), admit=budget.admit)
+            result = machine.run(
+                now_ms,
+                runs,
+                body,
+                may_stop=partial(_may_stop, batches),
+                admit=replies.admit,
+                is_brief=budget.left_s <= -ITERATION_S,
+            )
         except CommandHitCorruption as hit:
             self._on_corruption(batches, hit)
             return None
@@ -85,33 +107,50 @@ class BatchRunner:
             return None
         finally:
             machine.db.patches = True
-        if budget.admitted_bytes >= self._batcher.tunables.slow_request_bytes:  # they are delivered in one step
+        if replies.admitted_bytes >= self._batcher.tunables.slow_request_bytes:  # they are delivered in one step
             self._hooks.announce_stall()
         for position, args, seconds in result.slow:
-            caller, token = sinks[position]
-            self._hooks.on_slow(caller.client_of(token), args, seconds)
+            if seconds >= machine.settings.slow_s:
+                caller, token = sinks[position]
+                self._hooks.on_slow(caller.client_of(token), args, seconds)
         for flush in result.script_flushes:
-            batch, (caller, token) = [(batch, sink) for batch in batches for sink in batch.sinks][flush.position]
-            if (origin := batch.origin) is None:
-                self._hooks.on_script_flush(caller.client_of(token), flush)
-            else:
-                self._hooks.on_forwarded_flush(origin.node, origin.request, flush._replace(position=token))
+            self._report_flush(batches, flush)
         if len(result.replies) < len(sinks):
             self._requeue_rest(batches, len(result.replies))
             del sinks[len(result.replies) :]
-        execution = self._execution
-        if execution.is_suspended and (execution.is_slow or execution.is_delayed):  # its replies may be large
-            check = machine.suspender.check
-            for position, (caller, token) in enumerate(sinks):
-                original = [result.replies[position]]
-                result.replies[position] = caller.prepared(token, original[0], check)
-                if result.replies[position] is not original[0]:
-                    free_gradually(original, check)
+        is_slow = False
+        if execution.is_suspended:
+            is_slow = execution.is_slow or execution.is_delayed
+        else:
+            budget.left_s -= result.took_s
+        if (budget.is_contended or batches[0].turn_s) and not execution.has_awaited_disk:
+            is_slow |= self._note_costs(batches, result) > SLICE_S
+        if is_slow:  # its replies may be large
+            _prepare_replies(result.replies, sinks, machine.suspender.check)
         first = 0
         for batch in batches:
             batch.replies = result.replies[first : first + len(batch.sinks)]
             first += len(batch.sinks)
         return result
+
+    def _report_flush(self, batches: list[ClientBatch], flush: ScriptFlush) -> None:
+        batch, (caller, token) = [(batch, sink) for batch in batches for sink in batch.sinks][flush.position]
+        if (origin := batch.origin) is None:
+            self._hooks.on_script_flush(caller.client_of(token), flush)
+        else:
+            self._hooks.on_forwarded_flush(origin.node, origin.request, flush._replace(position=token))
+
+    def _note_costs(self, batches: list[ClientBatch], result: Result) -> float:
+        """Records the costs of the executed commands, also for their nodes. Returns that of delivering the replies."""
+        took_s, total_s = {position: seconds for position, _, seconds in result.slow}, 0.0
+        executed = ((batch, *each) for batch in batches for each in zip(batch.commands, batch.sinks, strict=True))
+        for position, (batch, args, (caller, _)) in enumerate(executed):
+            if (signature := signature_of(args)) is not None:
+                total_s += (reply_s := delivery_s(result.replies[position]))
+                cost_s = took_s.get(position, 0.0) + reply_s
+                if self._budget.costs.note(signature, cost_s) or batch.turn_s:
+                    caller.on_cost(signature, cost_s)
+        return total_s
 
     def _requeue_rest(self, batches: list[ClientBatch], count: int) -> None:
         """Requeues all commands of `batches` after the first `count`, which were the only ones executed."""
@@ -121,8 +160,14 @@ class BatchRunner:
             at += 1
         rest = batches[at + 1 :]
         del batches[at + 1 :]
-        if count < len(batches[at].sinks):
-            rest.insert(0, batches[at].cut(count, self._batcher.now() + self._batcher.timeout_s))
+        if count < len((last := batches[at]).sinks):
+            if last.origin is None:
+                rest.insert(0, splitting.cut(last, count))
+            else:
+                last.truncate(count)
+                last.callers[0].takes_back(count)
+        if not self._execution.has_awaited_disk:
+            self._budget.note_contention()
         self._inflight.put_back(rest)
         self._inflight.postpone(self._batcher.now() + self._batcher.timeout_s)  # the shard is making progress
         self._wake()

@@ -8,7 +8,7 @@ A plain SET is encoded here as a record. It gets a provisional `+OK` that is rep
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import repeat
 from typing import Any, NamedTuple
@@ -24,6 +24,9 @@ from respkv.tunables import Tunables
 
 TRANSFER_BYTES_PER_S = 8 << 20  # a batch's timeout grows by one second for this many bytes
 _NO_REPLY = b"no reply is this object"
+
+PlainSets = tuple[Caller, Sequence[int], list[list[bytes]]]
+"""Consecutive plain SETs of one caller: their reply tokens, and the commands."""
 
 
 class BatchOrigin(NamedTuple):
@@ -61,6 +64,21 @@ class ClientBatch:
     fetch_began_at: float = 0.0
     preempted_s: float = 0.0  # the estimated CPU time of its preempted executions
     may_overtake: frozenset[int] = frozenset()  # request numbers of the node that forwards it
+    may_be_cut: bool = False  # the node that forwards it takes back the commands that the leader has no time for
+    is_cold_on_leader: bool = False  # it was forwarded, and the leader has reported that it waits for the disk
+    is_retried: bool = False
+    plain_sets: Sequence[PlainSets] = ()  # for `respkv.shard.pipeline.splitting`
+    turn_s: float = 0.0  # its expected cost if it is a turn (`respkv.shard.pipeline.turns`), and otherwise 0
+    screened_at: int = -1  # the revision of the costs by which it needed no turn
+
+    @property
+    def commands(self) -> list[list[bytes]]:
+        """Its commands other than plain SETs, one for each of `sinks`."""
+        return [args for run in self.runs if type(run) is Ops for args in run.commands]
+
+    @property
+    def awaits_disk(self) -> bool:
+        return self.is_cold_on_leader or self.is_fetching
 
     @property
     def is_fetching(self) -> bool:
@@ -81,25 +99,23 @@ class ClientBatch:
 
     @property
     def is_divisible(self) -> bool:
-        """Whether the batch may be split with `cut`.
+        """Whether an execution may end in the middle of the batch."""
+        return (self.origin is None or self.may_be_cut) and not self.body
 
-        A forwarded batch may not, because its node expects one response. Neither may one with plain SETs, because a
-        caller's plain SETs can only fail together.
-        """
-        return self.origin is None and all(type(run) is Ops for run in self.runs)
+    @property
+    def replies_min(self) -> int:
+        """The fewest replies with which the leader may answer the batch."""
+        return min(1, len(self.sinks)) if self.may_be_cut else len(self.sinks)
 
-    def cut(self, count: int, deadline: float) -> ClientBatch:
-        """Keeps the first `count` commands, and returns the rest as a new batch that times out at `deadline`."""
-        commands = [args for run in self.runs for args in run.commands]
-        rest = ClientBatch(
-            [Ops(commands[count:])], self.sinks[count:], list(self.callers), self.ok, deadline, self.size
-        )
-        rest.slot_epoch, rest.sequence, rest.commands_after = self.slot_epoch, self.sequence, self.commands_after
-        self.commands_after += len(rest.sinks)
-        for caller in self.callers:  # each caller now waits for both batches
-            caller.pending += 1
-        self.runs, self.sinks, self.size = [Ops(commands[:count])], self.sinks[:count], 0
-        return rest
+    def truncate(self, count: int) -> None:
+        """Removes all that follows the first `count` of `commands`, including plain SETs. `count` must be positive."""
+        self.sinks = self.sinks[:count]
+        for at, run in enumerate(self.runs):
+            if type(run) is Ops:
+                if count <= len(run.commands):
+                    self.runs = [*self.runs[:at], Ops(run.commands[:count])]
+                    return
+                count -= len(run.commands)
 
     def has_only(self, names: Container[bytes]) -> bool:
         """Whether the batch consists of commands or internal operations that are in `names`."""
@@ -110,7 +126,7 @@ class ClientBatch:
 
         Returns None if there are none, or if the batch was forwarded here, because its node expects one response.
         """
-        commands = [args for run in self.runs if type(run) is Ops for args in run.commands]
+        commands = self.commands
         moved = [(args, sink) for args, sink in zip(commands, self.sinks, strict=True) if args[0] in names]
         if not moved or self.origin is not None:
             return None
@@ -176,11 +192,12 @@ class Batcher:
     """Collects the writes of this node's clients to one shard, in order.
 
     Plain SETs are stored in the parallel lists `slots` (hash slots), `keys` and `values`: call `join`, then `put` or
-    extend the lists directly. Their provisional reply is the object `ok`. All other commands go through `write`.
+    extend the lists and `plain_sets` directly. Their provisional reply is the object `ok`. All other commands go
+    through `write`.
 
     `on_first_write` is called when a new batch is opened. `owner` is an opaque value that is added to
-    `Caller.handles`, so that the server can tell which shards hold writes of a caller. While `separates_callers` or
-    `is_cold` is set, `close` is called to end the open batch before a caller joins.
+    `Caller.handles`, so that the server can tell which shards hold writes of a caller. While `is_cold` is set,
+    `close` is called to end the open batch before a caller joins.
     """
 
     def __init__(
@@ -198,15 +215,15 @@ class Batcher:
         self.slots: list[int] = []
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
+        self.plain_sets: list[PlainSets] = []
         self.caller: Caller | None = None  # the caller that joined last
-        self.separates_callers = False
         self.is_cold = False  # this node leads, and its engine is cold
         self.timeout_s = 5.0
         self.slot_epoch = 0  # of this shard, in the map by which this node routes commands
         self.size = 0  # of the open batch, in bytes
         self.now = clock.now
         self.tunables = tunables
-        self._runs: list[Run] = []
+        self.runs: list[Run] = []
         self._ops: list[list[bytes]] | None = None  # the commands of the last run, while it can be extended
         self._sinks: list[Sink] = []
         self.callers: list[Caller] = []  # may contain duplicates
@@ -231,13 +248,16 @@ class Batcher:
         """Restarts the timeout of the open batch."""
         self._since = self.now()
 
+    def new_deadline(self) -> float:
+        return self.now() + self.timeout_s
+
     def later(self, deadline: float, value_bytes: int) -> float:
         """Returns the extended deadline for a request whose response is delayed and will have `value_bytes` bytes."""
         return max(deadline, self.now() + self.timeout_s) + value_bytes / TRANSFER_BYTES_PER_S
 
     def join(self, caller: Caller) -> None:
         """Registers `caller` for the outcome of the open batch. Call it before adding plain SETs."""
-        if self.separates_callers or self.is_cold:
+        if self.is_cold:
             self._close()
         if not self.callers:
             self._since = self.now()
@@ -250,6 +270,7 @@ class Batcher:
 
     def put(self, slot: int, key: bytes, value: bytes) -> None:
         """Adds a plain SET for the caller that was last passed to `join`. `slot` is the key's hash slot."""
+        self.plain_sets.append((self.callers[-1], [0], [[b"SET", key, value]]))
         self.slots.append(slot)
         self.keys.append(key)
         self.values.append(value)
@@ -266,7 +287,7 @@ class Batcher:
             self._close_puts()
         if self._ops is None:
             self._ops = []
-            self._runs.append(Ops(self._ops))
+            self.runs.append(Ops(self._ops))
         self._ops += commands
         self._sinks += zip(repeat(caller), tokens, strict=False)
 
@@ -277,10 +298,10 @@ class Batcher:
         self._ops = None
         large_bytes = self.tunables.large_value_bytes
         if max(map(len, values)) < large_bytes:
-            self._runs.append(Puts(slots, keys, *encode_puts(keys, values)))
+            self.runs.append(Puts(slots, keys, *encode_puts(keys, values)))
             return
         runs, body = split_columns(slots, keys, values, large_bytes)
-        self._runs += runs
+        self.runs += runs
         self._body += body
         self.size += sum(map(len, body))
 
@@ -288,9 +309,11 @@ class Batcher:
         """Closes the open batch and returns it. The next write opens a new one."""
         if self.keys:
             self._close_puts()
-        batch = self.batch(self._runs, self._sinks, self.callers, self._body, self.size, self._since)
-        self._runs, self._sinks, self.callers, self._ops, self._body = [], [], [], None, []
+        batch = self.batch(self.runs, self._sinks, self.callers, self._body, self.size, self._since)
+        self.runs, self._sinks, self.callers, self._ops, self._body = [], [], [], None, []
         self.size, self.caller = 0, None
+        if self.plain_sets:
+            batch.plain_sets, self.plain_sets = self.plain_sets, []
         return batch
 
     def batch(

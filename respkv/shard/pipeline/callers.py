@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from respkv.reply import Reply, RespError
+from respkv.shard.overload.costs import Signature
 from respkv.storage.fetching import Fetch
 
 OnReply = Callable[[Any], object]
@@ -50,6 +51,14 @@ class Caller:
         """Returns the client of the command that was submitted with `token`."""
         return self.client
 
+    def sender_of(self, token: int) -> Any:
+        """Returns the one of `senders` that has submitted the command with `token`."""
+        return self.senders[0]
+
+    def separate(self, token: int) -> Sink:
+        """Returns the new sink of a command that moves to another batch, for which no other sender must wait."""
+        return self, token
+
     def put(self, token: int, value: Reply) -> None:
         """Receives the reply to the command that was submitted with `token`."""
 
@@ -79,6 +88,13 @@ class Caller:
     def declines(self, token: int) -> bool:
         """Whether the read that was submitted with `token` needs no reply, because it will be submitted again."""
         return False
+
+    def takes_back(self, token: int) -> bool:
+        """Offers the caller its commands from `token` on, unexecuted. Returns whether it will submit them again."""
+        return False
+
+    def on_cost(self, signature: Signature, cost_s: float) -> None:
+        """Tells the caller the measured cost of one of its commands."""
 
     def on_disk_wait(self) -> None:
         """Tells the caller that its commands wait for the disk for longer than a single fetch should take."""

@@ -2,8 +2,7 @@
 
 This happens only while the engine is cold. The batcher then gives each caller a batch of its own.
 
-The leader cannot tell the clients of another node apart. It reports a forwarded batch that waits, and that node
-responds with the batches that it may overtake.
+The leader reports a forwarded batch that waits, and its node responds with those that it may overtake.
 
 Not every read can be predicted. An execution in which a read-only command waits for the disk is *preempted* when
 another batch is ready: it is abandoned, and the read's batch waits in the queue too. Its next execution finds the data
@@ -12,14 +11,15 @@ cached that the earlier ones have read.
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
 from respkv.keyspace.suspension import SLICE_S
+from respkv.shard.pipeline import overtaking
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.reads import LONG_WAIT_S, Reads
 from respkv.shard.protocol.operations import can_read
-from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.prefetching import Prefetcher
 from respkv.storage.fetching import Fetch
 
@@ -29,20 +29,11 @@ fit into memory or is chosen at random."""
 _ATTEMPT_S: Final = 0.001  # what an execution costs besides its full time slices
 
 
-def _may_overtake(batch: ClientBatch, waiting: list[ClientBatch]) -> bool:
-    """Whether the node that forwarded `batch` allows it to overtake all of its batches in `waiting`."""
-    if batch.origin is None or not batch.may_overtake:
-        return False
-    origins = filter(None, (each.origin for each in waiting))
-    return all(origin.request in batch.may_overtake for origin in origins if origin.node == batch.origin.node)
-
-
 def _batch_reading_at(batches: list[ClientBatch], position: int) -> ClientBatch | None:
     """Returns the batch of the command at `position` of `batches`, if that command is read-only."""
     for batch in batches:
         if 0 <= position < len(batch.sinks):
-            commands = [args for run in batch.runs if type(run) is Ops for args in run.commands]
-            return batch if can_read(commands[position]) else None
+            return batch if can_read(batch.commands[position]) else None
         position -= len(batch.sinks)
     return None
 
@@ -68,17 +59,7 @@ class ColdBatches:
 
         A batch also waits for the earlier batches and reads of its senders.
         """
-        ready: list[ClientBatch] = []
-        waiting: list[ClientBatch] = []
-        senders = self._reads.cold_senders()
-        for batch in self._inflight.queue:
-            is_behind = senders and not senders.isdisjoint(batch.senders)
-            if batch.is_fetching or (is_behind and not _may_overtake(batch, waiting)):
-                senders.update(batch.senders)
-                waiting.append(batch)
-            else:
-                ready.append(batch)
-        return ready, waiting
+        return overtaking.split(self._inflight.queue, attrgetter("is_fetching"), self._reads.cold_senders())
 
     def to_preempt(self, running: list[ClientBatch], position: int) -> ClientBatch | None:
         """Returns the batch that must make way for others, if any. The execution of `running` waits for the disk in

@@ -81,6 +81,7 @@ class Execution:
         self.state = State.IDLE
         self.is_suspended = False
         self.batches: list[ClientBatch] = []
+        self.has_awaited_disk = False
         self.upcoming: list[list[bytes]] = []
         self._group = group
         self._batcher = batcher
@@ -179,6 +180,7 @@ class Execution:
         assert reader is not None
         reader.scripts.running = machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
         if self.state is State.AWAITS_DISK:
+            self.has_awaited_disk = True
             self._look_ahead()
             if self._cold_batches.to_preempt(self.batches, machine.position()) is not None:
                 self._wake()
@@ -203,6 +205,7 @@ class Execution:
         """Ends a suspended execution: lifts BUSY, and switches reads back to the state machine that performed it."""
         self._enter(State.IDLE)
         self.batches, self._lookahead, self._look_ahead_at, self._slices = [], None, 0.0, 0
+        self.has_awaited_disk = False
         self._local.read_from(self._machine)
         self._set_busy(None)
 

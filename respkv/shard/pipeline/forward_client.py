@@ -9,11 +9,13 @@ overtake a refused one. A node without a replica first asks the leader for its t
 from __future__ import annotations
 
 import random
+from operator import itemgetter
 
 from respkv import errors
 from respkv.commands.core.table import Growth
 from respkv.peers.frames import Parts
 from respkv.reply import RespError
+from respkv.shard.overload.costs import cheap_names
 from respkv.shard.pipeline.admission import growth_of_runs, reduce
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.callers import Sink
@@ -21,6 +23,8 @@ from respkv.shard.pipeline.inflight import ForwardedBatch, InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.outcome_client import OutcomeClient
 from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.turns import Turns
+from respkv.shard.protocol.blocking import BLOCK_OP
 from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
     APPLIED,
@@ -30,6 +34,7 @@ from respkv.shard.protocol.messages import (
     Forward,
     ForwardLarge,
     ForwardResponse,
+    MayCut,
     MayOvertake,
     OldestInFlight,
     PeerKnows,
@@ -37,11 +42,23 @@ from respkv.shard.protocol.messages import (
     require_count,
 )
 from respkv.shard.protocol.migration import outdated_routing
-from respkv.shard.protocol.runs import encode_runs
-from respkv.shard.state.scripts import runs_scripts
+from respkv.shard.protocol.runs import Ops, Run, encode_runs
 
-SCRIPTS_MAX = 50  # per message
+CHEAP_BYTES_MAX = 128 << 10  # a larger batch may be slow although its commands are cheap
 BATCHES_PER_REPORT = 4  # how many batches are sent for each `OldestInFlight`
+_NAME = itemgetter(0)
+
+
+def _may_be_slow(batch: ClientBatch) -> bool:
+    cheap = cheap_names()
+    for run in batch.runs:
+        if type(run) is Ops and not cheap.issuperset(map(_NAME, run.commands)):
+            return True
+    return batch.size > CHEAP_BYTES_MAX
+
+
+def _has_blocking(runs: list[Run]) -> bool:
+    return any(type(run) is Ops and BLOCK_OP in map(_NAME, run.commands) for run in runs)
 
 
 class ForwardClient:
@@ -55,6 +72,7 @@ class ForwardClient:
         reads: Reads,
         leadership: LeaderHint,
         outcomes: OutcomeClient,
+        turns: Turns,
         *,
         send: Send,
         peer_knows: PeerKnows,
@@ -65,6 +83,7 @@ class ForwardClient:
         self._reads = reads
         self._leadership = leadership
         self._outcomes = outcomes
+        self._turns = turns
         self._send = send
         self._peer_knows = peer_knows
         self._batches_sent = 0
@@ -107,12 +126,14 @@ class ForwardClient:
         need the most space, and no later batch may overtake that retry. Nor may one overtake a batch whose link has
         broken and whose outcome is being queried.
         """
+        if not self._inflight.forwards:
+            return self._inflight.has_capacity(term, 0, self._batcher.size)
         if any(forward.depends_on_query for forward in self._inflight.forwards.values()):
             return False
         in_flight = sum([forward.delays_later_writes for forward in self._inflight.forwards.values()])
         if in_flight and self._leader_is_full:
             return False
-        return self._inflight.has_capacity(term, in_flight, self._batcher.size)
+        return self._inflight.has_capacity(term, in_flight, self._batcher.size) and not self._follows_divisible()
 
     def _forward_batch(self, name: str, term: int, sent_after: int) -> bool:
         inflight = self._inflight
@@ -120,7 +141,6 @@ class ForwardClient:
         if not inflight.queue:  # the batch is held
             return True
         batch = inflight.queue[0]
-        self._limit_scripts(batch)
         self._reads.join_pending_reads(batch)
         fields = self._shard, self._next_request(), term, encode_runs(batch.runs)
         epoch = batch.slot_epoch
@@ -129,19 +149,37 @@ class ForwardClient:
             self._leadership.no_leader_at(name)
             return False
         inflight.forwarded(self._request, name, term, sent_after)
+        batch.may_be_cut = False
+        if (
+            (batch.turn_s or (len(batch.sinks) > 1 and _may_be_slow(batch)))
+            and term >= 0
+            and self._peer_knows(name, MayCut)
+        ):
+            batch.may_be_cut = True
+            self._send(name, MayCut(self._shard, self._request, batch.turn_s).wire())
+        if len(inflight.forwards) > 1 and any(forward.is_turn for forward in inflight.forwards.values()):
+            self._allow_overtaking(self._request)
         self._batches_sent += 1
         if self._batches_sent % BATCHES_PER_REPORT == 0 and self._peer_knows(name, OldestInFlight):
             self._send(name, OldestInFlight(self._shard, min(inflight.forwards)).wire())
         return True
 
-    def _limit_scripts(self, batch: ClientBatch) -> None:
-        """Splits a batch after `SCRIPTS_MAX` scripts, because the leader cannot split a forwarded batch."""
-        if len(batch.sinks) > SCRIPTS_MAX and batch.is_divisible:
-            commands = [args for run in batch.runs for args in run.commands]
-            positions = [position for position, args in enumerate(commands) if runs_scripts(args)]
-            if len(positions) > SCRIPTS_MAX:
-                deadline = batch.deadline + self._batcher.timeout_s
-                self._inflight.queue.insert(1, batch.cut(positions[SCRIPTS_MAX], deadline))
+    def _follows_divisible(self) -> bool:
+        """Whether the next batch must follow one in flight, of which the leader may hand back a part.
+
+        That is so if they share a sender, or if both have blocking commands, which are served in their order.
+        """
+        inflight = self._inflight
+        for forward in inflight.forwards.values():
+            if forward.batch.may_be_cut and not forward.is_overdue:
+                if not forward.delays_later_writes:  # the later commands of its senders are held instead
+                    inflight.close(self._batcher)
+                following, senders = inflight.queue[0] if inflight.queue else self._batcher, forward.batch.senders
+                if not all(senders.isdisjoint(caller.senders) for caller in following.callers):
+                    return True
+                if forward.delays_later_writes and _has_blocking(forward.batch.runs) and _has_blocking(following.runs):
+                    return True
+        return False
 
     def sink_of(self, request: int, position: int) -> Sink | None:
         """Returns the sink of command `position` of batch number `request`; None unless that is in flight."""
@@ -159,12 +197,12 @@ class ForwardClient:
         if forward is None or (status != APPLIED and inflight.complete_if_logged(request)):
             return
         if status == APPLIED:
-            require_count(content, len(forward.batch.sinks))
+            require_count(content, len(forward.batch.sinks), forward.batch.replies_min)
             if forward.depends_on_query and request != next(iter(inflight.forwards)):
                 return  # an earlier response was lost; the outcome query completes both batches in order
             if self._leader_is_full:
                 self._leader_is_full = growth_of_runs(forward.batch.runs) is not Growth.ADDS
-            inflight.complete(inflight.remove_forwarded(request).batch, content)
+            inflight.answered(inflight.remove_forwarded(request), content)
         elif status == REFUSED:
             self._outcomes.forget_position(forward.leader)
             self._leadership.refused(forward.leader, content)
@@ -178,9 +216,17 @@ class ForwardClient:
         if forward is None:
             return
         self._inflight.delayed(forward, self._batcher.later(forward.batch.deadline, delayed.value_bytes))
-        if delayed.value_bytes == DISK_WAIT and (others := self._independent_of(forward)):
+        if forward.batch.may_be_cut and not forward.is_overdue:
+            self._turns.await_outcome(forward.batch)
+        if delayed.value_bytes == DISK_WAIT:
+            forward.batch.is_cold_on_leader = True
+            self._allow_overtaking(delayed.request)
+
+    def _allow_overtaking(self, request: int) -> None:
+        forward = self._inflight.forwards[request]
+        if others := self._independent_of(forward):
             forward.batch.may_overtake = frozenset(others)
-            self._send(forward.leader, MayOvertake(self._shard, delayed.request, others).wire())
+            self._send(forward.leader, MayOvertake(self._shard, request, others).wire())
 
     def _independent_of(self, forward: ForwardedBatch) -> list[int]:
         """Returns the requests in flight that share no client with `forward`.

@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 from respkv.peers.frames import Parts
 from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
+from respkv.shard.overload.budget import Budget
+from respkv.shard.overload.costs import Signature, is_cheap
 from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, BatchOrigin
@@ -19,7 +21,7 @@ from respkv.shard.pipeline.callers import Caller, Sink, finish
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.outcome_server import OutcomeServer
-from respkv.shard.pipeline.reads import BURST_S, Reads
+from respkv.shard.pipeline.reads import Reads
 from respkv.shard.protocol.messages import (
     APPLIED,
     DISK_WAIT,
@@ -29,7 +31,10 @@ from respkv.shard.protocol.messages import (
     Forward,
     ForwardLarge,
     ForwardResponse,
+    MayCut,
     MayOvertake,
+    Measured,
+    PeerKnows,
     ReadRequest,
     ReadResponse,
     Response,
@@ -51,6 +56,7 @@ class Responder(NamedTuple):
     backlog: Backlog
     send: Send
     tunables: Tunables
+    peer_knows: PeerKnows
 
 
 class Forwarded(Caller):
@@ -60,6 +66,7 @@ class Forwarded(Caller):
     """
 
     __slots__ = (
+        "_costs",
         "_has_reported_wait",
         "_kind",
         "_peer",
@@ -76,6 +83,7 @@ class Forwarded(Caller):
         self._responder = responder
         self._peer = peer
         self._has_reported_wait = False
+        self._costs: dict[Signature, float] = {}
         self._kind = kind
         self._request = request
         self._values: list[Any] = [None] * count
@@ -118,10 +126,16 @@ class Forwarded(Caller):
 
     def declines(self, token: int) -> bool:
         """Ends a response that is full. The forwarding node sends the remaining reads again."""
-        if self.value_bytes <= REPLY_BYTES_MAX or not token:
+        return self.value_bytes > REPLY_BYTES_MAX and token > 0 and self.takes_back(token)
+
+    def takes_back(self, token: int) -> bool:
+        if not token and not self._responder.peer_knows(self._peer, Measured):
             return False
         self.cut(token)
         return True
+
+    def on_cost(self, signature: Signature, cost_s: float) -> None:
+        self._costs[signature] = cost_s
 
     def fail(self, ok: bytes, error: RespError) -> None:
         self.failed = error
@@ -139,7 +153,7 @@ class Forwarded(Caller):
             self._send_delay(DISK_WAIT)
 
     def _send_delay(self, value_bytes: int) -> None:
-        leadership, _, send, _ = self._responder
+        leadership, _, send, _, _ = self._responder
         send(self._peer, Delayed(leadership.shard, self._request, value_bytes).wire())
 
     def _cut_at_overflow(self) -> None:
@@ -156,8 +170,10 @@ class Forwarded(Caller):
     def done(self) -> None:
         if self._kind is ReadResponse and RespError in map(type, self._values):
             self._cut_at_overflow()
-        leadership, _, send, tunables = self._responder
+        leadership, _, send, tunables, peer_knows = self._responder
         shard, request, values = leadership.shard, self._request, self._values
+        if self._costs and peer_knows(self._peer, Measured):
+            send(self._peer, Measured(shard, list(self._costs.items())).wire())
         if self.failed is None:
             parts = Parts(part for value in values if isinstance(value, LargeBulk) for part in value.parts)
             response = self._kind(shard, request, APPLIED, values, parts)
@@ -186,6 +202,7 @@ class ForwardServer:
         responder: Responder,
         restrictions: Mapping[Resource, Restriction | None],
         outcomes: OutcomeServer,
+        budget: Budget,
     ) -> None:
         self.counts: Counter[str] = Counter()
         self._batcher = batcher
@@ -196,6 +213,7 @@ class ForwardServer:
         self._leadership, self._send = responder.leadership, responder.send
         self._restrictions = restrictions
         self._outcomes = outcomes
+        self._budget = budget
 
     def on_forward(self, peer: str, message: Forward | ForwardLarge) -> None:
         """Queues a forwarded batch. Raises BadMessage, without changing anything, if it is invalid."""
@@ -228,10 +246,14 @@ class ForwardServer:
         self._inflight.close(batcher)
         self._inflight.add(batch)
 
-    def on_may_overtake(self, peer: str, message: MayOvertake) -> None:
+    def on_permission(self, peer: str, message: MayOvertake | MayCut) -> None:
+        """Notes what a node allows for one of its batches, unless that has left the queue."""
         for batch in self._inflight.queue:
             if batch.origin is not None and (batch.origin.node, batch.origin.request) == (peer, message.request):
-                batch.may_overtake = frozenset(message.others)
+                if isinstance(message, MayCut):
+                    batch.may_be_cut, batch.turn_s = True, message.turn_s
+                else:
+                    batch.may_overtake = frozenset(message.others)
 
     def on_read(self, peer: str, message: ReadRequest) -> None:
         """Serves forwarded reads. Raises BadMessage, without changing anything, if they are invalid."""
@@ -256,7 +278,8 @@ class ForwardServer:
         return message.slot_epoch == self._batcher.slot_epoch
 
     def _read_all(self, caller: Forwarded, commands: list[list[bytes]]) -> None:
-        until = self._batcher.now() + BURST_S
+        """Serves reads until their share of the budget is spent. The forwarding node sends the others again."""
+        budget, began_at = self._budget, self._batcher.now()
         for token, args in enumerate(commands):
             if caller.value_bytes > REPLY_BYTES_MAX and caller.declines(token):
                 break
@@ -264,7 +287,11 @@ class ForwardServer:
                 self._batcher.write(caller, token, args)
             elif self._reads.add_plain(caller, token, args):
                 continue
-            elif self._batcher.now() > until:
-                self._reads.wait(caller, token, args)
+            elif token and self._batcher.now() > budget.until(began_at) and not is_cheap(args):
+                budget.note_contention()
+                caller.cut(token)
             else:
                 self._reads.add(caller, token, args)
+            if token >= caller.count:
+                break
+        budget.left_s -= self._batcher.now() - began_at

@@ -13,9 +13,10 @@ learns its outcome from the leader's response, from the local log, or by an outc
 
 | state             | event                                             | next state                           |
 | ----------------- | ------------------------------------------------- | ------------------------------------ |
-| held              | its search indexes have caught up                 | queued                               |
-|                   | deadline                                          | not applied                          |
+| held              | it gets its turn                                  | queued                               |
+|                   | deadline, or dropped                              | not applied                          |
 | queued            | executed and proposed                             | proposed                             |
+|                   | it turns out to be costly                         | held                                 |
 |                   | sent by a node that follows its log               | RESPONSE_OR_LOG                      |
 |                   | sent with the leader's position                   | RESPONSE_OR_QUERY                    |
 |                   | sent with neither, to an older release            | RESPONSE                             |
@@ -45,6 +46,7 @@ Entries can overtake the invalidations, events and holds that precede a response
 scripts, the replies in the log therefore lead to RESPONSE too, and are used in place of an unknown outcome.
 The same holds for a batch that shares a client with one in that state.
 A batch that another node forwarded here is refused instead of queued again, so that its sender retries it.
+Fewer replies than commands mean that the leader has cut the batch (`MayCut`); the other commands are queued again.
 """
 
 from __future__ import annotations
@@ -52,11 +54,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from respkv import errors
 from respkv.cluster.topology import Shard
 from respkv.reply import RespError
+from respkv.shard.pipeline import splitting
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.epochs import NEVER_REFUSED
 from respkv.shard.pipeline.leader_hint import LeaderHint
@@ -109,6 +112,14 @@ _WITH_LOG: Final = tuple(_ON_LOG_LOST)
 _WITH_QUERY: Final = (Awaiting.RESPONSE_OR_QUERY, Awaiting.LOG_OR_QUERY, Awaiting.QUERY)
 
 
+class Held(NamedTuple):
+    """Describes a held batch: its sender, the search indexes that it waits for, and the cost of its next turn."""
+
+    sender: Any
+    indexes: frozenset[bytes]
+    cost_s: float
+
+
 class Lateness(Enum):
     """How late the outcome of a forwarded batch is."""
 
@@ -152,13 +163,18 @@ class ForwardedBatch:
         return self.lateness is Lateness.OVERDUE
 
     @property
+    def is_turn(self) -> bool:
+        """Whether the leader knows it as a turn, and so lets later batches overtake it."""
+        return self.batch.may_be_cut and self.batch.turn_s > 0
+
+    @property
     def may_retry(self) -> bool:
         return not (self.is_overtaken or self.is_overdue)
 
     @property
     def delays_later_writes(self) -> bool:
         """Whether it counts towards the limit on batches in flight, and so holds back later writes."""
-        return self.awaiting in _WITH_RESPONSE and self.lateness is Lateness.ON_TIME
+        return self.awaiting in _WITH_RESPONSE and self.lateness is Lateness.ON_TIME and not self.is_turn
 
 
 @dataclass(slots=True, eq=False)
@@ -197,12 +213,14 @@ def _protect_next_leader(forward: ForwardedBatch) -> None:
 class InFlightBatches:
     """Holds the batches of one shard that have no outcome yet, and makes their transitions.
 
-    `screen` returns None to queue a new batch, or the indexes that it waits for (`respkv.shard.pipeline.throttle`).
-    `is_observed` returns whether writes cause invalidations or keyspace events.
+    `screen` may hold commands of a new batch, and returns whether any are left (`respkv.shard.pipeline.turns`).
+    `is_observed` returns whether writes cause invalidations or keyspace events, and `new_deadline` the deadline of a
+    command that arrives now.
 
     Attributes:
         queue: the batches that wait to be proposed or forwarded, oldest first.
-        held: the batches that wait for search indexes, oldest first, with the names of those indexes.
+        held: the batches that wait for a turn. Those of each sender are in their order.
+        has_progress: set when the leader completes a batch or reports a delay while others are held.
         proposals: the entries that this node has proposed and not yet applied, by log index.
         forwards: the batches sent to the leader, by request number.
     """
@@ -214,12 +232,15 @@ class InFlightBatches:
         *,
         send: Send,
         wake: Callable[[], None],
-        screen: Callable[[ClientBatch], set[bytes] | None] = lambda _batch: None,
+        screen: Callable[[ClientBatch], bool] = lambda _batch: True,
         is_observed: Callable[[], bool] = lambda: False,
+        new_deadline: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.queue: list[ClientBatch] = []
-        self.held: dict[ClientBatch, set[bytes]] = {}
+        self.held: dict[ClientBatch, Held] = {}
+        self.has_progress = False
         self._screen = screen
+        self._new_deadline = new_deadline
         self._is_observed = is_observed
         self.proposals: dict[int, Proposal] = {}
         self.forwards: dict[int, ForwardedBatch] = {}
@@ -248,7 +269,7 @@ class InFlightBatches:
         """Returns the batches without an outcome that are queued, held or in one of this node's proposals."""
         return [*self.queue, *self.held, *(batch for proposal in self.proposals.values() for batch in proposal.batches)]
 
-    def is_under_way(self, batch: ClientBatch | None) -> bool:
+    def is_under_way(self, batch: ClientBatch) -> bool:
         """Whether `batch` is queued, proposed or forwarded."""
         sent: list[Proposal | ForwardedBatch] = [*self.proposals.values(), *self.forwards.values()]
         return batch in self.queue or any(batch in each.batches for each in sent)
@@ -270,6 +291,8 @@ class InFlightBatches:
             return True
         waiting = batched_bytes + sum(batch.size for batch in self.queue)
         slow = sum(forward.batch.size for forward in self.forwards.values() if not forward.delays_later_writes)
+        if self.held:
+            slow += sum(batch.size for batch in self.held)
         return 2 * waiting >= self.pending_bytes + batched_bytes - slow
 
     def _older_in_flight(self, term: int) -> bool:
@@ -283,14 +306,13 @@ class InFlightBatches:
     def add(self, batch: ClientBatch) -> None:
         """Appends a new batch to the queue, or holds it."""
         self.pending_bytes += batch.size
-        if (indexes := self._screen(batch)) is None:
+        if self._screen(batch):
             self._enqueue(batch)
         else:
-            self.held[batch] = indexes
+            self._wake()
 
     def release(self, batch: ClientBatch) -> None:
-        """Appends a held batch to the queue."""
-        del self.held[batch]
+        """Appends a batch that was held to the queue."""
         self._enqueue(batch)
         self._wake()
 
@@ -332,8 +354,8 @@ class InFlightBatches:
                 self._refuse(batch)
 
     def fail_queue(self, error: RespError) -> None:
-        """Fails all queued batches."""
-        queue, self.queue = self.queue, []
+        """Fails all queued and held batches."""
+        queue, self.queue, self.held = [*self.queue, *self.held], [], {}
         for batch in queue:
             self.fail(batch, error)
 
@@ -367,7 +389,9 @@ class InFlightBatches:
 
     def delayed(self, forward: ForwardedBatch, deadline: float) -> None:
         """Moves the deadline of a batch whose leader has reported a delay."""
-        forward.batch.deadline = deadline
+        forward.batch.deadline, self.has_progress = deadline, True
+        for batch in self.queue:
+            batch.deadline = max(batch.deadline, deadline)
         if forward.lateness is Lateness.ON_TIME:
             forward.lateness = Lateness.DELAYED
 
@@ -400,11 +424,31 @@ class InFlightBatches:
             self._overtake_earlier(forward)
             self._advance([forward], _ON_LOG_LOST)
         else:
-            self.complete(self.remove_forwarded(request).batch, replies)
+            self.answered(self.remove_forwarded(request), replies)
+
+    def answered(self, forward: ForwardedBatch, replies: list[Any]) -> None:
+        """Completes a removed batch. If the leader has cut it, the commands without a reply are queued again."""
+        batch = forward.batch
+        if len(replies) < len(batch.sinks):
+            if forward.is_overdue:  # later commands of its senders have not waited for it
+                self._fail_rest(batch, len(replies))
+            else:
+                rest = splitting.cut(batch, len(replies))
+                rest.deadline = max(rest.deadline, self._new_deadline())
+                # The batches in flight share no sender with it, so they must not count as overtaking it.
+                rest.sequence = max(each.batch.sequence for each in (forward, *self.forwards.values()))
+                self.put_back([rest])
+                self._wake()
+        self.complete(batch, replies)
+
+    @staticmethod
+    def _fail_rest(batch: ClientBatch, count: int) -> None:
+        for caller, token in batch.sinks[count:]:
+            caller.fail_command(token, errors.leader_late())
+        batch.truncate(count)
 
     def _needs_response(self, batch: ClientBatch) -> bool:
-        commands = (args for run in batch.runs if isinstance(run, Ops) for args in run.commands)
-        return self._follows_response(batch) or self._is_observed() or any(map(runs_scripts, commands))
+        return self._follows_response(batch) or self._is_observed() or any(map(runs_scripts, batch.commands))
 
     def _follows_response(self, batch: ClientBatch) -> bool:
         """Whether an earlier batch of one of its clients awaits its response. A client's batches complete in order."""
@@ -418,7 +462,7 @@ class InFlightBatches:
     def complete_if_logged(self, request: int) -> bool:
         """Completes a batch that only awaits its response with the replies from the log. Returns whether it did."""
         if (replies := self.forwards[request].logged_replies) is not None:
-            self.complete(self.remove_forwarded(request).batch, replies)
+            self.answered(self.remove_forwarded(request), replies)
         return replies is not None
 
     def reported_possibly_applied(self, request: int, replies: list[Any] | None) -> None:
@@ -427,7 +471,7 @@ class InFlightBatches:
             if number < request and number not in self.forwards[request].batch.may_overtake:
                 earlier.is_overtaken = True
         if replies is not None:
-            self.complete(self.forwards.pop(request).batch, replies)
+            self.answered(self.forwards.pop(request), replies)
 
     def reported_not_applied(self, requests: list[int], has_leader_failed: Callable[[int], bool]) -> None:
         """Retries the batches that a query has ruled out, except those that precede a batch with an undecided outcome.
@@ -589,6 +633,7 @@ class InFlightBatches:
         local: list[ClientBatch] = []
         for batch in batches:
             if batch.origin is None:
+                batch.is_retried = True
                 local.append(batch)
             else:
                 self._refuse(batch)
@@ -615,6 +660,9 @@ class InFlightBatches:
     def complete(self, batch: ClientBatch, replies: list[Any]) -> None:
         self.pending_bytes -= batch.size
         batch.applied(replies)
+        if self.held:
+            self.has_progress = True
+            self._wake()
 
     def fail(self, batch: ClientBatch, error: RespError) -> None:
         self.pending_bytes -= batch.size

@@ -3,6 +3,7 @@
 The waiting batches of all nodes become one log entry (`respkv.shard.pipeline.proposer`). An execution starts only when
 the whole log is applied, and no batch is proposed while one is suspended (`respkv.shard.pipeline.execution`). Commands
 that arrive meanwhile are batched. A batch that waits for the disk is skipped (`respkv.shard.pipeline.cold_batches`).
+The turns of all nodes (`respkv.shard.pipeline.turns`) alternate with the other batches.
 
 Plain SETs are already encoded as records and need no execution, so up to three entries of them may be in flight, each
 at least as large as the earlier ones together. Writes are also held back while clients are still sending, to form
@@ -13,8 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import accumulate
+from operator import attrgetter
 
 from respkv.raft.group import Group
+from respkv.shard.overload.budget import Budget
+from respkv.shard.pipeline import overtaking
 from respkv.shard.pipeline.admission import Restriction
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batch_runner import BatchRunner
@@ -27,6 +32,7 @@ from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.pace import BatchPacer
 from respkv.shard.pipeline.proposer import Proposer
 from respkv.shard.pipeline.reads import Reads
+from respkv.shard.pipeline.turns import Turns
 from respkv.shard.pipeline.unlogged import UnloggedReplies
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
@@ -36,6 +42,7 @@ from respkv.storage.errors import Damaged
 
 ENTRY_BYTES_MAX = 16 << 20  # an entry takes no further batch beyond this size; a single batch may exceed it
 HELD_BYTES_MAX = 64 << 10  # a batch of this size is proposed without waiting for more writes
+_TURN_S = attrgetter("turn_s")
 
 
 class LeaderRole:
@@ -55,6 +62,8 @@ class LeaderRole:
         *,
         hooks: ServerHooks,
         backlog: Backlog,
+        budget: Budget,
+        turns: Turns,
         pace: BatchPacer,
         wake: Callable[[], None],
         set_busy: Callable[[Restriction | None], None],
@@ -80,10 +89,13 @@ class LeaderRole:
             set_busy=set_busy,
             announce_stall=hooks.announce_stall,
         )
-        self._runner = BatchRunner(batcher, inflight, self.execution, hooks, backlog, wake, has_intact_copy)
+        self._runner = BatchRunner(batcher, inflight, self.execution, hooks, backlog, budget, wake, has_intact_copy)
         self.proposer = Proposer(group, batcher, inflight, self.execution, self._runner, hooks, wake)
         self._participant = hooks.participant
         self._pace = pace
+        self._budget = budget
+        self._turns = turns
+        self._passed_over: ClientBatch | None = None  # the turn that the last execution has overtaken
         self._wake = wake
         self._stepped_down = stepped_down
         self._rewrite: Callable[[], Columns | None] | None = None
@@ -264,6 +276,8 @@ class LeaderRole:
         inflight, is_cold = self._inflight, self._state.fetcher.is_cold
         cold: list[ClientBatch] = []
         size_max = ENTRY_BYTES_MAX
+        if self._budget.is_contended or inflight.held:
+            self._turns.advance()
         if is_cold:
             self._cold_batches.prefetch()
             if self._state.fetcher.is_hung:  # one batch at a time, to find those that need the disk
@@ -272,6 +286,8 @@ class LeaderRole:
             inflight.queue, cold = self._cold_batches.split()
             self._cold_batches.report(cold)
         inflight.queue, held, outdated = self._epochs.screen(inflight.queue)
+        if len(inflight.queue) > 1 and any(map(_TURN_S, inflight.queue)):
+            held[:0] = self._alternate()
         batches = inflight.take(size_max) if inflight.queue else []
         inflight.queue += held + cold
         for batch in outdated:
@@ -279,6 +295,18 @@ class LeaderRole:
         if outdated:  # a cross-shard round may be waiting for these batches
             self._wake()
         return batches
+
+    def _alternate(self) -> list[ClientBatch]:
+        """Leaves either the oldest turns or the other batches in the queue, and returns those that it has removed."""
+        inflight = self._inflight
+        others, after_others = overtaking.split(inflight.queue, _TURN_S)
+        turns, after_turns = overtaking.split(inflight.queue, lambda batch: not batch.turn_s)
+        if others and not (turns and self._passed_over is turns[0]):
+            inflight.queue, self._passed_over = others, next(filter(_TURN_S, after_others))
+            return after_others
+        count = max(1, sum(total_s <= self._turns.turn_s for total_s in accumulate(map(_TURN_S, turns))))
+        inflight.queue, self._passed_over = turns[:count], None
+        return turns[count:] + after_turns
 
     def _propose(self) -> None:
         """Proposes one entry for the waiting batches and reads."""

@@ -98,6 +98,11 @@ class OutcomeClient:
     def _is_older_release(self, peer: str) -> bool:
         return 0 < self._peer_version(peer) < MEMBERSHIP_VERSION
 
+    @property
+    def has_position(self) -> bool:
+        """Whether a node has reported that it leads, and has neither refused a batch nor disconnected since."""
+        return self._position is not None
+
     def position_of(self, leader: str) -> Position | None:
         """Returns a recent position of the presumed `leader`, or None if there is none yet. Requests one if needed."""
         position, now = self._position, self._now()
@@ -215,7 +220,8 @@ class OutcomeClient:
         """Completes or retries the batches and blocked clients whose outcome is in `report`."""
         queried = self._queried()
         outcomes = sorted(outcome for outcome in report.batches if outcome[0] in queried)
-        batch_replies = [_replies_of(outcome, len(queried[outcome[0]].batch.sinks)) for outcome in outcomes]
+        batches = [(outcome, queried[outcome[0]].batch) for outcome in outcomes]
+        batch_replies = [_replies_of(outcome, len(batch.sinks), batch.replies_min) for outcome, batch in batches]
         client_replies = [_replies_of(outcome, 1) for outcome in report.clients]
 
         for (request, status, _), replies in zip(outcomes, batch_replies, strict=True):
@@ -246,7 +252,7 @@ def _has_leader_failed(report: OutcomeReport, term: int) -> bool:
     return term != report.transferred_term and (report.leader is None or report.leader[1] != term)
 
 
-def _replies_of(outcome: Outcome, count: int) -> list[Any] | None:
+def _replies_of(outcome: Outcome, count: int, least: int | None = None) -> list[Any] | None:
     """Returns the `count` replies of an applied request; None if it was not, or they were too large for its entry."""
     _, status, encoded = outcome
-    return checked_replies(encoded, count) if status == APPLIED else None
+    return checked_replies(encoded, count, least) if status == APPLIED else None

@@ -13,14 +13,19 @@ A read must not see an older state than the previous read either. So a client's 
 leader at a time. One request serves all clients. If the leader reports that it waits for the disk, its reads are sent
 again in *separate* requests, one for each client, which delay no others.
 
+A costly read becomes a batch, with its client's other reads, and waits for a turn (`respkv.shard.pipeline.turns`). The
+leader hands a forwarded one back to the client's node for that, and likewise the reads that exceed its budget.
+
 A read keeps the slot epoch by which it was routed (`respkv.shard.pipeline.epochs`), and shares a request or a batch
 only with commands of the same epoch.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, Literal, NamedTuple
@@ -29,11 +34,14 @@ import structlog
 
 from respkv import errors
 from respkv.keyspace.prefetch import without_waiting
+from respkv.keyspace.suspension import SLICE_S, ReadTooSlow
 from respkv.keyspace.system import bucket_of, prefix_of
 from respkv.keyspace.values import ChangeInFlight, ColdRead, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.reply import RespError
 from respkv.reply_limit import BACKLOG_BYTES
+from respkv.shard.overload.budget import Budget
+from respkv.shard.overload.costs import is_cheap
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batcher import Batcher, ClientBatch
 from respkv.shard.pipeline.callers import Caller, Sink, finish
@@ -65,9 +73,6 @@ from respkv.storage.fetching import Fetch
 
 log = structlog.get_logger()
 
-BURST_S: Final = 0.05
-"""After this long, the remaining reads of many clients wait for the next loop iteration."""
-
 ATTEMPTS_MAX: Final = 32
 """A read that has been cold this often goes through the log, where it is suspended and so keeps its progress."""
 _PREFETCHES_MAX: Final = 4  # per read, whose data may not fit into memory
@@ -82,6 +87,7 @@ class ReadResult(Enum):
     HANDLED = auto()
     DEFERRED = auto()  # it must be repeated after the entry in flight is applied, or its data is fetched
     NEEDS_LOG = auto()
+    TAKEN_BACK = auto()  # its caller will submit it again, with its later reads
 
 
 def _by_epoch(reads: list[Read]) -> list[list[Read]]:
@@ -131,6 +137,7 @@ class Reads:
         leadership: LeaderHint,
         state: LocalState,
         backlog: Backlog,
+        budget: Budget,
         *,
         send: Send,
         wake: Callable[[], None],
@@ -145,6 +152,7 @@ class Reads:
         self._state = state
         self._epochs = SlotEpochs(batcher, state)
         self._backlog = backlog
+        self._budget = budget
         self._send = send
         self._wake = wake
         self._has_intact_copy = has_intact_copy
@@ -169,6 +177,8 @@ class Reads:
             self.waiting.append(read)
         elif result is ReadResult.NEEDS_LOG:
             self._batcher.write(caller, token, args)
+            finish(caller)
+        elif result is ReadResult.TAKEN_BACK:
             finish(caller)
 
     def add_plain(self, caller: Caller, token: int, args: list[bytes]) -> bool:
@@ -237,17 +247,19 @@ class Reads:
         try:
             if read.fetch is not None and (value := self._plain_value(read.args, machine)) is not False:
                 read.answer(value)
-            elif (large := machine.large_value(read.args)) is None:
-                read.answer(machine.read(read.args))
-            else:
+            elif (large := machine.large_value(read.args)) is not None:
                 self._start(read, large)
+            elif self._budget.is_contended:
+                read.answer(self._budget.read(read.args, partial(machine.read, read.args), read.caller.on_cost))
+            else:
+                read.answer(machine.read(read.args))
         except ChangeInFlight:
             read.deferred_at = machine.applied
             return ReadResult.DEFERRED
         except ColdRead as cold:
             return self._wait_for_disk(read, cold.fetch)
-        except ReadNeedsLog:
-            return ReadResult.NEEDS_LOG
+        except ReadNeedsLog as cause:
+            return self._on_too_slow(read) if isinstance(cause, ReadTooSlow) else ReadResult.NEEDS_LOG
         except Damaged as corruption:
             if self._has_intact_copy(corruption):  # it keeps its place among the reads of its client
                 return ReadResult.DEFERRED
@@ -258,6 +270,10 @@ class Reads:
             log.exception("command_failed", command=read.args[0].decode(errors="replace"))
             read.answer(errors.internal())
         return ReadResult.HANDLED
+
+    def _on_too_slow(self, read: Read) -> ReadResult:
+        self._budget.note_slow_read(read.args, read.caller.on_cost)
+        return ReadResult.TAKEN_BACK if read.caller.takes_back(read.token) else ReadResult.NEEDS_LOG
 
     def _wait_for_disk(self, read: Read, fetch: Fetch) -> ReadResult:
         """Makes a cold read wait for `fetch`, or for all the data that it is known to need."""
@@ -357,35 +373,47 @@ class Reads:
         """
         mismatched = self._mismatched_epochs()
         reads, self.waiting = self.waiting, []
-        kept: list[Read] = []
-        need_log: list[Read] = []
+        unanswered: defaultdict[ReadResult, list[Read]] = defaultdict(list)
         held_in: dict[Any, list[Read]] = {}  # by sender: the list that holds its unanswered reads
         applied, now = machine.applied, self._batcher.now
-        until = now() + BURST_S
+        until = self._budget.until(began_at := now())
         for read in reads:
             sender = read.sender
             if sender in held_in:
                 held_in[sender].append(read)
                 continue
             if read.is_paced and read.caller.declines(read.token):
-                finish(read.caller)
-                continue
-            must_wait = read.asked_at > confirmed or read.deferred_at == applied or self._is_cold(read)
-            if not must_wait and now() > until:
-                must_wait = True
-                self._wake()
-            if read.slot_epoch in mismatched:
+                result = ReadResult.TAKEN_BACK
+            elif read.slot_epoch in mismatched:
                 result = self._refuse_or_hold(read)
+            elif read.asked_at > confirmed or read.deferred_at == applied or self._is_cold(read):
+                result = ReadResult.DEFERRED
+            elif now() > until:
+                result = self._on_budget_spent(read)
             else:
-                result = ReadResult.DEFERRED if must_wait else self._answer(read, machine)
+                result = self._answer(read, machine)
             if result is not ReadResult.HANDLED:
-                held_in[sender] = kept if result is ReadResult.DEFERRED else need_log
+                held_in[sender] = unanswered[result]
                 held_in[sender].append(read)
-        self.waiting[:0] = kept
-        if need_log:
-            self._inflight.queue[:0] = self._batches_of(need_log)
+        self._budget.left_s -= now() - began_at
+        if unanswered:
+            self.waiting[:0] = unanswered[ReadResult.DEFERRED]
+            self._queue_as_batches(unanswered[ReadResult.NEEDS_LOG])
+            for read in unanswered[ReadResult.TAKEN_BACK]:
+                finish(read.caller)
         if machine.fetcher.is_cold:
             self._prefetch_pipelines()
+
+    def _on_budget_spent(self, read: Read) -> ReadResult:
+        self._budget.note_contention()
+        self._wake()
+        return ReadResult.TAKEN_BACK if read.token and read.caller.takes_back(read.token) else ReadResult.DEFERRED
+
+    def _queue_as_batches(self, reads: list[Read]) -> None:
+        """Queues `reads`, which must include all later reads of their senders, ahead of those senders' writes."""
+        if reads:
+            self._inflight.put_back(self._batches_of(reads))
+            self._wake()
 
     def _mismatched_epochs(self) -> set[int]:
         """Returns the slot epochs of the waiting reads that must not be served now."""
@@ -454,6 +482,8 @@ class Reads:
                 return True
         reads, self.waiting = self._split_congested()
         groups = self._separate(reads) if self.asked or any(map(_IS_SEPARATE, reads)) else [reads]
+        if self._budget.is_contended:
+            groups = list(map(self._without_costly, groups))
         is_connected = True
         for group in filter(None, groups):
             first = _by_epoch(group)[0]
@@ -463,6 +493,20 @@ class Reads:
                 self.asked[request] = _InFlight(request, name, term, list(first), first[0].is_separate)
             self.waiting += group[len(first) :] if is_connected else group
         return is_connected
+
+    def _without_costly(self, reads: list[Read]) -> list[Read]:
+        """Queues the reads of a request that have to wait for a turn. Returns the others, with the cheap ones first."""
+        room_s, cheap, others, costly = SLICE_S, list[Read](), list[Read](), list[Read]()
+        for own in _by_sender(reads):
+            if all(is_cheap(read.args) for read in own):
+                cheap += own
+            elif (cost_s := sum(self._budget.costs.of(read.args) for read in own)) <= room_s:
+                room_s -= cost_s
+                others += own
+            else:
+                costly += own
+        self._queue_as_batches(costly)
+        return cheap + others
 
     def _separate(self, reads: list[Read]) -> list[list[Read]]:
         """Groups `reads` by request. Those whose sender has a request in flight return to the queue."""
@@ -500,7 +544,7 @@ class Reads:
             return
         name, reads = asked.name, asked.reads
         if status == APPLIED:
-            require_count(content, len(reads), least=1)
+            require_count(content, len(reads), least=0)
         del self.asked[request]
         if self.waiting:
             self._wake()
@@ -513,8 +557,13 @@ class Reads:
         for read, value in zip(reads, content, strict=False):
             if read is not None:
                 read.answer(value)
-        if len(content) < len(reads):  # the leader limited the size of its response
+        if len(content) < len(reads):  # the leader limited the size or the time of its response
             self._requeue(reads[len(content) :])
+            self.postpone(self._batcher.new_deadline())
+            if not content and (first := reads[0]) is not None:
+                own = [read for read in self.waiting if read.sender == first.sender]
+                self.waiting = [read for read in self.waiting if read.sender != first.sender]
+                self._queue_as_batches(own)
 
     def _requeue(self, reads: list[Read | None]) -> None:
         self.waiting = [read for read in reads if read is not None] + self.waiting

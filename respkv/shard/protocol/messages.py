@@ -36,6 +36,8 @@ FORWARD_LARGE: Final = 24
 LATER: Final = 25
 SERVED: Final = 26
 OLDEST_IN_FLIGHT: Final = 27
+MAY_CUT: Final = 28
+MEASURED: Final = 29
 STEPPED_DOWN: Final = 85  # cluster version 2
 OUTCOME_QUERY: Final = 86  # cluster version 2
 OUTCOME_REPORT: Final = 87  # cluster version 2
@@ -56,6 +58,7 @@ PeerKnows = Callable[[str, type[Message]], bool]
 """Returns whether the named node is connected and accepts messages of a type."""
 
 _Term = Annotated[int, msgspec.Meta(ge=-1, lt=1 << 62)]
+_Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 _Args = Annotated[list[bytes], msgspec.Meta(min_length=1)]
 Hint = tuple[str, int] | None
 """The leader of a shard and its term, or None if the sender does not know it."""
@@ -125,7 +128,10 @@ class ForwardResponse(Response, tag=FORWARDED):
 
 
 class ReadResponse(Response, tag=READ_DONE):
-    """The response to a `ReadRequest`. It may answer only the first commands; the sender then resends the others."""
+    """The response to a `ReadRequest`. It may answer only the first commands; the sender then resends the others.
+
+    From protocol revision 2 on it may answer none, which means that the first command has to wait for a turn.
+    """
 
 
 DISK_WAIT: Final = 0
@@ -145,11 +151,31 @@ class Delayed(Message, tag=LATER):
 class MayOvertake(Message, tag=MAY_OVERTAKE):
     """A node's batch `request` has no client in common with its batches `others`, and need not wait for them.
 
-    It is sent only in response to `DISK_WAIT`, which a leader that does not know this message never reports.
+    It is sent only in response to `DISK_WAIT`, or after `MayCut`, and so only to a leader that knows this message.
     """
 
     request: Count
     others: list[Count]
+
+
+class MayCut(Message, tag=MAY_CUT):
+    """Follows batch `request`, and allows the leader to execute and answer only its first commands.
+
+    The sender forwards nothing else of the same clients until it has the outcome. `turn_s` is that of `ClientBatch`.
+    """
+
+    since_protocol = 2
+
+    request: Count
+    turn_s: _Seconds
+
+
+class Measured(Message, tag=MEASURED):
+    """The signatures and costs of commands that the receiver has forwarded (`respkv.shard.overload.costs`)."""
+
+    since_protocol = 2
+
+    costs: list[tuple[tuple[bytes, Count, Count], _Seconds]]
 
 
 class OldestInFlight(Message, tag=OLDEST_IN_FLIGHT):
@@ -232,6 +258,8 @@ SHAPES: Final[dict[int, type[Message]]] = {
     LATER: Delayed,
     MAY_OVERTAKE: MayOvertake,
     OLDEST_IN_FLIGHT: OldestInFlight,
+    MAY_CUT: MayCut,
+    MEASURED: Measured,
     SERVED: ClientServed,
     STEPPED_DOWN: SteppedDown,
     OUTCOME_QUERY: OutcomeQuery,

@@ -131,10 +131,10 @@ def checked_runs(encoded: bytes, body: list[bytes], is_allowed: CommandCheck) ->
     return runs
 
 
-def checked_replies(encoded: bytes, count: int) -> list[Any] | None:
+def checked_replies(encoded: bytes, count: int, least: int | None = None) -> list[Any] | None:
     """Decodes the replies to `count` commands that a peer has copied from a log entry. Raises BadMessage if invalid.
 
-    Returns None if they were too large for the entry.
+    Returns None if they were too large for the entry. `least` is as for `require_count`.
     """
     try:
         replies = decode_replies(encoded, count)
@@ -143,7 +143,7 @@ def checked_replies(encoded: bytes, count: int) -> list[Any] | None:
     if replies is not None:
         if type(replies) is not list:
             raise BadMessage("OutcomeReport: the replies are not a list")
-        require_count(replies, count)
+        require_count(replies, count, least)
         check_replies(replies)
     return replies
 

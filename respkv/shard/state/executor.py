@@ -20,13 +20,14 @@ from respkv.keyspace.changes import Changes
 from respkv.keyspace.collections.orphans import remove_orphans
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import MISS, Observed
-from respkv.keyspace.suspension import Check, CheckedList, ReadTooSlow
+from respkv.keyspace.suspension import SLICE_S, Check, CheckedList, ReadTooSlow
 from respkv.keyspace.system import SystemRecord, decision_key
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import NULL_ARRAY, Reply, RespError
 from respkv.reply_limit import SCALARS, Meter
 from respkv.resp.encoder import encode_checked
 from respkv.scripting import Ended
+from respkv.shard.overload.costs import COSTLY_S
 from respkv.shard.protocol.blocking import BLOCK_OP, PEEK_OP, WITHDRAW_OP
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, PARTICIPATE_OP, STAMPED_OP, STEP_OP, VALIDATE_OP
 from respkv.shard.protocol.large_values import values_of
@@ -115,6 +116,7 @@ class Result:
     observed: Observed | None = None  # the events that the shard's `Observer` collected
     hits: int = 0  # keyspace hits
     misses: int = 0
+    took_s: float = field(init=False)  # set by `Executor.run`
     accessed: list[bytes] = field(default_factory=list)  # the keys whose use counts for LFU eviction
     slow: list[tuple[int, list[bytes], float]] = field(default_factory=list)  # (position, command, seconds)
     served: list[Served] = field(default_factory=list)  # the blocked clients that the execution served
@@ -198,6 +200,7 @@ class Executor:
         are_untouched: Callable[[list[Watched]], bool] | None = None,
         may_stop: Callable[[int], bool] = lambda _count: False,
         admit: Admit | None = None,
+        is_brief: bool = False,
     ) -> Result:
         """Executes commands against the applied state at the time `now_ms`, without changing that state.
 
@@ -206,6 +209,7 @@ class Executor:
             are_untouched: returns whether watched keys are unchanged. It replaces the usual check for WATCH.
             may_stop: after `slow_run_s`, the execution stops after the n-th command if `may_stop(n)` is true.
             admit: `admit(position, size)` returns whether the command at `position` may have a large reply.
+            is_brief: it stops after one time slice instead of `slow_run_s`.
 
         Raises:
             CommandHitCorruption: a command needs a corrupt record.
@@ -219,7 +223,9 @@ class Executor:
         db.ready.clear()
         self._wait_queues.roll_back()
         try:
-            self._execute(runs, body, result, may_stop)
+            began_at = self._now()
+            self._execute(runs, body, result, began_at + (SLICE_S if is_brief else db.tunables.slow_run_s), may_stop)
+            result.took_s = self._now() - began_at
             result.changes = self._end(runs, len(result.replies))
         except BaseException:
             self.discard_execution()
@@ -280,12 +286,17 @@ class Executor:
             self._settings.cross_shard.discard_execution()
 
     def _execute(
-        self, runs: Iterable[Run], body: Sequence[memoryview], result: Result, may_stop: Callable[[int], bool]
+        self,
+        runs: Iterable[Run],
+        body: Sequence[memoryview],
+        result: Result,
+        until: float,
+        may_stop: Callable[[int], bool],
     ) -> None:
         """Executes `runs` and adds their replies to `result`. Raises as `run` does."""
         db = self._db
         try:
-            values, until = values_of(runs, body), self._now() + db.tunables.slow_run_s
+            values = values_of(runs, body)
             for run in runs:
                 if isinstance(run, Puts):
                     db.put_encoded(run.keys, run.sizes, run.records)
@@ -315,7 +326,7 @@ class Executor:
         if db.usage is not None and db.usage.lfu:
             result.accessed += [key for args in commands for key in keys_of(args, accessed=True)]
         direct = _direct() if db.observer is None else {}
-        written, ready, slow_s, now = db.written, db.ready, self._settings.slow_s, self._now
+        written, ready, slow_s, now = db.written, db.ready, min(self._settings.slow_s, COSTLY_S), self._now
         written_bytes_max, after = self._written_bytes_max, now()
         for args in commands:
             before = after

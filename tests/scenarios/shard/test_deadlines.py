@@ -8,7 +8,7 @@ import pytest
 
 from respkv.raft.messages import ACK, APPEND
 from respkv.shard.handle import ShardHandle
-from respkv.shard.pipeline.forward_server import Forwarded, Responder
+from respkv.shard.pipeline.forward_server import Forwarded
 from respkv.shard.pipeline.leader_hint import ELECTION_EXTENSION_S
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, READ, ForwardResponse
 from tests.scenarios.shard.support import append, assert_converged, outcomes, stored
@@ -93,7 +93,7 @@ def test_a_forwarding_node_waits_while_the_leader_reports_a_delay(sim, command, 
     leader, requests = sim.handle("a"), sim.hold(FORWARD, READ)
     client = sim.send("b", command)
     _, _, request = sim.run_until(lambda: requests.messages)[0]
-    responder = Responder(leader.leadership, leader._backlog, sim["a"].core.peers.send, leader.tunables)
+    responder = leader.requests._responder
     busy = Forwarded(responder, "b", ForwardResponse, request[2], 1)
     for _ in range(10):
         sim.run(1.3)  # a busy node reports late

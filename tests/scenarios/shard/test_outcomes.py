@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from respkv import errors
 from respkv.net.schema import BadMessage
@@ -12,11 +13,10 @@ from respkv.peers.codec import encode
 from respkv.raft import chunking
 from respkv.raft.messages import ACK, APPEND
 from respkv.reply import Simple
-from respkv.shard.pipeline.forward_client import SCRIPTS_MAX
 from respkv.shard.pipeline.inflight import IN_FLIGHT_MAX
 from respkv.shard.protocol.blocking import Block
 from respkv.shard.protocol.entry import Origin, encode_entry, encode_replies
-from respkv.shard.protocol.messages import APPLIED, FORWARD, FORWARDED, OUTCOME_QUERY, OUTCOME_REPORT, REFUSED, parse
+from respkv.shard.protocol.messages import APPLIED, FORWARD, FORWARDED, OUTCOME_QUERY, OUTCOME_REPORT, parse
 from respkv.shard.protocol.runs import decode_runs
 from respkv.tunables import Tunables
 from tests.scenarios.shard.support import append, assert_converged, last_index, outcomes, script, take_for_older_release
@@ -267,14 +267,19 @@ def test_a_script_is_retried_unless_it_may_have_made_the_leader_hang(sim, is_lin
     assert_applied(sim, b"s" if is_link_closed else None)
 
 
-def test_the_parts_of_a_split_batch_are_retried_in_order(sim):
-    count = 2 * SCRIPTS_MAX
-    client = forward(sim, *[script("s")] * count, lose=FORWARD)
-    assert len(client.lost) == 2
-    for request in client.lost:
-        sim.deliver("a", "d", [FORWARDED, 0, request[2], REFUSED, ["a", request[3]]])
-    assert client.outcomes() == list(range(1, count + 1))
-    assert_applied(sim, b"s" * count)
+@pytest.mark.parametrize("fault", ["link", "leader"])
+def test_the_rest_of_a_cut_batch_runs_once_although_the_response_is_lost(sim, fault):
+    db = sim.replica("a").machine.db
+    db.tunables = replace(db.tunables, slow_run_s=-1)  # each execution ends after one command
+    client = forward(sim, script("1"), script("2"), script("3"), lose=FORWARDED)
+    assert client.lost[0][4] == [1]
+    if fault == "leader":
+        sim.kill("a")
+    else:
+        sim.disconnect("d", "a")
+        sim.heal()
+    assert client.outcomes() == [1, 2, 3]
+    assert_applied(sim, b"123")
 
 
 def test_a_response_does_not_overtake_an_earlier_one_that_was_lost(sim):

@@ -137,11 +137,11 @@ def test_a_client_that_is_served_before_its_node_knows_that_it_waits_takes_one_j
 
 
 def write_behind_a_slow_response(sim: Sim) -> list:
-    """Sends `DEL k`, `GET big` and, after other batches have timed out behind them, `SET k v`. Then resets the link."""
+    """Sends `UNLINK k`, `GET big` and, after other batches have timed out behind them, `SET k v`. Resets the link."""
     sim.call("a", ["SET", "big", BIG])
     sim.call("b", "DEL k")
     sim.world.network.slow["a", "b"] = 60
-    client = sim.send("b", "DEL k", "GET big")
+    client = sim.send("b", "UNLINK k", "GET big")  # cheap commands, so that later ones do not wait for their outcome
     for number in range(6):
         sim.run(0.6)
         sim.send("b", f"RPOP {'jobs' * 10}{number}")

@@ -26,12 +26,13 @@ from respkv.server.clients.slow_path import MONITORED
 from respkv.server.dispatch.batched.planner import Planner
 from respkv.server.dispatch.batched.route import BatchedRoute
 from respkv.server.dispatch.order import Order
-from respkv.server.dispatch.runner import CommandRunner
+from respkv.server.dispatch.runner import ARRIVALS_MAX, CommandRunner
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
+from respkv.shard.overload.budget import Budget
 from respkv.shard.pipeline.batcher import Batcher
 from respkv.shard.pipeline.callers import Caller
 from respkv.storage.cache import ReadCache
@@ -62,6 +63,7 @@ class Shard(Batcher):
     def __init__(self) -> None:
         super().__init__(stopped_clock(), DEFAULT_TUNABLES, owner=self)
         self.batcher = self
+        self.budget = Budget(stopped_clock())
         self.state = SimpleNamespace(fetcher=Fetcher())
         self.tunables = DEFAULT_TUNABLES
         self.command_counts = [0, 0]
@@ -119,6 +121,7 @@ class World:
             slowlog_slower_than_us=10_000, slowlog_length_max=9, latency_monitor_threshold_ms=0, latency_tracking=True,
         )))  # fmt: skip
         self.woken = 0
+        self.budget = Budget(clock)
         self.ran: list[tuple[Client, list[bytes]]] = []
         self.faults: list[tuple[Connection, Exception]] = []
         self.writer = Writer(self.stats, self.wake)
@@ -131,7 +134,7 @@ class World:
             general,
             Mock(),
             self.writer,
-            TimeSlices(self.wake),
+            TimeSlices(self.budget, self.wake, self.fault),
             self.timekeeper,
             self.fault,
         )
@@ -190,6 +193,36 @@ def test_a_small_read_schedules_a_loop_iteration_and_waits_for_it(world: World) 
     assert first.replies() == second.replies() == b"$1\r\n1\r\n"
     world.runner.run_arrived()
     assert len(world.writer.queued) == 2
+
+
+def test_a_loop_iteration_takes_a_bounded_number_of_clients_but_a_closing_one_at_once(world: World) -> None:
+    registry, access = Mock(slow_path_reasons=0), Mock(open=True)
+    parts = {"executor": world.runner, "writer": world.writer, "registry": registry, "access": access}
+    clients = [Connection(**parts, limits=Limits(), cluster_view=False) for _ in range(ARRIVALS_MAX + 3)]
+    for client in clients:
+        client.data_received(get(b"a"))
+    clients[-1].eof_received()
+    assert world.writer.sent == [(clients[-1], b"$-1\r\n")]
+    world.runner.run_arrived()
+    assert (len(world.writer.queued), world.runner.arrived) == (ARRIVALS_MAX, clients[-3:-1])
+
+
+def test_only_cheap_reads_are_answered_once_the_budget_is_spent(world: World) -> None:
+    costly, cheap = world.client(), world.client()
+    world.budget.left_s = 0
+    costly.data_received(command(b"HGETALL", b"a"))
+    cheap.data_received(command(b"STRLEN", b"a"))
+    world.runner.run_arrived()
+    assert (world.ran, cheap.replies()) == ([(costly, [b"HGETALL", b"a"])], b":1\r\n")
+    assert world.runner.execute(costly, [[b"HGETALL", b"a"]], 0) == [[b"HGETALL", b"a"]]
+    assert world.budget.is_contended
+
+
+def test_a_short_pipeline_is_not_split_by_the_end_of_the_budget() -> None:
+    ticks = iter(range(100))
+    world = World(clock=Clock(lambda: next(ticks) * COSTLY_S, lambda: 0.0))
+    world.budget.left_s = COSTLY_S
+    assert world.runner.execute(world.client(), [[b"STRLEN", b"a"]] * 5, 0) == []
 
 
 def test_publish_does_not_overtake_an_earlier_subscribe(world: World) -> None:

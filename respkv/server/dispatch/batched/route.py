@@ -301,7 +301,7 @@ class BatchedRoute:
     def _execute_read(
         self, connection: Connection, command: KeyedCommand | None, args: list[bytes], now: float, began_at: float
     ) -> tuple[bytes | None, float]:
-        """Returns the encoded reply to a read and the time at which it ended, or (None, 0) to decline it.
+        """Returns the encoded reply to a read or None to decline it, and the time at which it ended, or 0.
 
         `now` is as for `read`. `began_at` is the start time for the slow log, or 0 to read the clock.
         """
@@ -326,7 +326,7 @@ class BatchedRoute:
         except Exception:  # noqa: BLE001 - the general route executes the command again and reports the failure
             return None, 0.0
         if reply is NOT_LOCAL:
-            return None, 0.0
+            return None, self._now()
         if type(reply) is RespError:
             self._timekeeper.failed(args, reply)
         # Timed too, so that a large reply ends the client's time slice.
@@ -440,11 +440,7 @@ class BatchedRoute:
             session = connection.session
             handle = self.target(connection, command, args)
             may_span = is_sharded and command.is_script
-            if (
-                handle is None
-                or handle.batcher.separates_callers  # back-pressure must tell the clients apart
-                or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local)
-            ):
+            if handle is None or (may_span and hash(args[1]) not in cross_shard.spanning_scripts.local):
                 declined.append((connection, command, args))
                 continue
             args[0], prepared = command.name, args
@@ -501,5 +497,6 @@ class BatchedRoute:
         batcher.slots += map(bucket_of, keys)
         batcher.keys += keys
         batcher.values += values
+        batcher.plain_sets.append((batch, indexes, commands))
         for index in indexes:
             batch.replies[index] = batcher.ok

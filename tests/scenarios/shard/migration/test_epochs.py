@@ -14,6 +14,7 @@ from respkv.raft.messages import APPEND
 from respkv.reply import NULL_ARRAY, OK
 from respkv.shard.pipeline.batcher import ClientBatch
 from respkv.shard.pipeline.callers import Caller
+from respkv.shard.pipeline.splitting import cut
 from respkv.shard.protocol.cross_shard import CROSS_OP, OUTCOME_OP, shard_unavailable
 from respkv.shard.protocol.messages import FORWARD
 from respkv.shard.protocol.migration import outdated_routing
@@ -143,7 +144,7 @@ def test_outdated_reads_stay_out_of_a_later_batch_of_their_client(sim):
 def test_the_rest_of_a_batch_that_is_cut_keeps_its_epoch():
     client = Caller()
     batch = ClientBatch([Ops([[b"GET", b"a"]] * 2)], [(client, 0), (client, 1)], [client], b"", 0, 0, slot_epoch=10)
-    assert batch.cut(1, 0).slot_epoch == 10
+    assert cut(batch, 1).slot_epoch == 10
 
 
 @pytest.mark.slow

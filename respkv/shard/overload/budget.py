@@ -1,0 +1,81 @@
+"""A node's budget, and what it knows about the work that competes for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from respkv.keyspace.suspension import READ_S, SLICE_S, ReadTooSlow
+from respkv.reply import Reply
+from respkv.shard.overload.costs import Costs, OnCost, Signature, delivery_s, signature_of
+from respkv.shard.overload.line import LineStats
+from respkv.system.clock import Clock
+
+ITERATION_S: Final = 0.02
+SHARE_S: Final = 0.002
+"""What a piece of work gets however little is left, so that no kind of work starves another."""
+CONTENDED_S: Final = 3.0
+
+
+class Budget:
+    """Peer messages and Raft's timers run between two loop iterations, so the budget bounds their delay.
+
+    Attributes:
+        left_s: what remains of this iteration's budget. Whoever works for clients subtracts its time.
+        costly_reads_s: the part of it that may go to reads which are known to be costly. Others wait for a turn.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self.left_s = ITERATION_S
+        self.costly_reads_s = SLICE_S
+        self.is_contended = False
+        self.costs = Costs()
+        self.stats = LineStats()
+        self.now = clock.now
+        self._contended_at = 0.0
+
+    def until(self, now: float) -> float:
+        """Returns when work that starts at `now` must end. It leaves half of the budget to other work."""
+        return now + max(SHARE_S, self.left_s / 2)
+
+    def note_contention(self) -> None:
+        self.is_contended, self._contended_at = True, self.now()
+
+    def note_measured(self, costs: Iterable[tuple[Signature, float]]) -> None:
+        """Records what a contended leader has measured."""
+        self.note_contention()
+        for signature, cost_s in costs:
+            self.costs.note(signature, cost_s)
+
+    def tick(self) -> None:
+        """Forgets all costs once the contention has ended, because they change with the data."""
+        if self.is_contended and self.now() > self._contended_at + CONTENDED_S:
+            self.is_contended = False
+            self.costs.clear()
+
+    def read(self, args: list[bytes], run: Callable[[], Reply], on_cost: OnCost | None = None) -> Reply:
+        """On a contended node, calls `run`, which executes the read `args` outside an execution, and notes its cost.
+
+        Raises ReadTooSlow instead if the read has to wait for a turn.
+        """
+        if (signature := signature_of(args)) is None:
+            return run()
+        expected_s, began_at = self.costs.of_signature(signature), self.now()
+        if expected_s > self.costly_reads_s:
+            raise ReadTooSlow
+        self.costly_reads_s -= expected_s
+        reply = run()
+        cost_s = self.now() - began_at + delivery_s(reply)
+        if self.costs.note(signature, cost_s) and on_cost is not None:
+            on_cost(signature, cost_s)
+        return reply
+
+    def note_slow_read(self, args: list[bytes], on_cost: OnCost | None = None) -> None:
+        """Notes a read that has raised ReadTooSlow, so that no route tries it again outside an execution."""
+        if (signature := signature_of(args)) is None:
+            return
+        self.note_contention()
+        if not (cost_s := self.costs.of_signature(signature)):
+            self.costs.note(signature, cost_s := 2 * READ_S)  # a guess, until its execution is measured
+        if on_cost is not None:
+            on_cost(signature, cost_s)

@@ -1,0 +1,132 @@
+"""Predicts the cost of a command from the measured costs of similar ones.
+
+Clients that time out return on new connections, so a prediction depends on the command and not on its sender. A
+command's *signature* has three levels: its name, its first argument (a key or a script), and its other arguments. The
+deepest level that has an estimate decides. One of the upper levels gets its estimate from two commands that differ
+below it, so one big key does not make a command costly for all keys.
+
+A wrong prediction affects only the order in which senders are served, and the command's next measurement corrects it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import Final, NamedTuple
+from zlib import crc32
+
+from respkv.commands.core.table import COMMANDS
+from respkv.keyspace.system import client_key
+from respkv.reply import LargeBulk, Reply
+from respkv.reply_limit import ELEMENT_BYTES, SCALARS, size_of
+from respkv.shard.protocol.operations import TRANSACTIONS
+from respkv.shard.protocol.runs import AS_OP, command_of
+from respkv.shard.protocol.transaction import transaction_of
+
+COSTLY_S: Final = 0.0002
+CHEAP_S: Final = 0.00002
+"""The assumed cost of any other command."""
+CHEAP_ARGUMENTS_MAX: Final = 32
+_COST_S_MAX: Final = 1.0  # a longer measurement may be that of a fault, and would delay the command's correction
+_ELEMENT_S: Final = 1e-6  # to send one element of a reply to another node, and to encode it
+_ESTIMATES_MAX: Final = 20_000
+_HASHED_WORDS: Final = 8
+_HASHED_BYTES: Final = 4096
+
+Signature = tuple[bytes, int, int]
+"""The command's name, and the checksums of the two other levels. It is the same on all nodes."""
+OnCost = Callable[[Signature, float], None]
+
+
+@cache
+def cheap_names() -> frozenset[bytes]:
+    """Returns the commands whose cost depends only on the size of their arguments."""
+    others = ("set", "setex", "psetex", "mset")
+    return frozenset(
+        name
+        for name, spec in COMMANDS.items()
+        if ("fast" in spec.flags or spec.name in others) and spec.group != "pubsub"
+    )
+
+
+def is_cheap(args: list[bytes]) -> bool:
+    """Whether a command is known not to be costly, whatever the data."""
+    return len(args) <= CHEAP_ARGUMENTS_MAX and (command_of(args)[1] or args)[0] in cheap_names()
+
+
+def delivery_s(reply: Reply) -> float:
+    """Estimates the time to deliver a reply, which for a large collection exceeds that of its execution."""
+    if type(reply) in SCALARS or type(reply) in (bytes, LargeBulk):
+        return 0.0
+    return size_of(reply) * (_ELEMENT_S / ELEMENT_BYTES)
+
+
+def signature_of(args: list[bytes]) -> Signature | None:
+    """Returns None for a cheap command, and for one that must not wait for a turn, such as SCRIPT KILL."""
+    args = _unwrapped(args)
+    if is_cheap(args):
+        return None
+    if args[0] in TRANSACTIONS:
+        commands = list(map(_unwrapped, transaction_of(args).commands[:_HASHED_WORDS]))
+        if len(commands) == 1:
+            return signature_of(commands[0])
+        return b"EXEC", _checksum([each[0] for each in commands]), _checksum(args[1:])
+    spec = COMMANDS.get(args[0])
+    if spec is None or (spec.subcommands and spec.group == "scripting"):
+        return None
+    return args[0].upper(), _checksum(args[1:2]), _checksum([b"%d" % len(args), *args[2:_HASHED_WORDS]])
+
+
+def _unwrapped(args: list[bytes]) -> list[bytes]:
+    args = command_of(args)[1]
+    return args[2:] if args[0] == AS_OP else args
+
+
+def _checksum(words: list[bytes]) -> int:
+    """Ignores the prefix of a stored key, which only some routes add."""
+    return crc32(b" ".join([client_key(word[:_HASHED_BYTES])[1] for word in words]))
+
+
+class _Sample(NamedTuple):
+    below: object  # the next level of its signature
+    cost_s: float
+
+
+class Costs:
+    """The estimates of one node. `revision` counts the measurements of costly commands."""
+
+    def __init__(self) -> None:
+        self.revision = 0
+        self._estimates: dict[tuple[object, ...], float] = {}  # by the first levels of a signature
+        self._samples: dict[tuple[object, ...], _Sample] = {}  # the last one of each upper level
+
+    def clear(self) -> None:
+        self._estimates.clear()
+        self._samples.clear()
+
+    def of(self, args: list[bytes]) -> float:
+        """Returns the expected cost of a command, or 0 unless it is costly."""
+        signature = signature_of(args) if self._estimates else None
+        return 0.0 if signature is None else self.of_signature(signature)
+
+    def of_signature(self, signature: Signature) -> float:
+        estimates = self._estimates
+        return estimates.get(signature, estimates.get(signature[:2], estimates.get(signature[:1], 0.0)))
+
+    def note(self, signature: Signature, cost_s: float) -> bool:
+        """Records a measurement. Returns False, having done nothing, if the command was as cheap as expected."""
+        cost_s = min(cost_s, _COST_S_MAX) if cost_s >= COSTLY_S else 0.0
+        if not (cost_s or self.of_signature(signature)):
+            return False
+        if len(self._estimates) >= _ESTIMATES_MAX:
+            self.clear()
+        self.revision += cost_s > 0
+        self._estimates[signature] = cost_s
+        for depth in (1, 2):
+            level, last = signature[:depth], self._samples.get(signature[:depth])
+            self._samples[level] = _Sample(signature[depth], cost_s)
+            if not cost_s:
+                self._estimates[level] = 0.0
+            elif last is not None and last.below != signature[depth]:
+                self._estimates[level] = min(cost_s, last.cost_s)
+        return True

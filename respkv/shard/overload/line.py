@@ -1,0 +1,93 @@
+"""Decides which of the senders in a line get the next turn.
+
+As in fair queueing, they are ordered by when they would finish if all shared the processor: equal work is served in
+its order of arrival, and less work sooner.
+
+In a long line, each request would then start just before its client gives up. So once clients have departed, those
+that have waited for half as long as they did go to the back. Every `OLDEST_EVERY`-th turn serves the oldest senders
+regardless, so that a patient one is not starved.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from statistics import median
+from typing import Any, Final
+
+OLDEST_EVERY: Final = 8
+OVERLOAD_DELAY_S: Final = 0.5
+"""A line becomes overloaded when a sender has waited this long, and other senders have `OVERLOAD_COST_S` of work."""
+OVERLOAD_COST_S: Final = 0.1
+OVERLOADED_S: Final = 2.0  # how long it stays so; dropping shortens the line, but does not end the load
+_PATIENCE_S_MIN: Final = 0.2  # a client that leaves sooner may never have meant to wait
+
+
+@dataclass(slots=True)
+class LineStats:
+    """What the lines of a node report to the operator.
+
+    Attributes:
+        dropped: the number of commands that were not executed because their client had departed.
+        served_s: the cost of the work that was given turns, by command name and sender. The reader clears it.
+    """
+
+    lines: list[Line] = field(default_factory=list)
+    dropped: int = 0
+    served_s: defaultdict[tuple[bytes, Any], float] = field(default_factory=lambda: defaultdict(float))
+
+
+class Line:
+    """The order of one line. Its owner keeps the work, and passes the cost of each sender's next turn as `costs`.
+
+    Attributes:
+        since: when each sender joined, in that order. The owner adds and removes them.
+    """
+
+    def __init__(self, now: Callable[[], float], stats: LineStats) -> None:
+        self.since: dict[Any, float] = {}
+        self._now = now
+        self._turns = 0
+        self._overloaded_at = -inf
+        self._patience_s = inf  # how long the clients that departed last had waited
+        stats.lines.append(self)
+
+    @property
+    def delay_s(self) -> float:
+        """How long the oldest sender has waited."""
+        return self._now() - next(iter(self.since.values())) if self.since else 0.0
+
+    @property
+    def is_overloaded(self) -> bool:
+        return self._now() < self._overloaded_at + OVERLOADED_S
+
+    def join(self, sender: Any) -> None:
+        self.since.setdefault(sender, self._now())
+
+    def next_turn(self, costs: Mapping[Any, float]) -> list[Any]:
+        """Returns the senders of `costs` in the order in which this turn serves them."""
+        since, count = self.since, len(costs)
+        self._turns += 1
+        if self._turns % OLDEST_EVERY == 0:
+            return sorted(costs, key=since.__getitem__)
+        late_before = self._now() - self._patience_s / 2 if self.is_overloaded else -inf
+        timely = [sender for sender in costs if since[sender] >= late_before]
+        late = [sender for sender in costs if since[sender] < late_before]
+        timely.sort(key=lambda sender: since[sender] + count * costs[sender])
+        return timely + sorted(late, key=since.__getitem__, reverse=True)
+
+    def to_drop(self, costs: Mapping[Any, float], has_departed: Callable[[Any], bool]) -> list[Any]:
+        """Returns the departed senders of `costs` if the line is overloaded. Call it several times a second."""
+        now = self._now()
+        if not self.is_overloaded:
+            self._patience_s = inf
+        if sum(costs.values()) - max(costs.values(), default=0.0) >= OVERLOAD_COST_S and (
+            self.is_overloaded or now - min(map(self.since.__getitem__, costs)) >= OVERLOAD_DELAY_S
+        ):
+            self._overloaded_at = now
+        departed = list(filter(has_departed, costs)) if self.is_overloaded else []
+        if departed:
+            self._patience_s = max(_PATIENCE_S_MIN, now - median(map(self.since.__getitem__, departed)))
+        return departed
