@@ -49,12 +49,12 @@ def watch_across(nodes: TestCluster, *leaders: NodeProcess) -> list[str]:
         nodes.nodes[0].call("SET", "written", "1")
         for leader in leaders:
             nodes.transfer_leadership(leader)
-        return [key for key, pipeline in watching if runs(pipeline)]
+        return [key for key, pipeline in watching if runs(pipeline, key)]
 
 
-def runs(pipeline: redis.client.Pipeline) -> bool:
+def runs(pipeline: redis.client.Pipeline, key: str) -> bool:
     pipeline.multi()
     try:
-        return bool(pipeline.incr("transactions").execute())
+        return bool(pipeline.incr(f"{{{key}}}:transactions").execute())
     except redis.WatchError:
         return False
