@@ -45,7 +45,7 @@ class RecentWrites:
             self.forget(index)
             return
         hashes = self._hashes
-        hashes.extend(map(hash, columns.keys))
+        hashes.fromlist([*map(hash, columns.keys)])  # faster than `extend`
         self._indexes.append(index)
         self._ends.append(self._dropped + len(hashes))
         if len(hashes) + len(self._ends) * _ENTRY_WORDS > self._words_max:
