@@ -21,6 +21,8 @@ from respkv.shard.pipeline.inflight import InFlightBatches, Proposal
 from respkv.shard.pipeline.unlogged import UnloggedReplies
 from respkv.shard.protocol.entry import Origin, columns_of, encode_entry, encode_replies, written
 from respkv.shard.protocol.large_values import in_chunks
+from respkv.shard.protocol.operations import can_read
+from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.executor import Result
 from respkv.shard.state.machine import Machine
 from respkv.storage.batch import Columns
@@ -43,6 +45,14 @@ def served_origins(result: Result, tunables: Tunables) -> list[Origin]:
         total_bytes += len(encoded)
         origins.append(Origin(node, -number, encoded))
     return origins
+
+
+def _is_repeatable(batch: ClientBatch) -> bool:
+    """Whether a forwarded batch only reads, and no later command of its clients is under way.
+
+    It is left out of the log, which its replies would fill. A node that loses the response sends it again.
+    """
+    return batch.may_be_cut and all(type(run) is Ops and all(map(can_read, run.commands)) for run in batch.runs)
 
 
 class Proposer:
@@ -161,5 +171,5 @@ class Proposer:
         return [
             Origin(batch.origin.node, batch.origin.request, encode_replies(batch.replies, self._tunables))
             for batch in batches
-            if batch.origin is not None
+            if batch.origin is not None and not (batch.turn_s and _is_repeatable(batch))
         ]
