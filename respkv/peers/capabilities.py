@@ -59,6 +59,10 @@ class Capabilities(Service):
             raise errors.needs_documents(is_new=self.expects_version(DOCUMENTS_VERSION))
         raise errors.needs_version(version, feature, is_new=self.expects_version(version))
 
+    def limits_kept_replies(self) -> bool:
+        """Returns false beside a node of 0.6.0 or earlier, which keeps 10,000 blocked clients' replies of any size."""
+        return min(map(self._messenger.protocol_of, self._messenger.peers), default=2) >= 2
+
     def has_markers(self) -> bool:
         """Returns whether replicas may store markers for unreadable keys."""
         return self._maps.current.version >= REPAIR_VERSION

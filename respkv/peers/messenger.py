@@ -30,6 +30,10 @@ class Messenger(Service):
         """The connected peers."""
         return list(self._peers.links)
 
+    def protocol_of(self, peer: str) -> int:
+        """Returns the protocol revision of a connected peer."""
+        return self._peers.links[peer].greeting.protocol
+
     def can_send(self, node: str, message_type: type[Message]) -> bool:
         """Returns whether `node` is this one, or is connected and knows messages of this type."""
         return node == self.node or self._peers.knows(node, message_type)

@@ -141,6 +141,7 @@ class Server(ServerComponents):
             script_server=script_server,
             cross_shard=self.cross_shard.hooks[shard],
             may_split_slots=self.capabilities.may_split_slots,
+            limits_kept_replies=self.capabilities.limits_kept_replies,
             may_mark=self.capabilities.has_markers,
             require_version=self.capabilities.require_version,
         )

@@ -35,6 +35,7 @@ NO_SERVER = ServerHooks(
     script_server=NoServer(),
     cross_shard=SimpleNamespace(is_enabled=False, discard_execution=_ignore),
     may_split_slots=lambda: True,
+    limits_kept_replies=lambda: True,
     may_mark=lambda: True,
     require_version=lambda _version, _feature: None,
 )

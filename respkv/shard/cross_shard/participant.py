@@ -48,7 +48,6 @@ from respkv.shard.cross_shard.stats import CrossShardStats
 from respkv.shard.cross_shard.steps import metered, names_many_keys, note_use
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.leader import LeaderRole
-from respkv.shard.pipeline.proposer import served_origins
 from respkv.shard.protocol.cross_shard import OUTCOME_OP, PARTICIPATE_OP, Intent, encode_intent, shard_unavailable
 from respkv.shard.protocol.entry import Written, columns_of, written
 from respkv.shard.protocol.operations import growth_of
@@ -268,7 +267,9 @@ class Participant:
             part.result = result = machine.run(now_ms, [Ops([[PARTICIPATE_OP]])])
             if result.changes.value_bytes >= SLOW_BYTES:
                 self._before_large_step(part)
-            intent = Intent(part.round, written(result.changes.batch.columns()), served_origins(result, self._tunables))
+            intent = Intent(
+                part.round, written(result.changes.batch.columns()), self._role.proposer.served_origins(result)
+            )
         except CommandAborted as aborted:
             self._fail(part, aborted.reply)
         except CommandHitCorruption as hit:

@@ -59,6 +59,8 @@ class ServerHooks:
     """Called before the event loop may block. Extends the election timeout of every shard that this node leads."""
     needed_by_archivers: Callable[[int], int | None]
     """Given the index of the log base, returns the index after which entries are kept for a backup, or None."""
+    limits_kept_replies: Callable[[], bool]
+    """See `Capabilities.limits_kept_replies`."""
     may_mark: Callable[[], bool]
     """Returns whether the cluster version allows markers for unreadable keys (`respkv.storage.unreadable`)."""
 

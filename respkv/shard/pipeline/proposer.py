@@ -33,14 +33,15 @@ SERVED_BYTES_MAX: Final = 16 << 20
 _SMALL_REPLY_BYTES: Final = 64 << 10
 
 
-def served_origins(result: Result, tunables: Tunables) -> list[Origin]:
+def served_origins(result: Result, tunables: Tunables, *, may_be_large: bool = True) -> list[Origin]:
     """Returns the replies that an execution produced for blocked clients, encoded for its log entry.
 
-    Beyond `SERVED_BYTES_MAX`, only small ones are kept, because one XADD can serve thousands of readers.
+    Beyond `SERVED_BYTES_MAX`, only small ones are kept, because one XADD can serve thousands of readers. The same
+    holds unless they `may_be_large`.
     """
     origins, total_bytes = [], 0
     for (node, number), reply in result.served:
-        fits = total_bytes < SERVED_BYTES_MAX or size_of(reply) <= _SMALL_REPLY_BYTES
+        fits = (may_be_large and total_bytes < SERVED_BYTES_MAX) or size_of(reply) <= _SMALL_REPLY_BYTES
         encoded = encode_replies([reply], tunables) if fits else b""
         total_bytes += len(encoded)
         origins.append(Origin(node, -number, encoded))
@@ -117,7 +118,7 @@ class Proposer:
         if not changes.batch.changes and self._skip_entry(machine, batches, origins, result):
             return
         if result.served:
-            origins += served_origins(result, self._tunables)
+            origins += self.served_origins(result)
         try:
             index, columns = self._propose_changes(now_ms, origins, changes)
         except Damaged:  # a patched string had to be read whole; without patches the next execution finds the command
@@ -132,6 +133,9 @@ class Proposer:
         if columns is None:  # a chunked entry needs more time to replicate
             seconds = self._batcher.timeout_s + changes.value_bytes / TRANSFER_BYTES_PER_S
             self._inflight.postpone(self._batcher.now() + seconds)
+
+    def served_origins(self, result: Result) -> list[Origin]:
+        return served_origins(result, self._tunables, may_be_large=self._hooks.limits_kept_replies())
 
     def _skip_entry(self, machine: Machine, batches: list[ClientBatch], origins: list[Origin], result: Result) -> bool:
         """Completes the execution of `batches` as a read, if it needs no entry. Returns whether it did."""
