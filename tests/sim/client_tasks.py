@@ -21,6 +21,7 @@ from tests.sim.linearizable import NOT_APPLIED_CODES, UNKNOWN_CODES, Outcome
 from tests.sim.sockets import Socket
 
 if TYPE_CHECKING:
+    from tests.sim.node import SimNode
     from tests.sim.world import World
 
 POLL_S = 0.1  # a waiting task notices within this time that its node has died
@@ -80,6 +81,9 @@ class ClientTask:
         """Sends commands on a new connection, which is closed afterwards. May raise Disconnected."""
         raise NotImplementedError
 
+    def choose_node(self, nodes: list[SimNode]) -> SimNode:
+        return self.rng.choice(nodes)
+
     def on_push(self, message: list[Any]) -> None:
         raise Broken(f"{self}: an unexpected push message: {message}")
 
@@ -94,7 +98,7 @@ class ClientTask:
         while not self.should_stop:
             yield self.rng.uniform(0.01, 0.1)
             if nodes := [node for node in self.world.nodes.values() if node.accepts_clients]:
-                node = self.rng.choice(nodes)
+                node = self.choose_node(nodes)
                 self.socket = Socket(node, partial(node.server.connect, self.cluster_view), on_output=self._on_output)
                 self._reader = hiredis.Reader()
                 self.connections += 1

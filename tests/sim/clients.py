@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import hiredis
 
+from respkv import errors
 from respkv.server.clients.connection import Connection
 from respkv.shard.protocol.migration import outdated_routing
 from tests.sim.invariants import Broken
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 LATENCY_S = (0.0001, 0.001)
 PACKET_GAPS_S = (0.002, 0.002, 0.04)
+PATIENCE_S = (0.01, 0.1, 0.5)
 WATCH_AND_GET = 2
 CORRUPT_VALUE = "ERR the value is corrupt on disk"
 TIMEOUT_MARGIN_S = 4.0  # added to the server's own timeout
@@ -45,7 +47,8 @@ class Client:
         self._database = 0
         self._selects: dict[Operation, int] = {}  # the operations that follow a SELECT whose reply is outstanding
         self._process_number = 0
-        self._receives_at = 0.0
+        self._receives_at = self._arrives_at = 0.0
+        self._is_half_closed = False
         self._watch_times = (0.0, 0.0)  # when the key was watched, and when the transaction was sent
         self._epoch = 0
         self._connection: Connection | None = None
@@ -69,6 +72,7 @@ class Client:
 
     def _leave(self) -> None:
         self._epoch += 1
+        self._is_half_closed = False
         if self.node is not None and self.node.up:
             self._note_abandoned_pops(self.waiting)
         self.waiting, self._replies, self._unsent = [], [], []
@@ -112,6 +116,22 @@ class Client:
         count = self._rng.randint(1, self.world.parameters.pipeline_max)
         may_wait = self.number > 0  # client 0 never blocks, so that it can push what the others wait for
         self.send([self.world.workload.command(self._rng, may_wait=may_wait) for _ in range(count)])
+        if (share := self.world.parameters.gives_up) and self._rng.random() < share:
+            self._later(self._rng.random() * self._rng.choice(PATIENCE_S), partial(self._give_up, self.waiting[-1]))
+
+    def _give_up(self, last: Operation) -> None:
+        """Mostly closes only its side, so that the history has the outcomes. That would cancel a blocking command."""
+        if last not in self.waiting:
+            return
+        if self._rng.random() < 0.1:
+            self._leave()
+        elif not (self._unsent or any(operation.args[0] in BLOCKING for operation in self.waiting)):
+            self._is_half_closed = True
+            self.world.at(max(self.world.now, self._arrives_at), self.node, partial(self._end_input, self._epoch))
+
+    def _end_input(self, epoch: int) -> None:
+        if epoch == self._epoch and self._connection is not None:
+            self._connection.eof_received()
 
     def send(self, commands: list[list[bytes]]) -> None:
         world = self.world
@@ -135,13 +155,13 @@ class Client:
     def _send_next(self) -> None:
         at = self.world.now + self._rng.uniform(*LATENCY_S)
         data = self._unsent.pop(0)
-        # Only a command in a later packet gets into another batch or request, where it could overtake a cold one.
-        while (
-            self.world.parameters.has_cold_reads and (end := data.find(b"\r\n*") + 2) > 1 and self._rng.random() < 0.5
-        ):
+        # Only a command in a later packet gets into another batch or request, where it could overtake a waiting one.
+        may_wait = self.world.parameters.has_cold_reads or self.world.parameters.cost_s
+        while may_wait and (end := data.find(b"\r\n*") + 2) > 1 and self._rng.random() < 0.5:
             self.world.at(at, self.node, partial(self._arrive, self._epoch, data[:end]))
             at, data = at + self._rng.random() * self._rng.choice(PACKET_GAPS_S), data[end:]
         self.world.at(at, self.node, partial(self._arrive, self._epoch, data))
+        self._arrives_at = at
 
     def _send_after_watch(self) -> None:
         """Sends the transaction, now or after a delay, once WATCH and the GET of its key have been answered."""
@@ -176,7 +196,7 @@ class Client:
         self._reader.feed(data)
         while self.waiting and (reply := self._reader.gets()) is not False:
             if self._selects.pop(self.waiting[0], None) is not None:
-                if reply != b"OK":
+                if reply != b"OK" and not self._is_drop(reply):
                     raise Broken(f"SELECT has failed: {reply}")
                 continue
             self._replies.append(reply)
@@ -189,8 +209,13 @@ class Client:
                 self._complete_transaction(operation, replies)
             else:
                 self._complete(operation, reply)
-            if not self.waiting:
+            if not self.waiting and self._is_half_closed:
+                self._leave()
+            elif not self.waiting:
                 self._later(self._rng.expovariate(1 / self.world.parameters.think_s), self._begin_operation)
+
+    def _is_drop(self, reply: Any) -> bool:
+        return self._is_half_closed and str(reply) == errors.dropped().text
 
     def _complete(self, operation: Operation, reply: Any) -> None:
         error = isinstance(reply, Exception)
@@ -199,6 +224,10 @@ class Client:
             self.world.event_log.counts["refused as outdated"] += 1
         if error and operation.args[0] in CLEARS and parameters.shards > 1 and not parameters.cross_shard:
             return  # at cluster version 1 some shards may have been flushed, so the outcome is unknown
+        if self._is_drop(reply):
+            self.world.event_log.counts["refused as dropped"] += 1
+            operation.complete(self.world.now, Failure("DROPPED"))
+            return
         # Halted followers cannot take over from a leader with a corrupt record.
         may_halt = parameters.fills_disks or parameters.degrades
         may_be_corrupt = parameters.corrupts or (may_halt and self.world.lacked_successor_at >= operation.invoked)

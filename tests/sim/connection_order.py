@@ -12,6 +12,7 @@ from tests.sim.invariants import Broken
 from tests.sim.job_queues import JobQueue, Worker
 from tests.sim.linearizable import Operation
 from tests.sim.message_order import Poller, Read, Session, Subscriber, Writer
+from tests.sim.slow_senders import SlowRequests, SlowSender
 from tests.sim.sockets import SimWire, Socket
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ class OrderWorkload:
         self._world = world
         self._sessions: list[Session] = []
         self._queues: list[JobQueue] = []
+        self._slow = SlowRequests()
+        self._slow.watch_drops(world)
         cached = CachedKeys()
         kinds = {
             "writer": (Writer, self._sessions),
@@ -35,6 +38,7 @@ class OrderWorkload:
             "caching writer": (CachingWriter, cached),
             "caching reader": (CachingReader, cached),
             "worker": (Worker, self._queues),
+            "slow sender": (SlowSender, self._slow),
         }
         self._tasks = [
             kinds[kind][0](world, f"{kind} {number}", kinds[kind][1])
@@ -60,6 +64,10 @@ class OrderWorkload:
         ]
         for at, queue in enumerate(self._queues):
             yield from queue.violations(reads[2 * at : 2 * at + 2])
+        if histories := self._slow.histories:
+            values = self._read([command for history in histories for command in history.reads])
+            for history in histories:
+                yield from history.violations(next(values), next(values))
 
     def _read(self, commands: list[Command]) -> Iterator[Any]:
         node = self._world.nodes[self._world.leader_of(0).node]

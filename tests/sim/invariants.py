@@ -255,7 +255,7 @@ class InvariantChecker:
         """Checks a batch that is failed to its client. One that was not applied must be retried until its deadline."""
         left_s = batch.deadline - self._world.clock()
         is_early = left_s > EARLY * self._world.timeout_ms / 1000 and not self._world.parameters.clocks_freeze
-        if error == errors.cluster_down() and is_early:
+        if error in (errors.cluster_down(), errors.leader_late()) and is_early:
             raise Broken(f"shard {shard}: a request that was not applied fails {left_s:.3f} s before its deadline")
 
     def node_failed(self, node: SimNode, error: BaseException) -> None:

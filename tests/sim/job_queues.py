@@ -90,7 +90,7 @@ class Worker(ClientTask):
             yield from self._work()
         self.socket.close()
         yield LATENCY_S
-        queue.closed_during_pause = self.socket.node.is_paused
+        queue.closed_during_pause = self.socket.node.is_paused or self.socket.node.is_busy
         with suppress(Disconnected):  # the replies that the node has sent count as delivered
             while (reply := (yield from self.receive(0.0))) is not NOTHING:
                 self._complete(reply)

@@ -20,6 +20,8 @@ def leftovers(node: SimNode) -> list[str]:
         open_ones = {
             "batched": handle.batcher.callers,
             "queued": inflight.queue,
+            "held": inflight.held,
+            "senders that wait for a turn": handle.turns._senders,
             "forwarded": inflight.forwards,
             "proposed": inflight.proposals,
             "reads": handle.reads,
@@ -45,6 +47,8 @@ def leftovers(node: SimNode) -> list[str]:
         if any(Orphans(replica.engine).find()):
             found.append(f"{where}: orphaned pages of collections")
     found += _round_leftovers(node)
+    if node.server.shares.waiting or any(line.since for line in node.core.budget.stats.lines):
+        found.append("senders in a line")
     gate = node.server.gate
     if gate.is_closed or gate._held or gate._deferred:
         found.append("a closed gate, or clients that it holds")

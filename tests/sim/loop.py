@@ -51,7 +51,7 @@ class Loop(asyncio.AbstractEventLoop):
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> Timer:
         world, timer = self._node.world, Timer(partial(callback, *args))
         if not self._is_closed:
-            world.at(world.now + max(0.0, delay), self._node, timer.ring)
+            world.at(self._node.now + max(0.0, delay), self._node, timer.ring)
         return timer
 
     def create_future(self) -> asyncio.Future[Any]:

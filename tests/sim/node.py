@@ -2,6 +2,7 @@
 
 Only the disk survives the end of the process. `kill` keeps everything that was written; with `power` it keeps only what
 was durable. An error that respkv treats as fatal kills the process. A paused process does not run, and its events wait.
+They also wait while the process is *busy*: work has advanced its clocks, and the world has yet to catch up.
 """
 
 from __future__ import annotations
@@ -75,6 +76,8 @@ class SimNode:
         self.dies_by_power = False
         self.is_paused = False
         self.paused_since = self.paused_until = 0.0
+        self.is_busy = False
+        self.busy_until = 0.0
         self.deferred: list[Callable[[], None]] = []
         self.clock_rate, self.clock_offset = 1.0, 0.0
         self.wall_offset_s = 0.0
@@ -96,22 +99,27 @@ class SimNode:
         self.refusal = ""
         self._is_joining = False
 
+    @property
+    def now(self) -> float:
+        """The world's time as this node has reached it."""
+        return max(self.world.now, self.busy_until)
+
     def clock(self) -> float:
         """Returns this node's CLOCK_BOOTTIME."""
-        if not self.is_paused:  # saves a call in the simulation's most frequent function
+        if not (self.is_paused or self.is_busy):  # saves a call in the simulation's most frequent function
             return self.clock_offset + self.world.now * self.clock_rate
-        return self.clock_offset + (self.world.now - self._frozen_s()) * self.clock_rate
+        return self.clock_offset + (self.now - self._frozen_s()) * self.clock_rate
 
     def wall_s(self) -> float:
         """Returns this node's CLOCK_REALTIME."""
-        return self.wall_offset_s + self.world.now - self._frozen_s()
+        return self.wall_offset_s + self.now - self._frozen_s()
 
     def _frozen_s(self) -> float:
         """Returns how long the node's clocks have been frozen in the current pause."""
-        return self.world.now - self.paused_since if self.is_paused and self.clocks_freeze else 0.0
+        return self.now - self.paused_since if self.is_paused and self.clocks_freeze else 0.0
 
     def set_clock_rate(self, rate: float) -> None:
-        self.clock_offset += self.world.now * (self.clock_rate - rate)
+        self.clock_offset += self.now * (self.clock_rate - rate)
         self.clock_rate = rate
 
     # -- lifecycle
@@ -313,7 +321,7 @@ class SimNode:
         self.clocks_freeze |= freezes_clocks
         self.world.event_log.record(self.name, "is paused", f"for {seconds:.3f} s")
         if not self.is_paused:
-            self.is_paused, self.paused_since = True, self.world.now
+            self.is_paused, self.paused_since = True, self.now
         self.paused_until = max(self.paused_until, self.world.now + seconds)
         self.world.at(self.paused_until, None, partial(self._resume_if_due, self.process_number))
 
@@ -329,9 +337,26 @@ class SimNode:
                 self.clock_offset -= frozen_s * self.clock_rate
                 self.wall_offset_s -= frozen_s
                 self.world.at(self.world.now + self.world.rng.random(), None, partial(self._set_wall_clock, frozen_s))
-            deferred, self.deferred = self.deferred, []
-            for action in deferred:
-                self.world.first(self, action)
+            self._run_deferred()
+
+    def spend(self, seconds: float) -> None:
+        """Lets the running callback take `seconds`. Nothing that it sends or schedules afterwards happens sooner."""
+        self.busy_until = self.now + seconds
+        if not self.is_busy:
+            self.is_busy = True
+            self._end_work_if_due()
+
+    def _end_work_if_due(self) -> None:
+        if self.busy_until > self.world.now:
+            self.world.at(self.busy_until, None, self._end_work_if_due)
+        else:
+            self.is_busy = False
+            self._run_deferred()
+
+    def _run_deferred(self) -> None:
+        deferred, self.deferred = self.deferred, []
+        for action in deferred:
+            self.world.first(self, action)
 
     def _set_wall_clock(self, frozen_s: float) -> None:
         """Corrects the wall clock after a pause, as NTP would."""

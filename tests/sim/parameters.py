@@ -61,6 +61,9 @@ CORRUPTION = {"corrupt data": 0.5, "corrupt journals": 0.2, "repair step": 0.2}
 # Faults that leave a record fewer intact copies than a majority (`tests.sim.lost_copies`), likewise as shares.
 LOST_COPIES = {"corrupt copies": 0.3, "corrupt headers": 0.01}
 
+# Added to these weights in the seeds with costly commands, which need a cluster that serves for most of the time.
+OVERLOAD_FAULTS = {"heal": 10.0, "start": 10.0, "transfer": 4.0, "flaky link": 2.0}
+
 CHANGES_FROM = 100_000_000  # the first seed that changes members
 CROSS_SHARD_FROM = 200_000_000  # the first seed with the cross-shard workload
 MIGRATIONS_FROM = 300_000_000  # the first seed that adds and removes shards
@@ -77,6 +80,7 @@ COMBINED_FROM = 800_000_000  # the first seed that may combine any of these fami
 COLD_FROM = 900_000_000  # the first of those seeds with cold reads
 SLOW_LINKS_FROM = 1_000_000_000  # the first of those seeds with large responses on slow links
 ORDER_FROM = 1_100_000_000  # the first seed that checks a connection's order
+OVERLOAD_FROM = 1_200_000_000  # the first seed in which commands take time
 
 # The client tasks of those seeds (`tests.sim.connection_order`).
 MESSAGE_TASKS = ("writer", "writer", "subscriber", "subscriber", "poller")
@@ -164,6 +168,10 @@ class Parameters:
     loses_copies: bool = False  # with `corrupts`: some records do not
     has_cold_reads: bool = False  # see `tests.sim.cold_faults`
     slow_response_bytes: int = Tunables().slow_response_bytes
+    cost_s: float = 0.0  # the maximum duration of a costly command (`tests.sim.costs`)
+    costly_share: float = 0.0  # of the commands of all workloads
+    gives_up: float = 0.0  # the share of the clients' pipelines for which they have little patience
+    slow_run_s: float = Tunables().slow_run_s
     rocksdb_nodes: str = ""  # the names of the nodes that run RocksDB
     leader_stays: bool = False  # no fault could justify a change of leader
     requests: dict[str, float] = field(default_factory=dict)  # empty if the members never change
@@ -193,6 +201,7 @@ def small_tunables(parameters: Parameters) -> Tunables:
         log_chunk_bytes=mib,
         large_value_bytes=mib,
         slow_response_bytes=parameters.slow_response_bytes,
+        slow_run_s=parameters.slow_run_s,
         write_history_bytes_max=4 * mib,
         entry_replies_bytes_max=min(mib, Tunables().entry_replies_bytes_max),
         page_items_max=parameters.page_items,
@@ -311,7 +320,7 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
     if not bias:
         parameters = replace(parameters, journal_idles=seed % 10 in {1, 2}, keydir=KEYDIRS[seed % 17 % 3])
         parameters = replace(parameters, spool_data_multiple=1.0 if seed % 13 < 4 else 100.0)
-        parameters = _with_client_tasks(_with_other_families(parameters, seed), seed)
+        parameters = _with_overload(_with_client_tasks(_with_other_families(parameters, seed), seed), seed)
     if bias:
         merged = dict(bias)
         if "faults" in bias:
@@ -323,6 +332,8 @@ def choose(seed: int, bias: dict[str, Any] | None = None) -> Parameters:
 def _with_other_families(parameters: Parameters, seed: int) -> Parameters:
     if checks_only_order(seed):
         return parameters
+    if OVERLOAD_FROM <= seed < OVERLOAD_FROM + CHANGES_FROM:  # other families would leave them few requests
+        return replace(_with_more_kinds(parameters, seed), step_s=1.0)
     return _with_slow_links(_with_cold_reads(_with_rocksdb(_with_families(parameters, seed), seed), seed), seed)
 
 
@@ -592,6 +603,31 @@ def _with_client_tasks(parameters: Parameters, seed: int) -> Parameters:
         faults=parameters.faults | {name: 3 * parameters.faults[name] for name in ("heal", "start")},
         step_s=max(parameters.step_s, 1.0),
         inherits=False,
+    )
+
+
+def _with_overload(parameters: Parameters, seed: int) -> Parameters:
+    """Makes commands costly in the 100 million seeds from `OVERLOAD_FROM` on, and in about half of the higher ones."""
+    if seed < OVERLOAD_FROM or (seed >= OVERLOAD_FROM + CHANGES_FROM and seed % 59 % 2 == 1):
+        return parameters
+    rng = random.Random(f"overload {seed}")
+    parameters = replace(
+        parameters,
+        cost_s=rng.choice((0.01, 0.02, 0.05)),
+        costly_share=rng.choice((0.2, 0.5, 0.9)),
+        pipeline_max=max(parameters.pipeline_max, 4),
+        kinds=parameters.kinds + ("pair",) * (seed % 5 // 3 * len(parameters.kinds)),
+        faults=parameters.faults | {name: parameters.faults[name] + more for name, more in OVERLOAD_FAULTS.items()},
+        gives_up=rng.choice((0.05, 0.4)),
+        slow_run_s=rng.choice((0.003, 0.01, Parameters.slow_run_s)),
+        skewed_clients=parameters.skewed_clients or rng.random() < 0.5,
+    )
+    if parameters.loses_copies or parameters.inherits or rng.random() < 0.25:
+        return parameters
+    return replace(
+        parameters,
+        tasks=parameters.tasks + ("slow sender",) * rng.choice((3, 6)),
+        kinds=tuple(kind for kind in parameters.kinds if kind != "flush"),
     )
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from respkv.cluster.map import NEWEST_VERSION
-from tests.sim import disk, final_checks, seams
+from tests.sim import costs, disk, final_checks, seams
 from tests.sim.aimed_faults import AimedFaults
 from tests.sim.changes import Operator
 from tests.sim.clients import Client
@@ -99,6 +99,8 @@ def _run(world: World) -> None:
         write_legacy_journals(world)
     if parameters.has_cold_reads:
         ColdFaults(world).start()
+    if parameters.cost_s:
+        costs.charge_at_random(world)
     world.start()
     if parameters.cross_shard or parameters.tasks or parameters.loses_copies:
         _await_newest_version(world)

@@ -74,6 +74,10 @@ class _FlowControlledTransport(Transport):
     def set_protocol(self, protocol: asyncio.Protocol) -> None:
         self.protocol = protocol
 
+    @property
+    def has_hung_up(self) -> bool:
+        return b"" in self._input
+
     def arrive(self, data: bytes) -> None:
         self._input.append(data)
         self._read()

@@ -34,6 +34,7 @@ from tests.sim.parameters import (
     LOST_COPIES_FROM,
     MIGRATIONS_FROM,
     ORDER_FROM,
+    OVERLOAD_FROM,
     ROCKSDB_FROM,
     SLOW_LINKS_FROM,
     choose,
@@ -90,6 +91,11 @@ FAMILIES = {
         12,
         ("abandoned pop", "read after a message", "read after a write", "own write invalidated", "cache is current"),
     ),
+    "overload": (
+        OVERLOAD_FROM + 12,
+        16,
+        ("turn taken", "batch dropped", "batch cut", "batch divided", "told of a drop", "refused as dropped"),
+    ),
 }
 
 
@@ -139,7 +145,7 @@ def test_seed_0_stands_for_new_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_new_seeds_combine_the_families_on_both_engines() -> None:
     chosen = [choose(10**15 + offset) for offset in range(3000)]
-    families = ("requests", "cross_shard", "migrates", "degrades", "fills_disks", "has_cold_reads")
+    families = ("requests", "cross_shard", "migrates", "degrades", "fills_disks", "has_cold_reads", "cost_s")
     pairs = [*combinations((*families, "corrupts"), 2), *product(families, ["keeps_link_cut"])]
     for pair in (*pairs, ("corrupts", "loses_copies"), ("mistakes", "requests"), *product(families, ["tasks"])):
         engines = {bool(each.rocksdb_nodes) for each in chosen if all(getattr(each, field) for field in pair)}

@@ -2,7 +2,7 @@
 
 Time advances only from event to event. Events due at the same time run in the order in which they were scheduled. An
 event belongs either to the world or to a node's process; it is dropped if that process has ended, and waits while it is
-paused.
+paused or busy.
 """
 
 from __future__ import annotations
@@ -194,6 +194,8 @@ class World:
     # -- time
 
     def at(self, time: float, node: SimNode | None, action: Action) -> None:
+        if self.current is not None and self.current.is_busy:
+            time = max(time, self.current.busy_until)
         self._count += 1
         heapq.heappush(self._events, (time, self._count, node, node.process_number if node is not None else 0, action))
 
@@ -204,7 +206,7 @@ class World:
 
     def later(self, seconds: float, action: Action) -> None:
         """Schedules an event for the process that is currently running."""
-        self.at(self.now + seconds, self.current, action)
+        self.at((self.current or self).now + seconds, self.current, action)
 
     def fail(self, message: str) -> None:
         """Raises `Broken` in the next event, where the code under test cannot catch it."""
@@ -240,7 +242,7 @@ class World:
         if node is None:
             action()
         elif process_number == node.process_number and node.up:
-            if node.is_paused:
+            if node.is_paused or node.is_busy:
                 node.deferred.append(action)
             else:
                 self.act(node, action)
