@@ -288,7 +288,7 @@ class ServerComponents:
     def _build_clients(self, wake: Callable[[], None]) -> None:
         self.limits = Limits()
         self.writer = ReplyWriter(self.stats, wake)
-        self.outbox = Outbox(wake, self.clock)
+        self.outbox = Outbox(wake, self.budget, self._before_slow_delivery)
         self.clients = ClientRegistry(
             self.config,
             self.stats,
@@ -302,7 +302,7 @@ class ServerComponents:
         )
         self.client_limits = ClientLimits(self.clients, self._tunables)
         self.traffic = Traffic(self.clients.activity, self.peers, self.clock)
-        self.channels = Channels(self.outbox.push)
+        self.channels = Channels(self.outbox)
         self.access = Access(
             self.config,
             self.clients,
@@ -487,6 +487,12 @@ class ServerComponents:
 
     def _before_copying_counts(self, count: int) -> None:
         if count >= self._tunables.slow_arguments:
+            self.stalls.renew()
+
+    def _before_slow_delivery(self, is_long: bool) -> None:
+        if is_long:
+            self.stalls.announce()
+        else:
             self.stalls.renew()
 
     def _update_subscription(self) -> None:

@@ -391,9 +391,11 @@ class EventComponents:
         clock, tunables = replica.handle.clock, replica.handle.tunables
         session = Session(cluster_view=False, user=User(b"default"), authenticated=True)
         connection: Any = Listener(session)
-        outbox: Any = SimpleNamespace(push=lambda client, data: None)
+        outbox: Any = SimpleNamespace(
+            push=lambda client, data: None, charge=lambda _: None, close_broadcasts=lambda: None
+        )
         self.peer_messages = peer_messages.PeerMessages(peers.messenger, clock, tunables)
-        channels = Channels(outbox.push)
+        channels = Channels(outbox)
         channels.subscribe(connection, PATTERN, b"*")
         channels.subscribe(connection, CHANNEL, b"c")
         self.tracking = Tracking({session.id: connection}, outbox, [0] * 16384, 1, "life")

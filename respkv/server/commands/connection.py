@@ -81,6 +81,7 @@ def hello(
     # Already encoded in the previous protocol.
     messages = b"" if call.in_transaction else outbox.take(call.connection)
     session.protocol = protocol
+    outbox.close_broadcasts()
     call.connection.update_slow_path()
     return Encoded(messages + encode(_greeting(session, router, capabilities, version.current), protocol))
 

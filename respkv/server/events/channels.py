@@ -6,27 +6,30 @@ Delivery between nodes is in `respkv.server.events.pubsub`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
 
 from respkv.commands.core.glob import Matcher, matcher
 from respkv.reply import Push
 from respkv.resp.encoder import encode
 from respkv.server.clients.connection import Connection
+from respkv.server.events.outbox import BYTE_S, VISIT_S, Outbox
 from respkv.server.events.peer_subscribers import Counts
 from respkv.server.session.subscriptions import CHANNEL, KINDS, PATTERN, SHARD_CHANNEL, Subscriptions
+
+BROADCAST_CLIENTS_MIN: Final = 8
+_MESSAGE_S: Final = 3e-6  # the estimated time to encode and queue a message
+_FRAMING_BYTES: Final = 32
 
 _Subscribers = dict[Connection, None]  # in subscription order
 
 
 class Channels:
-    """All subscriptions of a node's clients.
+    """All subscriptions of a node's clients."""
 
-    Args:
-        push: called as `push(connection, data)` with each encoded message.
-    """
-
-    def __init__(self, push: Callable[[Connection, bytes], None]) -> None:
-        self._push = push
+    def __init__(self, outbox: Outbox) -> None:
+        self._outbox = outbox
+        self._push = outbox.push
         self._subscribers: tuple[dict[bytes, _Subscribers], ...] = ({}, {}, {})
         self._matchers: dict[bytes, Matcher] = {}
         self._changes: Counts = ({}, {}, {})
@@ -40,6 +43,7 @@ class Channels:
         session.subscriptions.names[kind][name] = None
         listeners = self._subscribers[kind].setdefault(name, {})
         listeners[connection] = None
+        self._outbox.close_broadcasts()
         self._changes[kind][name] = len(listeners)
         if kind == PATTERN and name not in self._matchers:
             self._matchers[name] = matcher(name)
@@ -51,6 +55,7 @@ class Channels:
         del subscriptions.names[kind][name]
         listeners = self._subscribers[kind][name]
         del listeners[connection]
+        self._outbox.close_broadcasts()
         self._changes[kind][name] = len(listeners)
         if not listeners:
             del self._subscribers[kind][name]
@@ -122,6 +127,9 @@ class Channels:
         if sharded:
             return self._send(SHARD_CHANNEL, channel, [b"smessage", channel, message], False)
         count = self._send(CHANNEL, channel, [b"message", channel, message], standalone_only)
+        if not self._matchers:
+            return count
+        self._outbox.charge(VISIT_S * len(self._matchers))
         for pattern, matches in self._matchers.items():
             if matches(channel):
                 count += self._send(PATTERN, pattern, [b"pmessage", pattern, channel, message], standalone_only)
@@ -131,14 +139,20 @@ class Channels:
         listeners = self._subscribers[kind].get(name)
         if not listeners:
             return 0
+        self._outbox.charge(_MESSAGE_S + BYTE_S * len(listeners) * sum(map(len, items), _FRAMING_BYTES))
+        clients: Iterable[Connection] = filter(_is_standalone, listeners) if standalone_only else listeners
+        if len(listeners) >= BROADCAST_CLIENTS_MIN:
+            return self._outbox.broadcast((kind, name, standalone_only), clients, Push(list(items)))
         wire: dict[int, bytes] = {}
         count = 0
-        for connection in listeners:
-            session = connection.session
-            if standalone_only and session.cluster_view:
-                continue
-            if session.protocol not in wire:
-                wire[session.protocol] = encode(Push(list(items)), session.protocol)
-            self._push(connection, wire[session.protocol])
+        for connection in clients:
+            protocol = connection.session.protocol
+            if protocol not in wire:
+                wire[protocol] = encode(Push(list(items)), protocol)
+            self._push(connection, wire[protocol])
             count += 1
         return count
+
+
+def _is_standalone(connection: Connection) -> bool:
+    return not connection.session.cluster_view

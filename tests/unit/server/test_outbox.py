@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,10 +10,13 @@ import pytest
 
 from respkv.config.limits import Limit, OutputLimits, output_limits
 from respkv.net.schema import BadMessage
+from respkv.server.events.channels import BROADCAST_CLIENTS_MIN, Channels
 from respkv.server.events.notify import Notifier
 from respkv.server.events.outbox import Outbox
 from respkv.server.events.peer_messages import EVENT_SUBSCRIPTION, PUBLISH, RESPONSE, PeerMessages, Publish, Response
 from respkv.server.events.pubsub import Messaging
+from respkv.server.session.subscriptions import CHANNEL, PATTERN
+from respkv.shard.overload.budget import Budget
 from respkv.tunables import DEFAULT_TUNABLES
 from tests.support.clock import ManualTime, stopped_clock
 from tests.support.peer_services import FakePeers
@@ -22,7 +26,7 @@ class Client:
     """A stub client with `output_bytes` of unread output."""
 
     def __init__(self) -> None:
-        self.session = SimpleNamespace(id=1, address="a:1")
+        self.session = SimpleNamespace(id=1, address="a:1", protocol=2, cluster_view=False, subscriptions=None)
         self.output_bytes = 0
         self.got: list[bytes] = []
         self.aborted = False
@@ -41,7 +45,7 @@ def time() -> ManualTime:
 
 @pytest.fixture
 def outbox(time: ManualTime) -> Outbox:
-    made = Outbox(lambda: None, time.clock)
+    made = Outbox(lambda: None, Budget(time.clock), lambda _: None)
     made.limit = Limit(hard_bytes=100, soft_bytes=50, soft_s=10)
     return made
 
@@ -80,6 +84,45 @@ def test_a_client_above_the_soft_limit_is_disconnected_after_the_grace_period(ou
     patient.output_bytes = 51
     outbox.tick()
     assert (patient.aborted, slow.aborted) == (False, True)
+
+
+def test_messages_on_alternating_channels_are_joined_once_and_count_toward_the_limits(outbox: Outbox) -> None:
+    channels, clients = Channels(outbox), [Client() for _ in range(BROADCAST_CLIENTS_MIN)]
+    for client in clients:
+        channels.subscribe(client, CHANNEL, b"a")
+        channels.subscribe(client, PATTERN, b"b*")
+    for channel in [b"a", b"b1", b"b2"] * 3:
+        channels.deliver(channel, b"message")
+    waiting_bytes, clients[0].output_bytes = outbox.waiting_bytes(clients[0]), 101
+    outbox.move_to_connections()
+    assert len(clients[0].got[0]) == waiting_bytes
+    assert all(client.got[0] is clients[0].got[0] for client in clients)
+    assert [client for client in clients if client.aborted] == clients[:1]
+
+
+def test_broadcasts_give_each_client_what_it_would_get_alone() -> None:
+    def received(numbers: range) -> list[list[bytes]]:
+        rng, outbox = random.Random(1), Outbox(lambda: None, Budget(stopped_clock()), lambda _: None)
+        channels, clients = Channels(outbox), [Client() for _ in range(count)]
+        for number, client in enumerate(clients):
+            client.session.protocol, client.session.cluster_view = 2 + number % 2, number % 3 == 0
+        for step in range(1500):
+            number, draw, data = rng.randrange(count), rng.random(), b"%d" % step
+            client, subscription = clients[number], rng.choice([(CHANNEL, b"a"), (CHANNEL, b"b"), (PATTERN, b"*")])
+            if draw < 0.6:
+                channels.deliver(subscription[1], data, standalone_only=draw < 0.2)
+            elif draw < 0.65:
+                outbox.move_to_connections()
+            elif draw < 0.75:
+                outbox.push(client, data)
+            elif draw < 0.8:
+                client.got.append(outbox.take(client))
+            elif number in numbers:
+                (channels.subscribe if draw < 0.94 else channels.unsubscribe)(client, *subscription)
+        return [clients[number].got for number in numbers]
+
+    count, few = 2 * BROADCAST_CLIENTS_MIN, BROADCAST_CLIENTS_MIN - 1
+    assert received(range(count))[:few] == received(range(few))
 
 
 def test_output_limits_use_the_redis_syntax() -> None:
