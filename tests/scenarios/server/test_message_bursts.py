@@ -28,6 +28,7 @@ def test_only_a_burst_is_announced(node, command):
         for count in (1, 20):
             sim.send("a", ["EVAL", f"for i = 1, {count} do redis.call('{command}', i, i) end", 0]).reply()
             assert [int(each[-1]) for each in wires[-1].replies(count)] == list(range(1, count + 1))
+            sim.run(0.05)
             assert bool(announced) == (count > 1)
 
 
@@ -47,4 +48,5 @@ def test_a_broadcast_follows_a_change_of_protocol_in_a_transaction():
         socket = sim.socket("a")
         socket.sendall(b"HELLO 3\r\nPSUBSCRIBE *\r\nMULTI\r\nPUBLISH c 1\r\nHELLO 2\r\nPUBLISH c 2\r\nEXEC\r\n")
         sim.run(0.1)
-        assert socket.unread.count(b">4\r\n$8\r\npmessage") == socket.unread.count(b"*4\r\n$8\r\npmessage") == 1
+        received = socket.recv(4096)
+        assert received.count(b">4\r\n$8\r\npmessage") == received.count(b"*4\r\n$8\r\npmessage") == 1
