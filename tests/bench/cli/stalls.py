@@ -1,13 +1,15 @@
-"""Subcommands that measure how background jobs and large requests delay other clients."""
+"""Subcommands that measure how background jobs, overload and large requests delay other clients."""
 
+import resource
 from typing import Literal
 
 from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 
-from tests.bench import background, machine, maintenance, steps
+from tests.bench import background, machine, maintenance, overload, steps
 from tests.bench import large as large_values
 from tests.bench.cli.common import BUILD, app, choose, prepared, print_tables, require_compiled_driver, scratch
 from tests.bench.driver import DriverError
+from tests.bench.peers import REPOSITORY
 from tests.bench.processes import PeerError
 from tests.bench.wire import ServerError
 
@@ -64,6 +66,44 @@ def measure_background(
             return print_tables([bench.table(engine, jobs, seconds)], facts, bench.problems)
         except (PeerError, ServerError, DriverError) as error:
             raise SystemExit(f"the benchmark stopped: {error}") from error
+
+
+@app.command(name="overload")
+def measure_overload(
+    *,
+    only: str = ",".join(overload.ROWS),
+    shards: PositiveInt = 1,
+    seconds: PositiveFloat = 10.0,
+    code: ResolvedExistingDirectory = REPOSITORY,
+) -> int:
+    """Overload three nodes with clients that time out and reconnect: about half a minute per row.
+
+    Parameters
+    ----------
+    only
+        Rows, separated by commas.
+    seconds
+        Duration of the load.
+    code
+        The checkout to measure.
+    """
+    rows = [overload.ROWS[name] for name in choose("row", only, overload.ROWS)]
+    if not (code / "respkv/__main__.py").is_file():  # the installed package would be measured instead
+        raise SystemExit(f"--code {code}: give the root of a respkv checkout")
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if files_max < (needed := max(row.clients or overload.CLIENTS_MAX for row in rows) + 100):
+        raise SystemExit(f"the clients need {needed} file descriptors; raise `ulimit -Hn`")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    problems = set()
+    print(overload.HEADER)
+    for row in rows:
+        with scratch() as directory:
+            try:
+                print(overload.measure(directory, row, shards=shards, seconds=seconds, code=code), flush=True)
+            except (PeerError, ServerError) as error:
+                problems.add(f"{row.title}: {error}")
+    with scratch() as directory:
+        return print_tables([""], machine.describe(directory), problems)
 
 
 @app.command

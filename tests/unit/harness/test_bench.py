@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.bench import floor, redis_benchmark
+from tests.bench import floor, overload, redis_benchmark
 from tests.bench.application_report import build_report, cpu_table, to_markdown
 from tests.bench.applications import choose_cpu_rows, choose_rows, choose_workloads
 from tests.bench.cli.throughput import compare_default_tests
@@ -282,3 +282,19 @@ def test_a_short_run_still_fills_the_list_for_lrange() -> None:
 def test_invalid_options_for_the_default_tests_are_rejected(options: dict, message: str) -> None:
     with pytest.raises(SystemExit, match=message):
         compare_default_tests(**options)
+
+
+def test_an_overload_client_counts_errors_and_lost_connections_as_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    responses = [b":1\r\n:0\r\n", b"-TRYAGAIN\r\n:1\r\n", b":1\r\n", b"$-1\r\n:1\r\n"]
+
+    async def connect(*_address: object) -> tuple[asyncio.StreamReader, object]:
+        reader = asyncio.StreamReader()
+        reader.feed_data(responses.pop(0))
+        reader.feed_eof()
+        return reader, SimpleNamespace(write=len, close=list)
+
+    monkeypatch.setattr(asyncio, "open_connection", connect)
+    monkeypatch.setattr(overload, "BACKOFF_S", 0)
+    outcomes = [asyncio.run(overload.Client(0).run([overload.ROWS["lrem"].request], 0))[0] for _ in range(4)]
+    assert [each.is_ok for each in outcomes] == [True, False, False, True]
+    assert overload.bystander_cells(outcomes) == ["2,000", "50.0%"]
