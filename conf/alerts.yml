@@ -137,6 +137,14 @@ groups:
           summary: The replicas of shard {{ $labels.shard }} have not been compared for two days.
           runbook_url: docs/monitoring.md#replica-checksums
 
+      - alert: RespkvOverloaded
+        expr: avg_over_time(respkv_queue_delay_seconds[2m]) > 0.5 or increase(respkv_dropped_commands_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Clients of {{ $labels.instance }} send more work than the cluster can do. `respkv top` names them.
+          runbook_url: docs/troubleshooting.md#overload
+
       - alert: RespkvChangeStuck
         expr: max by (job, namespace) (changes(respkv_change_progress_ratio[15m]) and respkv_change_running == 1) == 0
         for: 15m

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from typing import Any, Final
+from urllib.parse import unquote
 
 import msgspec
 
@@ -70,10 +71,24 @@ def _node(node: NodeStatus, summary: NodeSummary) -> dict[str, Any]:
             "monitoring": monitoring,
             "by_command": {name: each for name, each in by_command.items() if name not in MONITORING_COMMANDS},
             "cold_reads": _cold_reads(info),
+            "overload": _overload(info),
             "cross_shard": {name: int(info.get(f"cross_shard_{name}", 0)) for name in CROSS_SHARD_COUNTERS},
             "search": {name: int(info.get(f"search_{field}", 0)) for name, field in _SEARCH_FIELDS.items()},
         }
     )
+
+
+def _overload(info: dict[str, str]) -> dict[str, Any]:
+    def shares(field: str) -> dict[str, float]:
+        pairs = (part.split("=") for part in info.get(field, "").split(",") if part)
+        return {printable(unquote(name)): float(share) for name, share in pairs}
+
+    return {
+        "delay_ms": int(info.get("queue_delay_ms", 0)),
+        "dropped": int(info.get("dropped_commands", 0)),
+        "commands": shares("busiest_commands"),
+        "clients": shares("busiest_clients"),
+    }
 
 
 def _cold_reads(info: dict[str, str]) -> dict[str, int]:

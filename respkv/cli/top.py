@@ -35,6 +35,7 @@ from respkv.config import ConfigError
 
 _STDIN: Final = 0
 _COMMANDS: Final = 12
+_BUSIEST: Final = 3
 _BARS: Final = " ▁▂▃▄▅▆▇█"
 _HISTORY: Final = 60
 _EVERY_S_MAX: Final = 3600
@@ -133,8 +134,8 @@ def _screen(now: dict[str, Any], before: dict[str, Any], history: list[float]) -
     rate = (f"{history[-1]:,.0f} commands/s", "bold"), (f" and {monitoring:,.0f}/s for monitoring  ", "dim")
     head = Text.assemble(*rate, (bars, "cyan"))
     cross_shard = [_cross_shard(now, before, seconds, history[-1])] if len(now["shards"]) > 1 else []
-    cold_reads = _cold_reads(now, before, seconds)
-    tables = [_nodes(now, before), *([cold_reads] if cold_reads.rows else [])]
+    optional = _overload(now, before, seconds), _cold_reads(now, before, seconds)
+    tables = [_nodes(now, before), *(table for table in optional if table.rows)]
     tables += _shards(now, before, seconds), _commands(called, seconds), _slow(now)
     return Group(head, *cross_shard, *_notices(now), *tables)
 
@@ -196,6 +197,26 @@ def _nodes(now: dict[str, Any], before: dict[str, Any]) -> Table:
         counts = human_bytes(node["memory"]), free, str(node["clients"]), str(node["blocked"])
         table.add_row(*names, f"{rate:,.0f}", f"{cpu:.0%}", *counts)
     return table
+
+
+def _overload(now: dict[str, Any], before: dict[str, Any], seconds: float) -> Table:
+    """Returns a table of the nodes whose clients wait for turns, with the commands and clients that get the time."""
+    table = _table("Queued work", "node", "delay ms", "dropped/s", "busiest commands")
+    table.columns[3].justify = "left"
+    table.add_column("busiest clients", overflow="fold")
+    for node in now["nodes"]:
+        if node["error"]:
+            continue
+        new = node["overload"]
+        dropped = max(0, new["dropped"] - _previous_sample(node, before)["overload"]["dropped"])
+        if new["delay_ms"] or dropped or new["commands"]:
+            counts = f"{new['delay_ms']:,}", cell(f"{dropped / seconds:,.1f}", "yellow" if dropped else "")
+            table.add_row(cell(node["node"]), *counts, _busiest(new["commands"]), _busiest(new["clients"]))
+    return table
+
+
+def _busiest(shares: dict[str, float]) -> Text:
+    return Text("\n").join([cell(f"{share:4.0%} {name}") for name, share in shares.items()][:_BUSIEST])
 
 
 def _cold_reads(now: dict[str, Any], before: dict[str, Any], seconds: float) -> Table:

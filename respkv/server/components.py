@@ -80,6 +80,7 @@ from respkv.server.limits.fairness import TimeSlices
 from respkv.server.limits.pause import Pause
 from respkv.server.limits.stalls import Stalls
 from respkv.server.metrics import probes
+from respkv.server.metrics.overload import OverloadMonitor
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.sources import MetricSources
 from respkv.server.metrics.stats import Stats
@@ -162,6 +163,7 @@ class ServerComponents:
         self.stats = Stats(clock)
         self.migration_stats = MigrationStats()
         self.timekeeper = Timekeeper(self.stats, clock)
+        self.overload = OverloadMonitor(self.budget.stats, self.peers.links, clock)
         self._build_routing()
         self._build_clients(node.wake)
         self._build_events()
@@ -220,6 +222,7 @@ class ServerComponents:
             fetch_pool=node.fetch_pool,
             journal=self.journal,
             migration=self.migration_stats,
+            overload=self.overload,
             pause=self.pause,
             peers=self.peers,
             handles=self.handles,

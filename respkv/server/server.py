@@ -220,7 +220,7 @@ class Server(ServerComponents):
         self.runner.tick()
         self.shares.tick()
         self.budget.tick()
-        self.budget.stats.served_s.clear()
+        self.overload.tick()
         self.clients.capacity.tick()
         self.disk_space.poll()
         self.cluster_view.observe()

@@ -97,6 +97,13 @@ def test_top_shows_the_cold_reads_between_two_samples(reads: int, lookups: int, 
     assert [str(cell) for column in table.columns for cell in column.cells] == ["n1", *cells, "6.40", "1.5"]
 
 
+def test_top_names_the_busiest_commands_and_clients_if_a_node_reports_them(shown: Any) -> None:
+    nodes = [responding("n1", None, "leader"), unreachable("n2")]
+    assert "Queued work" not in shown("top --once --every 0", nodes)
+    nodes[0].info |= {"queue_delay_ms": "1500", "busiest_commands": "keys=0.6", "busiest_clients": "[b]%2C%1B=0.5"}
+    assert r"n1 1,500 0.0 60% keys 50% [b],\x1b" in " ".join(shown("top --once --every 0", nodes).split())
+
+
 def test_top_shows_cold_reads_only_once_a_node_has_had_one(shown: Any) -> None:
     nodes = [responding("n1", None, "leader"), unreachable("n2")]
     assert "Cold reads" not in shown("top --once --every 0", nodes)

@@ -35,6 +35,7 @@ def node_metrics(sources: MetricSources, fsync_seconds: Histogram) -> Metrics:
     metrics.register("journal_bytes", "Size of the journal's files.", lambda: sources.journal.file_bytes)
     register_shortage_gauges(metrics, sources)
     register_cold_read_metrics(metrics, sources.fetch_pool)
+    sources.overload.register(metrics)
     CROSS_SHARD_COUNTERS.register(metrics, sources.cross_shard)
     MIGRATION_COUNTERS.register(metrics, sources.migration)
     for name, about, read in _SHARD:

@@ -24,6 +24,7 @@ from respkv.server.host.replicas import LocalReplicas
 from respkv.server.host.reported_version import ReportedVersion
 from respkv.server.limits.eviction import Evictor
 from respkv.server.limits.pause import Pause
+from respkv.server.metrics.overload import OverloadMonitor
 from respkv.server.metrics.readiness import Readiness
 from respkv.server.metrics.stats import Stats
 from respkv.server.metrics.traffic import Traffic
@@ -53,6 +54,7 @@ class MetricSources:
     fetch_pool: FetchPool
     journal: Journal
     migration: MigrationStats
+    overload: OverloadMonitor
     pause: Pause
     peers: Peers
     handles: Sequence[ShardHandle]
@@ -81,6 +83,7 @@ class MetricSources:
         self.cross_shard.reset()
         self.migration.reset()
         self.evictor.reset_stats()
+        self.overload.reset_stats()
         self.fetch_pool.latency.reset()
         self.fetch_pool.blocking_reads = 0
         self.clients.reply_memory.evicted = 0
