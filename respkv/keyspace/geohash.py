@@ -222,6 +222,28 @@ def ranges(center: Point, shape: Shape) -> list[tuple[int, int]]:
     return [(number << shift, number + 1 << shift) for number in found]
 
 
+def narrowed(score_ranges: list[tuple[int, int]], center: Point, radius: float) -> list[tuple[int, int]]:
+    """Returns parts of `score_ranges`, in the same order, that keep all their points within `radius` metres of
+    `center`. It uses up to 16 cells, and leaves the ranges whole at the edges of the map."""
+    height = (radius + 1) / EARTH_RADIUS_M / _RADIAN  # the extra metre covers rounding errors
+    farthest = abs(center.latitude) + height
+    if farthest >= LATITUDE_MAX or abs(center.longitude) + (width := height / cos(farthest * _RADIAN)) >= LONGITUDE_MAX:
+        return score_ranges
+    west, south = cell_of(Point(center.longitude - width, center.latitude - height))
+    east, north = cell_of(Point(center.longitude + width, center.latitude + height))
+    shift = (max(east - west, north - south) // 3).bit_length()
+    columns, rows = range(west >> shift, (east >> shift) + 1), range(south >> shift, (north >> shift) + 1)
+    starts = {_interleave(column, row) << 2 * shift for column in columns for row in rows}
+    stops = {start + (1 << 2 * shift) for start in starts}
+    joined = list(zip(sorted(starts - stops), sorted(stops - starts), strict=True))
+    return [
+        (max(first, start), min(end, stop))
+        for first, end in score_ranges
+        for start, stop in joined
+        if start < end and first < stop
+    ]
+
+
 def _neighbours_cover(number: int, levels: int, end: float, middle: float, reach: float) -> bool:
     """Whether column or row `number` and its two neighbours cover everything within `reach` degrees of `middle`.
 

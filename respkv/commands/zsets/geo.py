@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from respkv import errors
@@ -28,6 +28,7 @@ from respkv.reply_limit import Meter
 _METRES: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 _METRES_MAX: Final = 1e9  # exceeds any distance on Earth
 _BATCH_MEMBERS: Final = 1000
+_DENSE_MEMBERS: Final = 32  # in the centre cell; fewer take less time to read than to exclude
 
 _geo_read = partial(command, flags="readonly", keys=(1, 1, 1), access="RO access", group="geo")
 
@@ -265,14 +266,25 @@ class _Search:
         return sorted(found, key=lambda each: each.distance, reverse=self.order == b"DESC")[: self.count or None]
 
     def _all(self, value: SortedSetValue) -> Iterator[_Found]:
+        """Yields the matches in Redis's order. It may leave out those that are not among the COUNT nearest."""
         center, shape = self.center, self.shape
         assert center is not None
         assert shape is not None
-        for member, score in _between(value, geohash.ranges(center, shape)):
-            point = geohash.point_of(score)
-            distance = shape.distance(center, point)
-            if distance is not None:
-                yield _Found(distance, member, score, point)
+        ranges = geohash.ranges(center, shape)
+        central = _positions(value, *ranges[0])
+        if len(central) < _DENSE_MEMBERS or self.takes_any:
+            spans = chain([central], (_positions(value, *each) for each in ranges[1:]))
+            return _matches(value, spans, center, shape)
+        radius = shape.radius if isinstance(shape, Circle) else _METRES_MAX
+        if 0 < 4 * self.count <= len(central) and self.order != b"DESC":
+            # Any COUNT matches limit the distance of the nearest, and those with close scores tend to be near.
+            at = value.position((geohash.score_of(center), b""))
+            around = range(max(central.start, at - self.count), min(central.stop, at + self.count))
+            distances = sorted(each.distance for each in _matches(value, [around], center, shape))
+            if len(distances) >= self.count:
+                radius = distances[self.count - 1]
+        ranges = geohash.narrowed(ranges, center, radius)
+        return _matches(value, (_positions(value, *each) for each in ranges), center, shape)
 
     def execute(self, db: Db, ctx: Context, event: bytes) -> Reply:
         """Runs the search and returns the reply: the matches or, if they are stored at a key, their number.
@@ -297,12 +309,20 @@ class _Search:
         return reply
 
 
-def _between(value: SortedSetValue, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[bytes, float]]:
-    """Yields the members whose scores are in the half-open `ranges`, loading them in batches."""
-    for first, end in ranges:
-        start, stop = value.position((first, b"")), value.position((end, b""))
-        for at in range(start, stop, _BATCH_MEMBERS):
-            yield from value.slice(at, min(at + _BATCH_MEMBERS, stop))
+def _positions(value: SortedSetValue, first: int, end: int) -> range:
+    """The positions of the members in a half-open range of scores."""
+    return range(value.position((first, b"")), value.position((end, b"")))
+
+
+def _matches(value: SortedSetValue, spans: Iterable[range], center: Point, shape: Shape) -> Iterator[_Found]:
+    """Yields the members at the positions `spans` that are in `shape`, loading them in batches."""
+    for span in spans:
+        for at in span[::_BATCH_MEMBERS]:
+            for member, score in value.slice(at, min(at + _BATCH_MEMBERS, span.stop)):
+                point = geohash.point_of(score)
+                distance = shape.distance(center, point)
+                if distance is not None:
+                    yield _Found(distance, member, score, point)
 
 
 # --- GEOSEARCH ---

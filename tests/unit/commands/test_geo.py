@@ -188,3 +188,22 @@ def test_the_destination_key_is_found_before_execution(line: str, keys: str) -> 
     assert b" ".join(spec_keys(spec, args)).decode() == keys
     found = [(args[at].decode(), access[0]) for at, access in keys_and_access(spec, args)]
     assert found == list(zip(keys.split(), ("RO", "OW"), strict=False))
+
+
+@pytest.mark.parametrize("center", [Point(13.5, 52.5), Point(0, 0), Point(179.999, -30), Point(-70, 85.04)])
+def test_a_search_in_a_dense_area_reads_fewer_members_for_the_same_reply(
+    shard: OneShard, center: Point, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    grid = [(x, y) for x in range(-15, 15) for y in range(-15, 15)]  # it has equal distances
+    places = [((center.longitude + x / 1024 + 180) % 360 - 180, center.latitude + y / 2048) for x, y in grid]
+    shard("GEOADD k " + " ".join(f"{x} {y} {at}" for at, (x, y) in enumerate(places)))
+    areas = "BYRADIUS 9 km COUNT 5", "BYBOX 9 0.1 km ASC COUNT 3", "BYRADIUS 500 m", "BYRADIUS 600 m DESC COUNT 3"
+    searches = [f"GEOSEARCH k FROMLONLAT {center.longitude} {center.latitude} {area}" for area in areas]
+    decoded: list[float] = []
+    point_of = geohash.point_of
+    monkeypatch.setattr(geohash, "point_of", lambda score: decoded.append(score) or point_of(score))
+    shard(searches[0])
+    assert len(decoded) < len(places) / 4 or center.longitude > 179
+    replies = list(map(shard, searches))
+    monkeypatch.setattr(geohash, "narrowed", lambda ranges, *_: ranges)
+    assert list(map(shard, searches)) == replies
