@@ -1,4 +1,6 @@
 -- The cjson library. Each instance has its own settings. `null` represents JSON's null.
+--
+-- On a large heap every function call runs the hook of prelude.lua, so the loops over items avoid calls.
 local null, function_of = ...
 
 local byte, char, find, format, gsub, lower, match, sub =
@@ -93,47 +95,60 @@ end
 
 local function skip(text, at) return find(text, "[^ \t\r\n]", at) or #text + 1 end
 
-local function decode_object(text, at, depth, settings)
-  local object = {}
-  at = skip(text, at)
-  if byte(text, at) == 125 then return object, at + 1 end
-  while true do
-    if byte(text, at) ~= 34 then unexpected("object key string", text, at) end
-    local key
-    key, at = decode_string(text, at, "object key string")
-    at = skip(text, at)
-    if byte(text, at) ~= 58 then unexpected("colon", text, at) end
-    object[key], at = decode_value(text, skip(text, at + 1), depth, settings)
-    at = skip(text, at)
-    local found = byte(text, at)
-    if found == 125 then return object, at + 1 end
-    if found ~= 44 then unexpected("comma or object end", text, at) end
-    at = skip(text, at + 1)
-  end
+-- Each pattern ends by capturing the position and the first character of the next token.
+local NEXT = "[ \t\r\n]*()(.?)"
+local TOKEN = "^" .. NEXT
+local PLAIN_KEY = '^[ \t\r\n]*"([^"\\%z]*)":' .. NEXT
+local PLAIN_STRING = '^"([^"\\%z]*)"' .. NEXT
+local PLAIN_NUMBER = "^(-?%d+%.?%d*)" .. NEXT
+local CLOSING = {["{"] = "}", ["["] = "]"}
+
+-- Decodes any key and its colon. Its results are those of PLAIN_KEY.
+local function decode_key(text, at)
+  if byte(text, at) ~= 34 then unexpected("object key string", text, at) end
+  local key, after = decode_string(text, at, "object key string")
+  at = skip(text, after)
+  if byte(text, at) ~= 58 then unexpected("colon", text, at) end
+  return key, match(text, TOKEN, at + 1)
 end
 
-local function decode_array(text, at, depth, settings)
-  local array, count = {}, 0
-  at = skip(text, at)
-  if byte(text, at) == 93 then return array, at + 1 end
-  while true do
+-- Decodes the object or array that ends with `closing`.
+local function decode_table(text, at, depth, settings, closing)
+  if depth > settings.decode_max_depth then fail("Found too many nested data structures (%d) at character %d", depth, at) end
+  local result, count = {}, 0
+  repeat
     count = count + 1
-    array[count], at = decode_value(text, at, depth, settings)
-    at = skip(text, at)
-    local found = byte(text, at)
-    if found == 93 then return array, at + 1 end
-    if found ~= 44 then unexpected("comma or array end", text, at) end
-    at = skip(text, at + 1)
-  end
+    local key, start, first, value, found
+    if closing == "}" then key, start, first = match(text, PLAIN_KEY, at + 1) end
+    if not key then
+      key, start, first = count, match(text, TOKEN, at + 1)
+      if count == 1 and first == closing then return result, start + 1 end
+      if closing == "}" then key, start, first = decode_key(text, start) end
+    end
+    if first == '"' then
+      value, at, found = match(text, PLAIN_STRING, start)
+    elseif CLOSING[first] then
+      value, at = decode_table(text, start, depth + 1, settings, CLOSING[first])
+      at, found = match(text, TOKEN, at)
+    elseif settings.decode_invalid_numbers then -- the pattern allows leading zeros
+      value, at, found = match(text, PLAIN_NUMBER, start)
+      value = (found == "," or found == closing) and value * 1
+    end
+    if not value then
+      value, at = decode_value(text, start, settings)
+      at, found = match(text, TOKEN, at)
+    end
+    result[key] = value
+    if found == closing then return result, at + 1 end
+  until found ~= ","
+  unexpected(closing == "}" and "comma or object end" or "comma or array end", text, at)
 end
 
-function decode_value(text, at, depth, settings)
-  local first = byte(text, at)
-  if first == 34 then return decode_string(text, at, "value") end
-  if first == 123 or first == 91 then
-    if depth >= settings.decode_max_depth then fail("Found too many nested data structures (%d) at character %d", depth + 1, at) end
-    return (first == 123 and decode_object or decode_array)(text, at + 1, depth + 1, settings)
-  end
+-- Decodes a whole document, or a scalar in it.
+function decode_value(text, at, settings)
+  local first = sub(text, at, at)
+  if first == '"' then return decode_string(text, at, "value") end
+  if CLOSING[first] then return decode_table(text, at, 1, settings, CLOSING[first]) end
   local word = match(text, "^%l+", at)
   if word and WORDS[word] ~= nil then return WORDS[word], at + #word end
   local number, after = decode_number(text, at, settings)
@@ -149,10 +164,8 @@ local ESCAPES = {
 }
 for code = 0, 31 do ESCAPES[char(code)] = ESCAPES[char(code)] or format("\\u%04x", code) end
 
-local function quoted(text)
-  if find(text, '[%c"\\/]') then text = gsub(text, '[%c"\\/]', ESCAPES) end
-  return '"' .. text .. '"'
-end
+local SPECIAL = '[%c"\\/]'
+local KEY_TEXTS_UNTIL = 10000 -- in pieces; limits the cache if the keys are all different
 
 local function refuse(value, reason) fail("Cannot serialise %s: %s", type(value), reason) end
 
@@ -169,9 +182,9 @@ end
 local function array_length(value, settings)
   local length, items = 0, 0
   for key in next, value do
-    if type(key) ~= "number" or key < 1 or floor(key) ~= key then return nil end
-    if key > length then length = key end
     items = items + 1
+    if key ~= items and (type(key) ~= "number" or key < 1 or floor(key) ~= key) then return nil end
+    if key > length then length = key end
   end
   if settings.sparse_ratio > 0 and length > items * settings.sparse_ratio and length > settings.sparse_safe then
     if not settings.sparse_convert then refuse(value, "excessively sparse array") end
@@ -180,45 +193,49 @@ local function array_length(value, settings)
   return length > 0 and length or nil
 end
 
+local function key_text(key, settings)
+  local kind = type(key)
+  if kind ~= "string" and kind ~= "number" then refuse(key, "table key must be a number or string") end
+  return '"' .. (kind == "string" and gsub(key, SPECIAL, ESCAPES) or number_text(key, settings)) .. '":'
+end
+
 local encode_value
 
-local function encode_table(value, out, count, depth, settings)
+-- `key_texts` caches the results of `key_text`, because objects tend to have the same keys.
+local function encode_table(value, out, count, depth, settings, key_texts)
   if depth > settings.encode_max_depth then fail("Cannot serialise, excessive nesting (%d)", depth) end
-  local length = array_length(value, settings)
-  out[count + 1] = length and "[" or "{"
-  count = count + 1
+  local length, start = array_length(value, settings), count + 1
   if length then
     for i = 1, length do
-      if i > 1 then count = count + 1 out[count] = "," end
-      count = encode_value(value[i], out, count, depth, settings)
+      out[count + 1] = ","
+      count = encode_value(value[i], out, count + 1, depth, settings, key_texts)
     end
   else
-    local first = true
     for key, item in next, value do
-      if not first then count = count + 1 out[count] = "," end
-      first = false
-      if type(key) == "number" then
-        key = '"' .. number_text(key, settings) .. '"'
-      elseif type(key) == "string" then
-        key = quoted(key)
-      else
-        refuse(key, "table key must be a number or string")
+      local text = key_texts[key]
+      if not text then
+        text = key_text(key, settings)
+        if count < KEY_TEXTS_UNTIL and key ~= 0 then key_texts[key] = text end -- 0 and -0 have different texts
       end
-      out[count + 1], out[count + 2] = key, ":"
-      count = encode_value(item, out, count + 2, depth, settings)
+      out[count + 1] = ","
+      out[count + 2] = text
+      count = encode_value(item, out, count + 2, depth, settings, key_texts)
     end
+    if count < start then count = start end
   end
+  out[start] = length and "[" or "{" -- replaces the first comma
   out[count + 1] = length and "]" or "}"
   return count + 1
 end
 
-function encode_value(value, out, count, depth, settings)
+function encode_value(value, out, count, depth, settings, key_texts)
   local kind = type(value)
-  if kind == "table" then return encode_table(value, out, count, depth + 1, settings) end
   if kind == "string" then
-    value = quoted(value)
-  elseif kind == "number" then
-    value = number_text(value, settings)
+    value = '"' .. gsub(value, SPECIAL, ESCAPES) .. '"'
+  elseif kind == "number" then -- Lua itself converts a finite number with 14 digits
+    value = settings.encode_number_precision == 14 and value - value == 0 and value .. "" or number_text(value, settings)
+  elseif kind == "table" then
+    return encode_table(value, out, count, depth + 1, settings, key_texts)
   elseif kind == "boolean" then
     value = value and "true" or "false"
   elseif value == nil or value == null then
@@ -269,7 +286,7 @@ local function new()
     if type(text) == "number" then text = tostring(text) end
     if type(text) ~= "string" then fail("bad argument #1 to 'decode' (string expected, got %s)", type(text)) end
     if find(text, "^%z.") or find(text, "^.%z") then fail("JSON parser does not support UTF-16 or UTF-32") end
-    local value, at = decode_value(text, skip(text, 1), 0, settings)
+    local value, at = decode_value(text, skip(text, 1), settings)
     at = skip(text, at)
     if at <= #text then unexpected("the end", text, at) end
     return value
@@ -277,7 +294,7 @@ local function new()
   cjson.encode = function_of(function(...)
     if select("#", ...) ~= 1 then fail("bad argument #1 to 'encode' (expected 1 argument)") end
     local out = {}
-    return concat(out, "", 1, encode_value((...), out, 0, 0, settings))
+    return concat(out, "", 1, encode_value((...), out, 0, 0, settings, {}))
   end)
   cjson.encode_sparse_array = function_of(function(convert, ratio, safe)
     local name = "encode_sparse_array"

@@ -6,6 +6,7 @@ import faulthandler
 import time
 import tracemalloc
 from collections.abc import Iterator
+from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
@@ -338,3 +339,16 @@ def test_a_node_keeps_serving_after_scripts_run_out_of_memory(tmp_path: Path, no
             assert str(wire("FCALL hoard 0")) == NO_MEMORY
             assert wire("FCALL work 0") == 1_000_002
         assert leader.stop() == 0
+
+
+def test_cjson_makes_few_function_calls_per_value() -> None:
+    """On a large heap, each call runs the hook that limits the size of arguments."""
+    count_calls = lua51.LuaRuntime().eval("""function(source, text)
+      local cjson, calls = loadstring(source)(newproxy(), function(each) return each end), 0
+      debug.sethook(function() calls = calls + 1 end, "c")
+      assert(#cjson.encode(cjson.decode(text)) == #text)
+      debug.sethook()
+      return calls
+    end""")
+    text = "[" + ",".join(['{"id":12.5,"name":"a b","tags":["c"]}'] * 100) + "]"
+    assert count_calls(files("respkv.scripting").joinpath("json.lua").read_text(), text) < 10 * 500
