@@ -16,6 +16,7 @@ from respkv.commands.core.args import integer, integer_or_error, wrap64
 from respkv.commands.core.context import VALUE_BYTES_MAX, Context
 from respkv.commands.core.reads import STRING_LENGTH, StringParts
 from respkv.commands.core.table import KeySpec, command
+from respkv.fileio.checksum import adler32
 from respkv.keyspace.db import Db
 from respkv.keyspace.events import GENERIC, STRING
 from respkv.keyspace.suspension import Check
@@ -23,6 +24,8 @@ from respkv.reply import Reply
 
 _CHUNK_BYTES: Final = 1 << 18
 _READ_BYTES: Final = 4 << 20
+_SUMMED_BYTES: Final = 8000  # they have fewer bits than 65,521, the modulus of Adler-32
+_BIT_COUNTS: Final = bytes(byte.bit_count() for byte in range(256))
 _NOT: Final = bytes(255 - byte for byte in range(256))
 _BIT_OPERATIONS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"AND": operator.and_,
@@ -108,11 +111,15 @@ def getbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
 
 def popcount(data: bytes, check: Check = lambda: None) -> int:
     """Returns the number of set bits in `data`."""
-    if len(data) <= _CHUNK_BYTES:
+    if len(data) <= _SUMMED_BYTES:
         return int.from_bytes(data, "little").bit_count()
-    view, count = memoryview(data), 0
+    count = 0
     for start in range(0, len(data), _CHUNK_BYTES):
-        count += int.from_bytes(view[start : start + _CHUNK_BYTES], "little").bit_count()
+        counts = memoryview(data[start : start + _CHUNK_BYTES].translate(_BIT_COUNTS))
+        # The low half of an Adler-32 is the sum of the bytes. This is twice as fast as a big integer.
+        count += sum(
+            adler32(counts[at : at + _SUMMED_BYTES], 0) & 0xFFFF for at in range(0, len(counts), _SUMMED_BYTES)
+        )
         check()
     return count
 
@@ -156,12 +163,15 @@ def bitcount(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if start > end:
         return 0
     first, stop = (start >> 3, (end >> 3) + 1) if in_bits else (start, end + 1)
-    count, part = 0, b""
-    for at in range(first, stop, _READ_BYTES):
-        part = db.string_part(key, at, min(at + _READ_BYTES, stop))
+    count, part, at = 0, b"", first
+    while at < stop:
+        # Small reads stay in the CPU cache and cause no page faults, but large ones need fewer fetches.
+        size = _READ_BYTES if db.engine.fetcher.is_cold else _CHUNK_BYTES - at % _CHUNK_BYTES
+        part = db.string_part(key, at, min(at + size, stop))
         count += popcount(part, db.suspender.check)
         if in_bits and at == first:
             count -= (part[0] >> (8 - (start & 7))).bit_count()
+        at += size
     return count - (part[-1] & (0x7F >> (end & 7))).bit_count() if in_bits else count
 
 

@@ -182,3 +182,12 @@ def test_lcs_of_large_strings_is_computed_by_rows() -> None:
     found = matches(a, b)
     assert sum(match.length for match in found) == length(a, b) > 6000
     assert all(a[m.first : m.first + m.length] == b[m.second : m.second + m.length] for m in found)
+
+
+def test_bitcount_reads_a_cached_string_in_small_parts(shard: OneShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    shard([b"SET", b"k", b"\xff" * (2 * _CHUNK_BYTES)])
+    sizes: list[int] = []
+    read = shard.db.string_part
+    monkeypatch.setattr(shard.db, "string_part", lambda key, at, end: sizes.append(end - at) or read(key, at, end))
+    assert shard("BITCOUNT k 1 -1") == 16 * _CHUNK_BYTES - 8
+    assert sizes == [_CHUNK_BYTES - 1, _CHUNK_BYTES]
