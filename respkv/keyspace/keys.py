@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -17,17 +17,21 @@ from itertools import chain, islice, takewhile
 from operator import itemgetter
 from typing import Final
 
+from respkv.keyspace.change_index import ChangeIndex
 from respkv.keyspace.cursor import RANK_SHIFT, RANKS, Cursor, slots_per_bucket
 from respkv.keyspace.hash_slot import slot_of
-from respkv.keyspace.prefetch import WINDOW, Prefetch, without_waiting
+from respkv.keyspace.prefetch import WINDOW, Prefetch, read_together, without_waiting
 from respkv.keyspace.sampling import CachedSample
+from respkv.keyspace.suspension import checked
 from respkv.keyspace.system import buckets_of, prefix_of
-from respkv.keyspace.values import ColdRead
+from respkv.keyspace.values import TREE_FLAG, ColdRead
 from respkv.keyspace.view import ReadView
 from respkv.storage.engine import hash_of
 from respkv.storage.errors import Damaged
 
 _RANDOM_TRIES_MAX: Final = 100
+_RANDOM_CANDIDATES: Final = 16
+_SCAN_EXPIRED_MAX: Final = 500  # examined in addition to COUNT keys
 _EXPIRIES_SAMPLED: Final = 200  # per database and shard
 _HIDDEN_SAMPLED: Final = 2000
 _KEYS_PER_CHECK: Final = 2000
@@ -51,9 +55,20 @@ class Keys:
         self._slots_per_bucket = slots_per_bucket(number)
 
     def __len__(self) -> int:
-        db = self._db
-        source = db.engine if db.batch is None else db.batch
-        return source.key_count(self._buckets) - self._count_hidden() - self._count_expired(self._buckets)
+        if self._db.batch is None:
+            return self._count_applied()
+        index, number = ChangeIndex.of(self._db), self._number
+        written = len(index.positions(self._buckets))
+        if self._is_flushed:
+            return written
+        if number not in index.applied_counts:
+            index.applied_counts[number] = self._count_applied()
+        return index.applied_counts[number] - index.count_replaced(number) + written
+
+    @property
+    def _is_flushed(self) -> bool:
+        """Whether the open transaction has flushed the database."""
+        return self._db.batch is not None and self._db.batch.is_cleared(self._buckets.start)
 
     def estimate_count(self) -> int:
         """Counts the live keys as of the last applied entry, in bounded time. The result is an estimate while many
@@ -130,6 +145,7 @@ class Keys:
 
         A key that exists from the first to the last call is returned exactly once, whichever replicas serve the calls.
         Buckets are returned whole, unless one is large and `may_split()` allows the next cursor to point inside it.
+        Among many expired keys it returns fewer, or none.
         """
         start = Cursor.decode(cursor)
         if start.rank and start.database != self._number:
@@ -139,12 +155,13 @@ class Keys:
         db, engine = self._db, self._db.engine
         buckets = self._buckets[-(-start.slot // self._slots_per_bucket) :]
         # Keys in memory take time in proportion to their number, unless some are left out.
-        step_keys = _SCAN_STEP_KEYS if engine.has_keys_in_memory and db.batch is None and not db.hidden else 0
+        step_keys = _SCAN_STEP_KEYS if engine.has_keys_in_memory and not db.batch and not db.hidden else 0
         # The last key must come from a single bucket, after which the next call continues.
         parts = engine.scan(buckets, joined_max=count - 1) if step_keys else self._records(buckets)
         found: list[bytes] = []
         first = last = buckets.start
-        while len(found) < count:
+        budget = count + _SCAN_EXPIRED_MAX
+        while len(found) < count and budget > 0:
             listed: list[bytes] = []
             wanted = min(count - len(found), step_keys)
             for last, keys in parts:  # noqa: B007 - `last` is used below
@@ -154,7 +171,7 @@ class Keys:
             else:
                 return 0, self._without_prefix([*found, *self._unexpired_in(range(first, buckets.stop), listed)])
             found += self._unexpired_in(range(first, last + 1), listed)
-            first = last
+            first, budget = last, budget - len(listed)
             db.suspender.check()
         number = last - self._buckets.start
         if engine.bucket_size(last) > max(count, SCAN_PART_KEYS) and may_split():
@@ -165,6 +182,13 @@ class Keys:
             found += self._unexpired(keys)
             db.suspender.check()
         return self._start_of(number + 1).encode(), self._without_prefix(found)
+
+    def types_of(self, keys: list[bytes]) -> list[int]:
+        """The type codes of `keys`, which `scan` has just found to be live."""
+        db, stored = self._db, list(map(self._prefix.__add__, keys))
+        read_together(db.engine, stored)
+        codes = map(db.type_of if db.batch else db.engine.type_of, checked(stored, db.suspender.check))
+        return [code & ~TREE_FLAG for code in codes]
 
     def _start_of(self, number: int) -> Cursor:
         return Cursor(number * self._slots_per_bucket)
@@ -186,36 +210,38 @@ class Keys:
         found = [key for key, hashed in zip(candidates, hashes, strict=True) if first_hash <= hashed < end_hash]
         if (batch := self._db.batch) is not None:
             found = [key for key in found if key not in batch.changes]
-            found += [key for key in self._written(buckets)[buckets.start] if first_hash <= hash_of(key) < end_hash]
+            found += ChangeIndex.of(self._db).between(buckets.start, first_hash, end_hash)
         end = self._start_of(number + 1)
         if end_rank < RANKS:
             end = Cursor(self._start_of(number).slot, end_rank, self._number)
         return end.encode(), self._without_prefix(self._unexpired(found))
 
     def random(self, rng: random.Random) -> bytes | None:
-        """A uniformly random key; None if the database is empty."""
+        """A random key; None if the database is empty. The choice is uniform unless nearly all stored keys are expired,
+        deleted or hidden."""
         db = self._db
-        applied, changes = db.engine.key_count(self._buckets), {} if db.batch is None else db.batch.changes
-        is_cleared = db.batch is not None and bool(db.batch.cleared)
-        for _ in range(0 if is_cleared else _RANDOM_TRIES_MAX):
-            if not applied + len(changes):
-                return None
+        index = None if db.batch is None else ChangeIndex.of(db)
+        written = index.positions(self._buckets) if index else range(0)
+        applied = 0 if self._is_flushed else db.engine.key_count(self._buckets)
+        if not applied and not written:
+            return None
+        changed = index or ()
+        for _ in range(_RANDOM_TRIES_MAX):
             db.suspender.check()
-            position = rng.randrange(applied + len(changes))
-            if position < applied:
-                key = db.engine.key_at(self._buckets, position)
-                is_candidate = key not in changes
-            else:
-                key = next(islice(changes, position - applied, None))
-                is_candidate = db.engine.bucket_of(key) in self._buckets
-            if is_candidate and db.exists(key) and not db.hidden.covers(key):
+            position = rng.randrange(applied + len(written))
+            if index and position >= applied:
+                return index.key_at(written[position - applied])[len(self._prefix) :]
+            key = db.engine.key_at(self._buckets, position)
+            if key not in changed and db.exists(key) and not db.hidden.covers(key):
                 return key[len(self._prefix) :]
-        chosen, seen = None, 0  # nearly all keys are expired, deleted or hidden: reservoir sampling over the rest
-        for keys in self._live(self._buckets):
-            seen += len(keys)
-            if keys and (position := rng.randrange(seen)) < len(keys):
-                chosen = next(islice(keys, position, None))[len(self._prefix) :]
-        return chosen
+        found: list[bytes] = []
+        for keys in db.engine.live_keys(self._buckets, db.now_ms, rng, db.suspender.check):
+            found += db.hidden.exclude([key for key in keys if key not in changed])
+            if len(found) >= _RANDOM_CANDIDATES:
+                break
+        if index:
+            found += map(index.key_at, rng.sample(written, min(len(written), _RANDOM_CANDIDATES)))
+        return rng.choice(found)[len(self._prefix) :] if found else None
 
     def expiry_figures(self) -> tuple[int, int]:
         """For INFO keyspace: the number of keys with an expiry, and the average time to live of a sample in ms."""
@@ -244,30 +270,30 @@ class Keys:
         start = len(self._prefix)
         return [key[start:] for key in stored] if start else list(stored)
 
+    def _count_applied(self) -> int:
+        """The number of live keys, without the changes of the open transaction."""
+        return self._db.engine.key_count(self._buckets) - self._count_hidden() - self._count_expired(self._buckets)
+
     def _count_hidden(self) -> int:
-        """The number of stored keys in hidden slots, including the changes of the open transaction."""
-        engine, batch, hidden = self._db.engine, self._db.batch, self._db.hidden
+        """The number of keys that the engine stores in hidden slots."""
+        engine, hidden = self._db.engine, self._db.hidden
         if not hidden:
             return 0
-        count, is_cleared = 0, batch is not None and batch.is_cleared(self._buckets.start)
-        if not is_cleared:
-            whole, shared = hidden.buckets_in(self._number)
-            count = sum(map(engine.key_count, whole))
-            for _, keys in chain.from_iterable(map(engine.scan, shared)):
-                count += sum(map(hidden.covers, keys))
-                self._db.suspender.check()
-        if batch is not None:
-            for key in filter(hidden.covers, batch.changes):
-                if engine.bucket_of(key) in self._buckets:
-                    count += batch.has(key) - (not is_cleared and key in engine)
+        whole, shared = hidden.buckets_in(self._number)
+        count = sum(map(engine.key_count, whole))
+        for _, keys in chain.from_iterable(map(engine.scan, shared)):
+            count += sum(map(hidden.covers, keys))
+            self._db.suspender.check()
         return count
 
     def _count_expired(self, buckets: range) -> int:
-        """The number of keys in `buckets`, outside hidden slots, that have expired but are still stored."""
+        """The number of expired keys that the engine stores in `buckets`, outside hidden slots."""
         db, count = self._db, 0
+        if not db.hidden:
+            return db.deadlines.count_due(buckets, db.now_ms, db.suspender.check)
         for keys in map(db.hidden.exclude, db.deadlines.due_in(buckets, db.now_ms)):
             db.suspender.check()
-            count += len(keys) if db.batch is None else sum(0 < db.batch.expire_of(key) <= db.now_ms for key in keys)
+            count += len(keys)
         return count
 
     def _live(self, buckets: range) -> Iterator[Collection[bytes]]:
@@ -291,7 +317,7 @@ class Keys:
     def _unexpired_in(self, buckets: range, keys: Collection[bytes]) -> Collection[bytes]:
         """Works like `_unexpired` for keys of `buckets`, but looks up none if no key there can be due."""
         db = self._db
-        if db.engine.expiring_count and db.engine.has_keys_in_memory and db.batch is None and len(keys) > _LOOKUPS_MAX:
+        if db.engine.expiring_count and db.engine.has_keys_in_memory and len(keys) > _LOOKUPS_MAX:
             is_none_due = next(db.deadlines.due_in(buckets, db.now_ms), None) is None
             return keys if is_none_due else self._unexpired(keys)
         return self._unexpired(keys)
@@ -299,35 +325,24 @@ class Keys:
     def _records(self, numbers: range) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, stored keys) for the buckets `numbers`, including the changes of the open transaction."""
         applied, batch = self._applied(numbers), self._db.batch
-        if batch is None:
+        if not batch:
             return applied
         unchanged = ((number, [key for key in keys if key not in batch.changes]) for number, keys in applied)
-        return iter(merge(unchanged, sorted(self._written(numbers).items()), key=itemgetter(0)))
+        return iter(merge(unchanged, ChangeIndex.of(self._db).scan(numbers), key=itemgetter(0)))
 
     def _applied(self, numbers: range, first_hash: int = 0) -> Iterator[tuple[int, Collection[bytes]]]:
         """Yields (bucket, stored keys) as of the last applied entry, or nothing if the open transaction has flushed the
         database. Keys whose hash is below `first_hash` may be omitted."""
-        batch, hidden = self._db.batch, self._db.hidden
-        if batch is not None and batch.is_cleared(self._buckets.start):
+        engine, hidden = self._db.engine, self._db.hidden
+        if self._is_flushed:
             return iter(())
-        parts = self._db.engine.scan(numbers, first_hash)
         if not hidden:
-            return parts
+            return engine.scan(numbers, first_hash)
         return (
             (number, hidden.exclude(list(keys)) if number in hidden.shared_buckets else keys)
-            for number, keys in parts
-            if number not in hidden.whole_buckets
+            for buckets in hidden.other_buckets_in(numbers)
+            for number, keys in engine.scan(buckets, first_hash)
         )
-
-    def _written(self, numbers: range) -> defaultdict[int, list[bytes]]:
-        """The keys in the buckets `numbers` that the open transaction has written and not deleted, by bucket."""
-        engine, batch = self._db.engine, self._db.batch
-        assert batch is not None
-        written: defaultdict[int, list[bytes]] = defaultdict(list)
-        for key in self._db.hidden.exclude(list(filter(batch.has, batch.changes))):
-            if (number := engine.bucket_of(key)) in numbers:
-                written[number].append(key)
-        return written
 
 
 def _end_rank(hashes: list[int], first_rank: int, count: int) -> int:

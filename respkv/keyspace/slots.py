@@ -199,6 +199,12 @@ class SlotSet:
         edges = [0, *(edge for each in _ranges(self.whole_buckets) for edge in (each.start, each.stop)), BUCKETS]
         return list(filter(None, map(range, edges[::2], edges[1::2])))
 
+    def other_buckets_in(self, buckets: range) -> Iterator[range]:
+        """Yields the ranges of `buckets` that may hold keys of other slots."""
+        for each in self._other_buckets:
+            if common := range(max(each.start, buckets.start), min(each.stop, buckets.stop)):
+                yield common
+
     def due_outside(self, deadlines: ExpiryIndex, now_ms: int, limit: int) -> list[bytes]:
         """Works like `ExpiryIndex.due`, for the keys of all other slots."""
         due = deadlines.due(now_ms, limit)

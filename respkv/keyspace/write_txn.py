@@ -177,6 +177,7 @@ class WriteTxn(ReadView):
         try:
             yield
         finally:
+            changes = self.written.changes  # a `ChangeIndex` may have replaced it
             for key, state in before.items():
                 if state is None:
                     changes.pop(key, None)

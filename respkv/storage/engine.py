@@ -255,6 +255,10 @@ class ExpiryIndex(Protocol):
         """Yields all due keys of `buckets`, in lists that may be empty and each take a bounded time to find. The
         iterator is valid until the next write."""
 
+    def count_due(self, buckets: range, now_ms: int, check: Callable[[], None]) -> int:
+        """The number of keys that `due_in` yields. For a group, this is much faster than listing many due keys. `check`
+        is called between steps, and may suspend or raise. Nothing may be written meanwhile."""
+
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         """The number of due keys in `buckets`. It takes a bounded time, so it may be an estimate if more than 500 keys
         have an expiry. Corruption is passed to `on_damage`, but not raised."""
@@ -508,6 +512,12 @@ class Reader(Statistics, Protocol):
         The keys are valid until the next write. The scan may continue after a write: a key that is stored throughout is
         yielded exactly once.
         """
+
+    def live_keys(
+        self, buckets: range, now_ms: int, rng: random.Random, check: Callable[[], None]
+    ) -> Iterator[list[bytes]]:
+        """Yields the keys of the group `buckets` that have not expired, from a random place on, and skips the others in
+        bulk. `check` is that of `ExpiryIndex.count_due`. The iterator is valid until the next write."""
 
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position`, from 0 to `key_count(buckets) - 1`, in an order that holds until the next write.

@@ -16,7 +16,6 @@ from respkv.keyspace.collections import timers
 from respkv.keyspace.collections.data_types import type_name
 from respkv.keyspace.db import NO_EXPIRY, Db
 from respkv.keyspace.events import EVICTED, GENERIC
-from respkv.keyspace.prefetch import read_together
 from respkv.keyspace.system import timed_key
 from respkv.reply import OK, Reply, Simple
 from respkv.search import catalog
@@ -337,8 +336,9 @@ def scan(db: Db, args: list[bytes], ctx: Context) -> Reply:
     if options.pattern is not None:
         found = list(filter(key_matcher(options.pattern), found))
     if options.type_name is not None:
-        read_together(db.engine, map(db.stored, found))
-        found = [key for key in found if (kind := db.type_of(key)) and type_name(kind).lower() == options.type_name]
+        codes = db.keys.types_of(found)
+        wanted = {code for code in set(codes) if type_name(code).lower() == options.type_name}
+        found = [key for key, code in zip(found, codes, strict=True) if code in wanted]
     return [b"%d" % next_cursor, found]
 
 

@@ -8,15 +8,19 @@ Due keys are found through lower bounds on the earliest deadline: one for each *
 bucket, and one for each large leaf. A write can only lower a bound. When a bound has passed, the keys under it are
 examined and the bound becomes exact again. A large leaf also remembers its earliest keys (`_Front`), so that it is
 examined in full only after those have expired.
+
+When many keys are due, each bucket remembers their number, so that the next count examines only the changed buckets.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import compress
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress, repeat
 from math import isqrt
-from operator import contains
+from operator import contains, le, mul
 from typing import Any, Final
 
 from respkv.storage.bitcask.packed import LeafExpiries, PackedExpiries
@@ -25,9 +29,12 @@ from respkv.storage.bitcask.table import SHRINK_AT, Positions, leaves_of, shrink
 from respkv.tunables import DEFAULT_TUNABLES, Tunables
 
 _NEVER: Final = 1 << 62
+_COUNTED: Final = 1 << 64
+"""The horizon of a bucket whose due keys were counted. Any new deadline reaches `lower_bounds`, which resets it."""
 # The work of a search is counted in deadlines examined.
 _LEAF_WORK: Final = 32  # the fixed cost of visiting a leaf
 _WORK_PER_KEY: Final = 64  # allowed in addition for each key that the caller asks for
+_COUNT_STEP_WORK: Final = 5000
 _NO_KEYS: Final[dict[bytes, int]] = {}  # shared by all buckets without expiries, and never written
 
 _Leaf = dict[bytes, int] | LeafExpiries
@@ -85,6 +92,16 @@ class _Front:
         return _before(near, now_ms + 1)
 
 
+class _DueCounts:
+    """By bucket: `due` of its `sizes` deadlines are due from `since_ms` until before `until_ms`.
+
+    These are arrays because an object per bucket would cost several CPU cache misses in each count.
+    """
+
+    def __init__(self, buckets: int) -> None:
+        self.due, self.sizes, self.since_ms, self.until_ms = (array("q", [0]) * buckets for _ in range(4))
+
+
 class Deadlines:
     """The deadlines, in Unix milliseconds, of the keys in `buckets` buckets. Implements `ExpiryIndex`, the storage
     engine's interface for finding expired keys.
@@ -111,6 +128,7 @@ class Deadlines:
         self.horizons_ms = [_NEVER] * buckets
         self._end = 0  # no bucket from this one on has ever had a deadline
         self._fronts: dict[int, dict[int, _Front]] = {}  # by bucket, then by the lowest hash of the leaf
+        self._due_counts: _DueCounts | None = None
 
     # --- writing
 
@@ -197,6 +215,8 @@ class Deadlines:
         if fronts is None:
             self.horizons_ms[bucket] = self._earliest_ms[bucket]
             return
+        if self.horizons_ms[bucket] == _COUNTED:
+            self.horizons_ms[bucket] = _NEVER
         table = self.tables[bucket]
         front = fronts.get(0 if isinstance(table, dict) else table.table.starts[table.table.index_of(key)])
         if front is not None and at_ms < front.horizon_ms:
@@ -217,6 +237,44 @@ class Deadlines:
     def due_in(self, buckets: range, now_ms: int) -> Iterator[list[bytes]]:
         """Yields all keys of `buckets` that expire at or before `now_ms`, one leaf at a time."""
         return map(list, self._search(buckets, now_ms))
+
+    def count_due(self, buckets: range, now_ms: int, check: Callable[[], None]) -> int:
+        """The number of keys that `due_in` yields. It starts with a search, which also raises outdated bounds."""
+        count, work_max = 0, self.work + _COUNT_STEP_WORK
+        for due in self._search(buckets, now_ms):
+            count += len(due)
+            if self.work >= work_max:
+                return sum(self.count_due_by_bucket(buckets, now_ms, check))
+        return count
+
+    def count_due_by_bucket(self, buckets: range, now_ms: int, check: Callable[[], None]) -> Iterator[int]:
+        """The number of due keys in each of `buckets`. It does not touch the keys themselves."""
+        known = self._due_counts = self._due_counts or _DueCounts(len(self.tables))
+        span, unchecked = slice(buckets.start, buckets.stop), 0
+        may_be_due = list(map(le, self._earliest_ms[span], repeat(now_ms)))
+        columns = self.tables, self.horizons_ms, known.sizes, known.since_ms, known.until_ms
+        rows: Iterator[Any] = zip(buckets, *(column[span] for column in columns), strict=True)
+        due_counts = known.due[span]  # a copy, because a read may count for another time during `check`
+        for bucket, table, horizon_ms, size, since_ms, until_ms in compress(rows, may_be_due):
+            if horizon_ms == _COUNTED and since_ms <= now_ms < until_ms and size == len(table):
+                continue
+            count, since_ms, until_ms = 0, 0, _NEVER
+            for leaf in (table,) if type(table) is dict else table.leaves:
+                times = sorted(leaf.values())
+                due = bisect_right(times, now_ms)
+                count += due
+                if due and times[due - 1] > since_ms:
+                    since_ms = times[due - 1]
+                if due < len(times) and times[due] < until_ms:
+                    until_ms = times[due]
+                unchecked += _LEAF_WORK + len(times)
+                if unchecked >= _COUNT_STEP_WORK:
+                    unchecked = 0
+                    check()
+            due_counts[bucket - buckets.start] = known.due[bucket] = count
+            known.sizes[bucket], known.since_ms[bucket], known.until_ms[bucket] = len(table), since_ms, until_ms
+            self.horizons_ms[bucket] = _COUNTED
+        return map(mul, due_counts, may_be_due)
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         """The number of keys that `due_in` yields, or an estimate from a sample if counting them is too much work."""

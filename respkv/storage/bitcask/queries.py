@@ -11,16 +11,18 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import accumulate, chain
+from itertools import accumulate, chain, compress
+from operator import gt
 from pathlib import Path
 from sys import getsizeof
-from typing import Final
+from typing import Final, TypeVar
 
 from respkv.fileio.disk import Disk
 from respkv.storage.bitcask.bulk_reader import BulkReader
 from respkv.storage.bitcask.chain import CHAIN_MIN, base_of, links, newest, oldest
 from respkv.storage.bitcask.frozen import FrozenView
 from respkv.storage.bitcask.keydir import Keydir, offset_of
+from respkv.storage.bitcask.packed import LeafExpiries
 from respkv.storage.bitcask.reading import BitcaskReader
 from respkv.storage.bitcask.table import Positions, walk
 from respkv.storage.columns import SIZE_MASK
@@ -32,7 +34,14 @@ from respkv.tunables import Tunables
 _NO_EXPIRIES: Final[dict[bytes, int]] = {}
 _JOINED_BUCKETS_MIN: Final = 64
 _JOINED_BUCKETS_MAX: Final = 1024
+_COUNTED_BUCKETS: Final = 512
 _PREFETCHED_KEYS: Final = 64
+_T = TypeVar("_T")
+
+
+def _rotated(items: Sequence[_T], rng: random.Random) -> list[_T]:
+    first = rng.randrange(len(items) or 1)
+    return [*items[first:], *items[:first]]
 
 
 class KeydirQueries(BitcaskReader):
@@ -184,6 +193,24 @@ class KeydirQueries(BitcaskReader):
         """Yields the live records of all keys: each base, followed by its deltas."""
         with closing(self.freeze(range(self.bucket_count))) as view:
             yield from view.records()
+
+    def live_keys(
+        self, buckets: range, now_ms: int, rng: random.Random, check: Callable[[], None]
+    ) -> Iterator[list[bytes]]:
+        """Yields the unexpired keys of each leaf of `buckets`, from a random one on."""
+        for start in _rotated(buckets[::_COUNTED_BUCKETS], rng):
+            check()
+            some = range(start, min(start + _COUNTED_BUCKETS, buckets.stop))
+            due = self.deadlines.count_due_by_bucket(some, now_ms, check)
+            sizes = map(len, self.buckets[start : some.stop])
+            for bucket in _rotated(list(compress(some, map(gt, sizes, due))), rng):
+                for leaf in _rotated(list(walk(self.buckets[bucket])), rng):
+                    if isinstance(leaf, dict):
+                        yield [key for key in leaf if not 0 < self._expiries[bucket].get(key, 0) <= now_ms]
+                    elif leaf.expiring < len(leaf) or max(leaf.expiries, default=0) > now_ms:
+                        expired = LeafExpiries(leaf).before(now_ms + 1)
+                        yield [key for key in leaf if key not in expired]
+                    check()
 
     def key_at(self, buckets: range, position: int) -> bytes:
         """The key at `position` in the concatenation of `buckets`."""

@@ -160,7 +160,11 @@ class BitcaskReader(RecordReader):
         entry = self.buckets[self.bucket_of(key)].get(key)
         if entry is None:
             return 0
-        return STRING if self._cached(key) is not None else self._measure_at(chain.oldest(entry), key)[0]
+        if self._cached(key) is not None:
+            return STRING
+        if entry & SIZE_MASK < SIZE_MASK and (code := self._read_short(entry, key)[0]) != MARKER:
+            return code
+        return self._measure_at(chain.oldest(entry), key)[0]
 
     @fetching
     def get(self, key: bytes, bucket: int | None = None) -> Record | None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from itertools import accumulate, groupby, islice
+from itertools import accumulate, compress, groupby, islice
+from operator import ne
 from typing import Final
 
 from respkv.storage.engine import SCAN_KEYS_MAX
@@ -74,6 +75,24 @@ class KeyTable:
         for _, keys in self.scan(buckets):
             yield from keys
 
+    def without(self, subset: KeyTable, buckets: range, rng: random.Random) -> Iterator[list[bytes]]:
+        """Yields the keys that `subset` lacks, from a random bucket on. It skips the buckets with equal counts."""
+        span = slice(buckets.start, buckets.stop)
+        differing = list(compress(buckets, map(ne, self._counts.by_bucket[span], subset._counts.by_bucket[span])))
+        first = rng.randrange(len(differing) or 1)
+        for bucket in differing[first:] + differing[:first]:
+            one = range(bucket, bucket + 1)
+            excluded = subset.keys(one)  # in the same order
+            following = next(excluded, None)
+            for _, keys in self.scan(one):
+                found = []
+                for key in keys:
+                    if key == following:
+                        following = next(excluded, None)
+                    else:
+                        found.append(key)
+                yield found
+
     def key_at(self, buckets: range, position: int) -> bytes:
         """Implements `Reader.key_at`. In a large bucket it estimates where the position lies from the uniform
         distribution of hashes, instead of counting keys."""
@@ -129,6 +148,9 @@ class Deadlines:
 
     The expired keys of slots that are being migrated stay in the index, and searches for the other slots would read
     them again and again. A range of buckets whose search has skipped many rows therefore gets a floor of its own.
+
+    A section in which many keys were due has a *tally*: a row key and the number of rows below it. Writes keep it
+    exact, so that a count reads only the rows that have become due since the last one.
     """
 
     def __init__(
@@ -141,10 +163,21 @@ class Deadlines:
         self._expiry = expiry
         self._floors = [rows.deadline_row(section) for section in range(len(layout.sections))]
         self._range_floors: dict[tuple[int, range], bytes] = {}  # by section and buckets
+        self._tallies: dict[int, tuple[bytes, int]] = {}  # by section
         self._first_section = 0
 
-    def added(self, row_keys: list[bytes]) -> None:
-        """Lowers the floors for rows that were added to the index."""
+    def changed(self, cleared: list[int], added: list[bytes], removed: list[bytes]) -> None:
+        """Takes note of an entry that has cleared sections, and then added and removed rows of the index."""
+        for section in cleared:
+            self._tallies.pop(section, None)
+        for section, (end, count) in self._tallies.items():
+            start = rows.deadline_row(section)
+            change = sum(start <= row < end for row in added) - sum(start <= row < end for row in removed)
+            self._tallies[section] = end, count + change
+        if added:
+            self._lower_floors(added)
+
+    def _lower_floors(self, row_keys: list[bytes]) -> None:
         floors = self._floors
         for row_key in row_keys:
             floors[row_key[1]] = min(row_key, floors[row_key[1]])
@@ -156,7 +189,8 @@ class Deadlines:
     def raise_floors(self, now_ms: int) -> None:
         """Skips the tombstones up to `now_ms`, so that they do not accumulate on a replica that never calls `due`."""
         for section in range(len(self._floors)):
-            self._first_due(section, now_ms, 1)
+            if not self._first_due(section, now_ms, 1):
+                self._tallies.pop(section, None)
         self._range_floors = {key: floor for key, floor in self._range_floors.items() if floor > self._floors[key[0]]}
 
     def due(self, now_ms: int, limit: int) -> list[bytes]:
@@ -184,6 +218,50 @@ class Deadlines:
                         self._range_floors.clear()
                     self._range_floors[section, buckets] = start
                 yield keys
+
+    def count_due(self, buckets: range, now_ms: int, check: Callable[[], None]) -> int:
+        if buckets in self._layout.sections:
+            return self._count_section(self._layout.section_of[buckets.start], now_ms, check)
+        count = 0
+        for keys in self.due_in(buckets, now_ms):
+            count += len(keys)
+            check()
+        return count
+
+    def _count_section(self, section: int, now_ms: int, check: Callable[[], None]) -> int:
+        """Counts the due rows and the later ones in turns. Their sum is known, so the fewer decide the cost."""
+        if (count := len(self._first_due(section, now_ms, _READ_MAX))) < _READ_MAX:
+            return count
+        stop = rows.deadline_row(section, now_ms + 1)
+        start, count = max(self._tallies.get(section, (b"", 0)), (self._floors[section], 0))
+        for found in self._rows(stop, start):  # the last count was for a later time
+            count -= len(found)
+            check()
+        later, rest = self._rows(stop, rows.deadline_row(section + 1)), self._counts.by_section[section]
+        for found in self._rows(start, stop):
+            count += len(found)
+            if len(found) < _READ_MAX:
+                break
+            rest -= (step := len(next(later)))
+            if step < _READ_MAX:
+                count = rest
+                break
+            check()
+        self._tallies[section] = stop, count
+        return count
+
+    def later_in(self, buckets: range, now_ms: int) -> Iterator[list[bytes]]:
+        """Yields the keys of the group `buckets` that expire after `now_ms`, earliest first."""
+        for section in self._layout.sections_of(buckets):
+            for found in self._rows(rows.deadline_row(section, now_ms + 1), rows.deadline_row(section + 1)):
+                yield [row_key[DEADLINE_KEY_AT:] for row_key in found]
+
+    def _rows(self, start: bytes, stop: bytes) -> Iterator[list[bytes]]:
+        """Yields the row keys of a half-open range. Only the last list has fewer than `_READ_MAX`."""
+        while start < stop:
+            found = self._database.keys(start, stop, _READ_MAX)
+            start = found[-1] + b"\0" if len(found) == _READ_MAX else stop
+            yield found
 
     def estimate_due(self, buckets: range, now_ms: int) -> int:
         try:

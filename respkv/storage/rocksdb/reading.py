@@ -318,6 +318,16 @@ class RocksDBReader:
     def scan(self, buckets: range, first_hash: int = 0, joined_max: int = 0) -> Iterator[tuple[int, list[bytes]]]:
         return self._keys.scan(buckets, first_hash)
 
+    def live_keys(
+        self, buckets: range, now_ms: int, rng: random.Random, check: Callable[[], None]
+    ) -> Iterator[list[bytes]]:
+        kinds = [self._keys.without(self.deadlines.table, buckets, rng), self.deadlines.later_in(buckets, now_ms)]
+        rng.shuffle(kinds)
+        for kind in kinds:
+            for keys in kind:
+                yield keys
+                check()
+
     def key_at(self, buckets: range, position: int) -> bytes:
         return self._keys.key_at(buckets, position)
 

@@ -268,7 +268,7 @@ class RocksDB(RocksDBReader):
             self.cache.clear()
         elif self.cache:
             self.cache.changed(columns.keys, written)
-        self.deadlines.added(update.deadlines)
+        self.deadlines.changed(summary.cleared, update.deadlines, update.removed_deadlines)
         if self.is_loading or len(columns.records) != size_bytes:
             self._unsynced.discard_through(summary.index)
         else:

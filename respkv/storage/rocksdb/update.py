@@ -40,6 +40,7 @@ class Update:
             until `batch` is written, so they may be written earlier.
         summary: the entry's metadata.
         deadlines: the row keys that the entry adds to the expiry index.
+        removed_deadlines: those that it deletes from the index, other than by a clear.
         freed_bytes: the size of the records that the entry overwrites or deletes.
         replaced: the key, old type and new type (0 if deleted) of each replaced base that is not a string.
     """
@@ -58,6 +59,7 @@ class Update:
         self.batch = self.values = new_batch()
         self.summary = Summary(last.sequence + 1, index, term, clock_ms, last.next_id, last.data_bytes.copy())
         self.deadlines: list[bytes] = []
+        self.removed_deadlines: list[bytes] = []
         self.freed_bytes = 0
         self.replaced: list[tuple[bytes, int, int]] = []
         self._database = database
@@ -160,7 +162,8 @@ class Update:
         """Updates the expiry index and its counts for a changed expiry; 0 is none."""
         summary, section = self.summary, self._layout.section_of[bucket]
         if old_ms:
-            self.batch.delete(rows.deadline_row(section, old_ms, bucket, key))
+            self.removed_deadlines.append(rows.deadline_row(section, old_ms, bucket, key))
+            self.batch.delete(self.removed_deadlines[-1])
         else:
             self.batch.put(rows.expiring_row(row_key), b"")
             summary.expiry_added.append(bucket)

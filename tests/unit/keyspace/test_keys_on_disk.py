@@ -57,14 +57,15 @@ def test_an_export_does_not_list_all_keys_first(shard: OneShard) -> None:
     assert sorted(name for _, name, _, _ in live_keys(shard.db, NOW_MS)) == keys
 
 
-def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(shard: OneShard) -> None:
+def test_randomkey_finds_each_of_the_few_keys_that_have_not_expired(
+    shard: OneShard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("respkv.keyspace.keys._RANDOM_TRIES_MAX", 0)  # as when all random picks fail
     shard("MSET a 1 {b}1 1 {b}2 1")
     shard("SET expired 1 PX 1")
     shard.db.now_ms += 10
     rng = random.Random(1)
-    with shard.batch():
-        shard.db.flush(1)  # after any flush, the key is chosen by a scan, as when all random picks fail
-        found = Counter(shard.db.keys.random(rng) for _ in range(150))
+    found = Counter(shard.db.keys.random(rng) for _ in range(150))
     assert found.keys() == {b"a", b"{b}1", b"{b}2"}
     assert min(found.values()) > 30
 
