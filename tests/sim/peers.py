@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from respkv.cluster.map import NEWEST_VERSION, ClusterMap
 from respkv.node.core import NodeCore
 from respkv.peers.link import Counts
-from respkv.peers.messages import CONTROL_KINDS, PING, Ping, parse_ping
+from respkv.peers.messages import CONTROL_KINDS, PING, Greeting, Ping, parse_ping
 from tests.sim.invariants import Broken
 
 if TYPE_CHECKING:
@@ -22,8 +22,13 @@ class SimLink:
     """What INFO and CLUSTER LINKS show of a link."""
 
     created_ms: int
+    peer: SimNode | None  # None if its machine is gone
     waiting_bytes: int = 0
     is_tls: bool = False
+
+    @property
+    def greeting(self) -> Greeting:
+        return Greeting(NEWEST_VERSION) if self.peer is None else self.peer.greeting
 
 
 class SimPeers:
@@ -107,7 +112,7 @@ class SimPeers:
         if self._node.own_directory is not None:
             raise Broken(f"{self._node.name} exchanges messages with {name}, although it has the wrong directory")
         if name not in self.links:
-            self.links[name] = SimLink(int(self._node.wall_s() * 1000))
+            self.links[name] = SimLink(int(self._node.wall_s() * 1000), self._node.world.nodes.get(name))
             self._core.link_up(name)
 
     def block(self, name: str) -> None:
