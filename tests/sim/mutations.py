@@ -77,6 +77,7 @@ from tests.sim import (  # noqa: F401 - they register bugs
     membership_mutations,
     migration_mutations,
     order_mutations,
+    overload_mutations,
     repair_mutations,
     search_mutations,
     spool_mutations,

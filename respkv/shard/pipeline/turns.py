@@ -248,6 +248,10 @@ class Turns:
     def _drop_departed(self) -> None:
         inflight = self._inflight
         departed = self._line.to_drop(self._costs_of(self._review()), self._backlog.has_departed)
+        if self._line.is_overloaded:  # the last few senders are never in line, because they are in every turn
+            in_turn = self._awaited.get(self._turn, ()) if self._turn else ()
+            senders = (held.sender for held in inflight.held.values() if held.sender in in_turn)
+            departed += filter(self._backlog.has_departed, senders)
         if not departed:
             return
         inflight.close(self._batcher)  # it may have their later commands
