@@ -139,7 +139,9 @@ class Outbox:
         if not self._messages:
             return ()
         messages, self._messages = self._messages, {}
-        self.charge(_WRITE_S * len(messages))
+        # Not charged: a smaller budget would put fewer messages into each write, and so multiply the writes.
+        if self._budget.left_s - _WRITE_S * len(messages) < -_STALL_S:
+            self._on_stall(False)
         for connection, parts in messages.items():
             connection.push_ahead_of_blocked(b"".join(parts))
             self._enforce_limit(connection)

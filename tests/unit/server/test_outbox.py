@@ -125,6 +125,16 @@ def test_broadcasts_give_each_client_what_it_would_get_alone() -> None:
     assert received(range(count))[:few] == received(range(few))
 
 
+def test_writes_to_very_many_clients_are_announced_but_leave_the_budget_to_publishers() -> None:
+    budget, stalls = Budget(stopped_clock()), []
+    outbox = Outbox(lambda: None, budget, stalls.append)
+    for _ in range(10_000):
+        outbox.push(Client(), b"a")
+    outbox.move_to_connections()
+    assert stalls == [False]
+    assert budget.left_s > 0
+
+
 def test_output_limits_use_the_redis_syntax() -> None:
     default = OutputLimits()
     assert str(default) == "normal 0 0 0 slave 268435456 67108864 60 pubsub 33554432 8388608 60"
