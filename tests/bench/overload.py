@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import hiredis
+import uvloop
 
 from tests.bench.peers import NODES, start_respkv_cluster
 from tests.bench.wire import HOST, READ_BYTES, Command, ServerError, ask, fields, fill_keys, pipeline
@@ -149,19 +150,19 @@ def _sum_of_terms(port: int) -> int:
 
 
 def _run_bystanders(ports: Sequence[int], seconds: float) -> list[Outcome]:
-    return asyncio.run(_run_clients(ports, len(ports), [READ, WRITE], seconds, BYSTANDER_PAUSE_S))
+    return uvloop.run(_run_clients(ports, len(ports), [READ, WRITE], seconds, BYSTANDER_PAUSE_S))
 
 
 def _cells(ports: Sequence[int], row: Row, seconds: float) -> list[str]:
-    capacity = asyncio.run(_successes_per_s(ports[:1], row.capacity_clients, row.request, CAPACITY_S))
+    capacity = uvloop.run(_successes_per_s(ports[:1], row.capacity_clients, row.request, CAPACITY_S))
     if not capacity:
         raise ServerError(f"{row.title} fails even without overload")
     clients = row.clients or min(CLIENTS_MAX, round(OVERLOAD_FACTOR * TIMEOUT_S * capacity))
     terms = max(map(_sum_of_terms, ports))
     with ProcessPoolExecutor(1) as pool:  # or the bystanders would also wait for the load's event loop
         bystanders = pool.submit(_run_bystanders, ports, seconds)
-        rate = asyncio.run(_successes_per_s(ports, clients, row.request, seconds))
-        recovery_s = asyncio.run(_recovery_s(ports))
+        rate = uvloop.run(_successes_per_s(ports, clients, row.request, seconds))
+        recovery_s = uvloop.run(_recovery_s(ports))
     elections = max(map(_sum_of_terms, ports)) - terms
     load = [row.title, f"{clients:,}", f"{capacity:,.0f}", f"{rate / capacity:.2f}"]
     return [*load, *bystander_cells(bystanders.result()), str(elections), f"{recovery_s:.1f}"]

@@ -1,5 +1,6 @@
 """Subcommands that measure how background jobs, overload and large requests delay other clients."""
 
+import gc
 import resource
 from typing import Literal
 
@@ -94,6 +95,7 @@ def measure_overload(
     if files_max < (needed := max(row.clients or overload.CLIENTS_MAX for row in rows) + 100):
         raise SystemExit(f"the clients need {needed} file descriptors; raise `ulimit -Hn`")
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    gc.set_threshold(200_000)  # each collection visits the objects of thousands of clients
     problems = set()
     print(overload.HEADER)
     for row in rows:
