@@ -4,8 +4,8 @@ As in fair queueing, they are ordered by when they would finish if all shared th
 its order of arrival, and less work sooner.
 
 In a long line, each request would then start just before its client gives up. So once clients have departed, those
-that have waited for half as long as they did go to the back. Every `OLDEST_EVERY`-th turn serves the oldest senders
-regardless, so that a patient one is not starved.
+that have waited for a third as long as they did go to the back, unless another line has served a part of their
+request. Every `OLDEST_EVERY`-th turn serves the oldest senders regardless, so that a patient one is not starved.
 """
 
 from __future__ import annotations
@@ -52,6 +52,8 @@ class Line:
         self._turns = 0
         self._overloaded_at = -inf
         self._patience_s = inf  # how long the clients that departed last had waited
+        self._begun: set[Any] = set()  # the senders that another line has served while they waited here
+        self._lines = stats.lines
         stats.lines.append(self)
 
     @property
@@ -66,21 +68,30 @@ class Line:
     def join(self, sender: Any) -> None:
         self.since.setdefault(sender, self._now())
 
+    def serve(self, sender: Any) -> None:
+        """Removes a sender that gets its turn. A command on several shards needs a turn of each to be of use."""
+        self.since.pop(sender, None)
+        self._begun.discard(sender)
+        for line in self._lines:
+            if sender in line.since:
+                line._begun.add(sender)
+
     def next_turn(self, costs: Mapping[Any, float]) -> list[Any]:
         """Returns the senders of `costs` in the order in which this turn serves them."""
         since, count = self.since, len(costs)
         self._turns += 1
         if self._turns % OLDEST_EVERY == 0:
             return sorted(costs, key=since.__getitem__)
-        late_before = self._now() - self._patience_s / 2 if self.is_overloaded else -inf
-        timely = [sender for sender in costs if since[sender] >= late_before]
-        late = [sender for sender in costs if since[sender] < late_before]
+        late_before = self._now() - self._patience_s / 3 if self.is_overloaded else -inf
+        timely = [sender for sender in costs if since[sender] >= late_before or sender in self._begun]
+        late = [sender for sender in costs if since[sender] < late_before and sender not in self._begun]
         timely.sort(key=lambda sender: since[sender] + count * costs[sender])
         return timely + sorted(late, key=since.__getitem__, reverse=True)
 
     def to_drop(self, costs: Mapping[Any, float], has_departed: Callable[[Any], bool]) -> list[Any]:
         """Returns the departed senders of `costs` if the line is overloaded. Call it several times a second."""
         now = self._now()
+        self._begun.intersection_update(self.since)
         if not self.is_overloaded:
             self._patience_s = inf
         if sum(costs.values()) - max(costs.values(), default=0.0) >= OVERLOAD_COST_S and (

@@ -195,7 +195,7 @@ class Turns:
             if taken and (cost_s + held.cost_s > self.turn_s or index_share >= 1 or not _may_join(taken[0], batch)):
                 break
             del inflight.held[batch]
-            self._line.since.pop(held.sender, None)
+            self._line.serve(held.sender)
             taken.append(batch)
             count, batch_s = self._count_fitting(batch, held.sender, self.turn_s - cost_s)
             cost_s += batch_s

@@ -47,9 +47,9 @@ def test_some_commands_never_wait_for_a_turn(command):
     assert signature_of(words(command)) is None
 
 
-def line_of(costs, interval_s):
+def line_of(costs, interval_s, stats=None):
     time = ManualTime()
-    line = Line(time.clock.now, LineStats())
+    line = Line(time.clock.now, stats or LineStats())
     for sender in costs:
         line.join(sender)
         time.advance(interval_s)
@@ -68,9 +68,17 @@ def test_after_a_departure_most_turns_go_to_senders_that_will_still_wait():
     line = line_of(costs, 0.125)
     assert line.to_drop(costs, lambda sender: sender == 0) == [0]
     del costs[0]
-    assert [line.next_turn(costs)[0] for _ in range(OLDEST_EVERY)] == [8] * (OLDEST_EVERY - 1) + [1]
+    assert [line.next_turn(costs)[0] for _ in range(OLDEST_EVERY)] == [11] * (OLDEST_EVERY - 1) + [1]
 
 
 @pytest.mark.parametrize(("costs", "interval_s"), [({0: 1.0}, 60), (dict.fromkeys(range(9), 0.1), 0.01)])
 def test_nothing_is_dropped_from_a_short_line(costs, interval_s):
     assert line_of(costs, interval_s).to_drop(costs, lambda _sender: True) == []
+
+
+def test_a_request_that_another_shard_has_begun_is_completed():
+    costs, stats = dict.fromkeys(range(16), 0.1), LineStats()
+    line, other = line_of(costs, 0.125, stats), line_of(costs, 0.125, stats)
+    line.to_drop(costs, lambda sender: sender == 0)
+    other.serve(7)
+    assert line.next_turn(costs)[0] == 7
