@@ -300,7 +300,9 @@ class NodeCore:
                 wake=partial(self.scheduler.wake, shard.id),
                 peer_version=peers.version_of,
                 peer_knows=peers.knows,
-                backlog=NodeBacklog(peers, is_draining=lambda: self.server.gate.is_closed),
+                backlog=NodeBacklog(
+                    peers, is_draining=lambda: self.server.gate.is_closed, is_paused=lambda: self.server.pause.active
+                ),
                 budget=self.budget,
                 restore=self._restore,
                 clock=self._environment.clock,

@@ -108,6 +108,6 @@ def test_slow_log(shards):
         logged = (b" ".join(entry[3]) for entry in wire("SLOWLOG GET -1"))
         return sorted(line for line in logged if not line.startswith((b"MULTI", b"PUBLISH")))
 
-    with patch.object(route, "COSTLY_S", 0), patch.object(planner, "COSTLY_S", 0):
+    with patch.object(route, "TIMED_ALONE_S", 0), patch.object(planner, "TIMED_ALONE_S", 0):
         logged = on_both_routes(observe, shards=shards)
     assert all(name in logged for name in ("WATCH", "LMPOP", "XREADGROUP", "ZUNION ", "MGET", "EXEC", "EVAL"))

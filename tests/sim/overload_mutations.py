@@ -26,7 +26,7 @@ def held_commands_overtaken(replace: Replace) -> None:
 
 @mutation("a connection's next batch is forwarded while the leader may hand back earlier commands")
 def rest_of_cut_batch_overtaken(replace: Replace) -> None:
-    replace(ForwardClient, "_follows_divisible", lambda _self: False)
+    replace(ForwardClient, "_must_await_cut", lambda _self: False)
 
 
 @mutation("a command is reported as dropped, but is still executed", **_SLOW_SENDERS)

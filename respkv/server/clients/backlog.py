@@ -20,10 +20,12 @@ class NodeBacklog(Backlog):
 
     `is_draining` returns whether a slot handover is waiting for all requests in flight. The reads of slow clients are
     then forwarded too, because a client that never reads its replies would block the handover indefinitely.
+    `is_paused` returns whether CLIENT PAUSE is in effect.
     """
 
-    def __init__(self, peers: Peers, is_draining: Callable[[], bool]) -> None:
+    def __init__(self, peers: Peers, is_draining: Callable[[], bool], is_paused: Callable[[], bool]) -> None:
         self._peers = peers
+        self._is_paused = is_paused
         self._is_draining = is_draining
 
     def undelivered_bytes(self, client: Connection | str) -> int:
@@ -40,6 +42,12 @@ class NodeBacklog(Backlog):
     def has_departed(self, sender: object) -> bool:
         # A deferred message would be sent although the write before it was dropped.
         return isinstance(sender, Connection) and sender.has_departed and not sender.deferred_messages
+
+    def drops_commands(self, sender: object) -> bool:
+        return isinstance(sender, Connection) and sender.drops_commands
+
+    def are_writes_paused(self) -> bool:
+        return self._is_paused()
 
     def drop_later_commands(self, client: Connection) -> None:
         client.drop_later_commands()

@@ -122,7 +122,7 @@ class Connection(asyncio.Protocol):
         deferred_messages: those that wait for earlier commands (`respkv.server.dispatch.order`), with their batches.
         direct_fd: the descriptor to write replies to, or -1 if they must go through the transport (TLS).
         half_closed: the client has closed its side but is still owed replies, or it has departed.
-        drops_commands: its client has departed from an overloaded node, so all further commands get an error.
+        drops_commands: it was aborted, or its client has left an overloaded node. Waiting commands get an error.
         has_defaults: the client has an unrestricted user, database 0 and no CLIENT TRACKING.
         is_parked: a read waits for the disk, and must run before any further event of this connection.
         is_quiet: the registry must be told before the buffers change (`respkv.server.clients.activity`).
@@ -487,7 +487,7 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         """Closes the connection immediately. A blocked command is cancelled before any later write can serve it."""
-        self.closing = True
+        self.closing = self.drops_commands = True
         self.batchable = False
         if self.blocked is not None:
             self.blocked.cancel()

@@ -36,7 +36,7 @@ from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
 from respkv.system.clock import Clock
 
 EXACT_BELOW_US: Final = 1000
-COSTLY_S: Final = 0.00005
+TIMED_ALONE_S: Final = 0.00005
 """A batched read or a script's call that takes this long is not averaged with others. Most take a fifth of it."""
 SHARE_S: Final = 0.025
 LOG_THRESHOLD_S: Final = 0.1
@@ -114,10 +114,10 @@ class Timekeeper:
             self._record_slow(connection, spec, args, seconds)
 
     def called(self, spec: Spec, args: Sequence[bytes], seconds: float) -> None:
-        """Records the time of a command called by a script. Times below `COSTLY_S` are averaged with batched calls."""
+        """Records the time of a script's call. Times below `TIMED_ALONE_S` are averaged with batched calls."""
         stats = self.stats
         stats.batched[spec] += 1
-        if seconds < COSTLY_S:
+        if seconds < TIMED_ALONE_S:
             stats.batched_s += seconds
         else:
             stats.by_command[spec].seconds += seconds

@@ -25,11 +25,12 @@ from respkv.shard.protocol.transaction import transaction_of
 
 COSTLY_S: Final = 0.0002
 CHEAP_S: Final = 0.00002
-"""The assumed cost of any other command."""
+"""The assumed cost of a command that is not costly."""
 CHEAP_ARGUMENTS_MAX: Final = 32
 _COST_S_MAX: Final = 1.0  # a longer measurement may be that of a fault, and would delay the command's correction
 _ELEMENT_S: Final = 1e-6  # to send one element of a reply to another node, and to encode it
 _ESTIMATES_MAX: Final = 20_000
+_WITH_COUNT: Final = frozenset((b"lpop", b"rpop", b"spop", b"zpopmin", b"zpopmax", b"xautoclaim"))
 _HASHED_WORDS: Final = 8
 _HASHED_BYTES: Final = 4096
 
@@ -41,17 +42,17 @@ OnCost = Callable[[Signature, float], None]
 @cache
 def cheap_names() -> frozenset[bytes]:
     """Returns the commands whose cost depends only on the size of their arguments."""
-    others = ("set", "setex", "psetex", "mset")
-    return frozenset(
-        name
-        for name, spec in COMMANDS.items()
-        if ("fast" in spec.flags or spec.name in others) and spec.group != "pubsub"
-    )
+    specs = {spec for spec in COMMANDS.values() if "fast" in spec.flags and spec.group != "pubsub"}
+    names = {spec.name.encode() for spec in specs} - _WITH_COUNT | {b"set", b"setex", b"psetex", b"mset", b"ping"}
+    return frozenset((*names, *map(bytes.upper, names)))
 
 
 def is_cheap(args: list[bytes]) -> bool:
     """Whether a command is known not to be costly, whatever the data."""
-    return len(args) <= CHEAP_ARGUMENTS_MAX and (command_of(args)[1] or args)[0] in cheap_names()
+    args = command_of(args)[1] or args
+    if args[0] in cheap_names():
+        return len(args) <= CHEAP_ARGUMENTS_MAX
+    return len(args) == 2 and args[0].lower() in _WITH_COUNT
 
 
 def delivery_s(reply: Reply) -> float:
@@ -93,10 +94,10 @@ class _Sample(NamedTuple):
 
 
 class Costs:
-    """The estimates of one node. `revision` counts the measurements of costly commands."""
+    """The estimates of one node. `measurements` counts those of costly commands."""
 
     def __init__(self) -> None:
-        self.revision = 0
+        self.measurements = 0
         self._estimates: dict[tuple[object, ...], float] = {}  # by the first levels of a signature
         self._samples: dict[tuple[object, ...], _Sample] = {}  # the last one of each upper level
 
@@ -120,7 +121,7 @@ class Costs:
             return False
         if len(self._estimates) >= _ESTIMATES_MAX:
             self.clear()
-        self.revision += cost_s > 0
+        self.measurements += cost_s > 0
         self._estimates[signature] = cost_s
         for depth in (1, 2):
             level, last = signature[:depth], self._samples.get(signature[:depth])

@@ -39,6 +39,13 @@ class Backlog:
         """Whether `sender` is a client that has closed its connection, and whose waiting commands may be dropped."""
         return False
 
+    def drops_commands(self, sender: Any) -> bool:
+        """Whether the node has disconnected `sender`, as for CLIENT KILL, or has dropped one of its commands."""
+        return False
+
+    def are_writes_paused(self) -> bool:
+        return False
+
     def drop_later_commands(self, client: Any) -> None:
         """Makes a departed client's connection drop all commands that it has not submitted yet."""
 

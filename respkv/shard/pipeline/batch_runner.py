@@ -123,7 +123,7 @@ class BatchRunner:
             is_slow = execution.is_slow or execution.is_delayed
         else:
             budget.left_s -= result.took_s
-        if (budget.is_contended or batches[0].turn_s) and not execution.has_awaited_disk:
+        if budget.is_contended and not execution.has_awaited_disk:
             is_slow |= self._note_costs(batches, result) > SLICE_S
         if is_slow:  # its replies may be large
             _prepare_replies(result.replies, sinks, machine.suspender.check)

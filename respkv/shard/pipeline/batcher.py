@@ -69,7 +69,7 @@ class ClientBatch:
     is_retried: bool = False
     plain_sets: Sequence[PlainSets] = ()  # for `respkv.shard.pipeline.splitting`
     turn_s: float = 0.0  # its expected cost if it is a turn (`respkv.shard.pipeline.turns`), and otherwise 0
-    screened_at: int = -1  # the revision of the costs by which it needed no turn
+    screened_with: int = -1  # `Costs.measurements` when it last needed no turn
 
     @property
     def commands(self) -> list[list[bytes]]:

@@ -133,7 +133,7 @@ class ForwardClient:
         in_flight = sum([forward.delays_later_writes for forward in self._inflight.forwards.values()])
         if in_flight and self._leader_is_full:
             return False
-        return self._inflight.has_capacity(term, in_flight, self._batcher.size) and not self._follows_divisible()
+        return self._inflight.has_capacity(term, in_flight, self._batcher.size) and not self._must_await_cut()
 
     def _forward_batch(self, name: str, term: int, sent_after: int) -> bool:
         inflight = self._inflight
@@ -149,7 +149,7 @@ class ForwardClient:
             self._leadership.no_leader_at(name)
             return False
         inflight.forwarded(self._request, name, term, sent_after)
-        batch.may_be_cut = False
+        batch.may_be_cut = batch.is_cold_on_leader = False
         if (
             (batch.turn_s or (len(batch.sinks) > 1 and _may_be_slow(batch)))
             and term >= 0
@@ -164,7 +164,7 @@ class ForwardClient:
             self._send(name, OldestInFlight(self._shard, min(inflight.forwards)).wire())
         return True
 
-    def _follows_divisible(self) -> bool:
+    def _must_await_cut(self) -> bool:
         """Whether the next batch must follow one in flight, of which the leader may hand back a part.
 
         That is so if they share a sender, or if both have blocking commands, which are served in their order.

@@ -9,11 +9,12 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from respkv.keyspace.suspension import READ_S
 from respkv.peers.frames import Parts
 from respkv.reply import LargeBulk, RespError
 from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.overload.budget import Budget
-from respkv.shard.overload.costs import Signature, is_cheap
+from respkv.shard.overload.costs import CHEAP_S, Signature, is_cheap
 from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest
 from respkv.shard.pipeline.backlog import Backlog
 from respkv.shard.pipeline.batcher import TRANSFER_BYTES_PER_S, Batcher, BatchOrigin
@@ -252,6 +253,8 @@ class ForwardServer:
             if batch.origin is not None and (batch.origin.node, batch.origin.request) == (peer, message.request):
                 if isinstance(message, MayCut):
                     batch.may_be_cut, batch.turn_s = True, message.turn_s
+                    if message.turn_s - CHEAP_S * len(batch.sinks) >= READ_S:  # so that the prediction is checked
+                        self._budget.note_contention()
                 else:
                     batch.may_overtake = frozenset(message.others)
 

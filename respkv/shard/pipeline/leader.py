@@ -304,7 +304,7 @@ class LeaderRole:
         if others and not (turns and self._passed_over is turns[0]):
             inflight.queue, self._passed_over = others, next(filter(_TURN_S, after_others))
             return after_others
-        count = max(1, sum(total_s <= self._turns.turn_s for total_s in accumulate(map(_TURN_S, turns))))
+        count = max(1, sum(total_s <= self._turns.turn_s_max for total_s in accumulate(map(_TURN_S, turns))))
         inflight.queue, self._passed_over = turns[:count], None
         return turns[count:] + after_turns
 

@@ -78,14 +78,14 @@ def join(batches: Sequence[ClientBatch]) -> ClientBatch:
 def _part_of(batch: ClientBatch, items: Sequence[Item]) -> ClientBatch:
     size = min(batch.size, sum(sum(map(len, item.args)) for item in items))
     batch.size -= size
-    part = replace(batch, callers=[], size=size, turn_s=0.0, screened_at=-1, is_retried=False)
+    part = replace(batch, callers=[], size=size, turn_s=0.0, screened_with=-1, is_retried=False)
     _fill(part, [Item(*caller.separate(token), args) for caller, token, args in items])
     return part
 
 
 def _fill(batch: ClientBatch, items: Sequence[Item]) -> None:
     batch.runs, batch.sinks = [Ops([item.args for item in items])], [item[:2] for item in items]
-    batch.plain_sets, batch.body, batch.fetch = (), [], None
+    batch.plain_sets, batch.body, batch.fetch, batch.is_cold_on_leader = (), [], None, False
     _set_callers(batch, items)
 
 

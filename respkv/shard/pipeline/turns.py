@@ -11,7 +11,8 @@ commands do not time out while the shard, or the index that they wait for, makes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
+from itertools import accumulate
 from typing import Any, Final
 
 from respkv import errors
@@ -78,7 +79,7 @@ class Turns:
         self._notify_at = 0.0
 
     @property
-    def turn_s(self) -> float:
+    def turn_s_max(self) -> float:
         return _TURN_SHARE * self._batcher.tunables.slow_run_s
 
     # -- holding
@@ -101,12 +102,12 @@ class Turns:
 
     def _screen_queue(self, behind: set[Any]) -> None:
         """Holds the queued commands that have turned out to be costly, and those of the senders `behind`."""
-        inflight, revision = self._inflight, self._budget.costs.revision
+        inflight, measurements = self._inflight, self._budget.costs.measurements
         if any(batch.is_retried for batch in inflight.queue):  # later commands of its senders may be in flight
             return
         parts: dict[ClientBatch, Held] = {}
         for batch in inflight.queue.copy():
-            if batch.origin is None and (behind or batch.screened_at != revision):
+            if batch.origin is None and (behind or batch.screened_with != measurements):
                 taken = self._take_waiting(batch, behind, is_new=False)
                 behind.update(held.sender for held in taken.values())
                 parts.update(taken)
@@ -116,9 +117,9 @@ class Turns:
 
     def _take_waiting(self, batch: ClientBatch, behind: Container[Any], *, is_new: bool) -> dict[ClientBatch, Held]:
         """Moves the commands of each sender that has to wait to a batch of its own, which may be `batch` itself."""
-        batch.screened_at = self._budget.costs.revision
+        batch.screened_with = self._budget.costs.measurements
         if batch.origin is not None:
-            held = self._judge(batch, batch.origin.node, batch.commands, behind, is_new=is_new)
+            held = self._line_up(batch, batch.origin.node, batch.commands, behind, is_new=is_new)
             return {} if held is None else {batch: held}
         if not batch.sinks and not any(sender in behind for sender in batch.senders):
             return {}
@@ -129,7 +130,7 @@ class Turns:
         waiting = {
             sender: held
             for sender, group in groups.items()
-            if (held := self._judge(batch, sender, [item.args for item in group], behind, is_new=is_new))
+            if (held := self._line_up(batch, sender, [item.args for item in group], behind, is_new=is_new))
         }
         if not waiting:
             return {}
@@ -138,7 +139,7 @@ class Turns:
         kept = [item for item in items if item.caller.sender_of(item.token) not in waiting]
         return dict(zip(splitting.divide(batch, kept, map(groups.__getitem__, waiting)), waiting.values(), strict=True))
 
-    def _judge(
+    def _line_up(
         self, batch: ClientBatch, sender: Any, commands: list[list[bytes]], behind: Container[Any], *, is_new: bool
     ) -> Held | None:
         """Puts `sender` in line if its `commands` in `batch` have to wait, and returns what they wait for."""
@@ -151,7 +152,7 @@ class Turns:
             return None
         self._senders.add(sender)
         self._line.join(sender)
-        return Held(sender, indexes, max([min(sum(costs) + CHEAP_S * len(costs), self.turn_s), *costs[:1]]))
+        return Held(sender, indexes, max([min(sum(costs) + CHEAP_S * len(costs), self.turn_s_max), *costs[:1]]))
 
     # -- turns
 
@@ -177,11 +178,25 @@ class Turns:
         self._senders = busy.union(senders)
         line.since = {sender: since for sender, since in line.since.items() if sender in senders and sender not in busy}
         ready: _BySender = {}
-        for batch in overtaking.split(held, self._throttle.waiting().__contains__)[0]:
+        for batch in self._split_held(self._throttle.waiting() | self._paused())[0]:
             if (sender := held[batch].sender) not in busy:
                 ready.setdefault(sender, []).append(batch)
                 line.join(sender)
         return ready
+
+    def _split_held(self, waiting: set[ClientBatch]) -> tuple[Iterable[ClientBatch], Iterable[ClientBatch]]:
+        held = self._inflight.held
+        return overtaking.split(held, waiting.__contains__) if waiting else (held, ())
+
+    def _paused(self) -> set[ClientBatch]:
+        """Returns the held batches that wait for the end of CLIENT PAUSE."""
+        held = self._inflight.held if self._backlog.are_writes_paused() else ()
+        return {batch for batch in held if batch.plain_sets or not all(map(can_read, batch.commands))}
+
+    def holds_more_than(self, limit_s: float) -> bool:
+        """Whether the held commands that are costly take longer than `limit_s` together."""
+        costs = (self._budget.costs.of(args) for batch in self._inflight.held for args in batch.commands)
+        return any(total_s > limit_s for total_s in accumulate(costs))
 
     def _costs_of(self, ready: _BySender) -> dict[Any, float]:
         return {sender: self._inflight.held[batches[0]].cost_s for sender, batches in ready.items()}
@@ -192,12 +207,12 @@ class Turns:
         cost_s = index_share = 0.0
         for batch in (each for sender in self._line.next_turn(self._costs_of(ready)) for each in ready[sender]):
             held = inflight.held[batch]
-            if taken and (cost_s + held.cost_s > self.turn_s or index_share >= 1 or not _may_join(taken[0], batch)):
+            if taken and (cost_s + held.cost_s > self.turn_s_max or index_share >= 1 or not _may_join(taken[0], batch)):
                 break
             del inflight.held[batch]
             self._line.serve(held.sender)
             taken.append(batch)
-            count, batch_s = self._count_fitting(batch, held.sender, self.turn_s - cost_s)
+            count, batch_s = self._charge_turn(batch, held.sender, self.turn_s_max - cost_s)
             cost_s += batch_s
             rest = splitting.cut(batch, count) if count < len(batch.sinks) else None
             if held.indexes:
@@ -205,14 +220,14 @@ class Turns:
             if rest is not None:
                 inflight.held = {rest: held} | inflight.held
                 break
-        if cost_s >= self.turn_s / 2 or (inflight.held and not index_share):
-            self._budget.note_contention()
         turn = splitting.join(taken)
+        if cost_s - CHEAP_S * len(turn.sinks) >= self.turn_s_max / 2:  # assumed costs would prolong it forever
+            self._budget.note_contention()
         turn.turn_s = cost_s or CHEAP_S
         return turn
 
-    def _count_fitting(self, batch: ClientBatch, sender: Any, room_s: float) -> tuple[int, float]:
-        """Returns how many commands of `batch` a turn with `room_s` takes, which is at least one, and their cost."""
+    def _charge_turn(self, batch: ClientBatch, sender: Any, room_s: float) -> tuple[int, float]:
+        """Counts the first commands of `batch` that fit `room_s`, or one, as served. Returns their number and cost."""
         budget, total_s = self._budget, 0.0
         for count, args in enumerate(batch.commands):
             cost_s = budget.costs.of(args) or CHEAP_S
@@ -231,12 +246,13 @@ class Turns:
         if not self._senders:
             return
         self._drop_departed()
-        for_index = set(overtaking.split(inflight.held, self._throttle.waiting().__contains__)[1])
+        for_index = set(self._split_held(self._throttle.waiting())[1])
         has_indexed, is_notice_due = self._throttle.take_progress(), now >= self._notify_at
+        is_paused = self._backlog.are_writes_paused()
         if is_notice_due:
             self._notify_at = now + _NOTIFY_EVERY_S
         for batch in list(inflight.held):
-            if has_indexed or (has_progress and batch not in for_index):
+            if has_indexed or is_paused or (has_progress and batch not in for_index):
                 batch.deadline = max(batch.deadline, now + self._batcher.timeout_s)
             if batch.deadline <= now:
                 del inflight.held[batch]
@@ -248,10 +264,11 @@ class Turns:
     def _drop_departed(self) -> None:
         inflight = self._inflight
         departed = self._line.to_drop(self._costs_of(self._review()), self._backlog.has_departed)
-        if self._line.is_overloaded:  # the last few senders are never in line, because they are in every turn
-            in_turn = self._awaited.get(self._turn, ()) if self._turn else ()
-            senders = (held.sender for held in inflight.held.values() if held.sender in in_turn)
-            departed += filter(self._backlog.has_departed, senders)
+        in_turn = self._awaited.get(self._turn, ()) if self._turn and self._line.is_overloaded else ()
+        for sender in dict.fromkeys(held.sender for held in inflight.held.values()):
+            # The last few senders are never in line, because they are in every turn.
+            if (sender in in_turn or self._backlog.drops_commands(sender)) and self._backlog.has_departed(sender):
+                departed.append(sender)
         if not departed:
             return
         inflight.close(self._batcher)  # it may have their later commands

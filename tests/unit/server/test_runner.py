@@ -29,7 +29,7 @@ from respkv.server.dispatch.order import Order
 from respkv.server.dispatch.runner import ARRIVALS_MAX, CommandRunner
 from respkv.server.limits.fairness import FOREVER, TimeSlices
 from respkv.server.metrics.stats import Stats
-from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
+from respkv.server.metrics.timekeeper import TIMED_ALONE_S, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.server import drop_connection
 from respkv.shard.overload.budget import Budget
@@ -220,8 +220,8 @@ def test_only_cheap_reads_are_answered_once_the_budget_is_spent(world: World) ->
 
 def test_a_short_pipeline_is_not_split_by_the_end_of_the_budget() -> None:
     ticks = iter(range(100))
-    world = World(clock=Clock(lambda: next(ticks) * COSTLY_S, lambda: 0.0))
-    world.budget.left_s = COSTLY_S
+    world = World(clock=Clock(lambda: next(ticks) * TIMED_ALONE_S, lambda: 0.0))
+    world.budget.left_s = TIMED_ALONE_S
     assert world.runner.execute(world.client(), [[b"STRLEN", b"a"]] * 5, 0) == []
 
 
@@ -616,8 +616,8 @@ def test_a_pipeline_of_sets_is_submitted_as_columns(world: World) -> None:
 
 def test_the_rest_of_a_pipeline_waits_when_the_time_slice_ends() -> None:
     ticks = iter(range(100))
-    world = World(clock=Clock(lambda: next(ticks) * COSTLY_S, lambda: 0.0))
+    world = World(clock=Clock(lambda: next(ticks) * TIMED_ALONE_S, lambda: 0.0))
     client = world.client()
     commands = [[b"STRLEN", b"a"] for _ in range(3)]
-    assert world.runner.execute_burst(client, commands, 100, (next(ticks) + 3.5) * COSTLY_S) == commands[2:]
+    assert world.runner.execute_burst(client, commands, 100, (next(ticks) + 3.5) * TIMED_ALONE_S) == commands[2:]
     assert client.replies() == b":1\r\n" * 2

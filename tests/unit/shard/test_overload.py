@@ -82,3 +82,8 @@ def test_a_request_that_another_shard_has_begun_is_completed():
     line.to_drop(costs, lambda sender: sender == 0)
     other.serve(7)
     assert line.next_turn(costs)[0] == 7
+
+
+def test_a_pop_may_be_costly_only_with_a_count():
+    assert signature_of(words("LPOP a")) is None
+    assert signature_of(words("LPOP a 10000")) is not None

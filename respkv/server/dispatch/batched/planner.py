@@ -41,7 +41,7 @@ from respkv.server.dispatch.handlers import Handlers
 from respkv.server.dispatch.hooks import for_shard
 from respkv.server.dispatch.order import Order, is_answered_in_order
 from respkv.server.dispatch.shards import has_writes_in_flight, read_local, read_together
-from respkv.server.metrics.timekeeper import COSTLY_S, TRANSACTION, Timekeeper
+from respkv.server.metrics.timekeeper import TIMED_ALONE_S, TRANSACTION, Timekeeper
 from respkv.server.routing import SlotRouter
 from respkv.server.session.transaction import WATCHED_MAX
 from respkv.shard.handle import ShardHandle
@@ -217,7 +217,7 @@ class Planner:
             return False
         for key, fingerprint, version in zip(keys, found[::2], found[1::2], strict=True):
             session.watched.setdefault(key, Watched(key, fingerprint, version))
-        if (took_s := self._now() - began_at) >= COSTLY_S:
+        if (took_s := self._now() - began_at) >= TIMED_ALONE_S:
             self._timekeeper.took(connection, command.spec, args, took_s)
         self._stats.batched[command.spec] += 1
         batch.replies.append(OK)

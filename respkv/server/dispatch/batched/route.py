@@ -38,7 +38,7 @@ from respkv.server.dispatch.cross_shard.route import CrossShardRoute
 from respkv.server.dispatch.hooks import Hooks, for_shard
 from respkv.server.dispatch.order import Order
 from respkv.server.dispatch.shards import NOT_LOCAL, NotLocal, admits, has_oversized_value, read_local, read_together
-from respkv.server.metrics.timekeeper import COSTLY_S, Timekeeper
+from respkv.server.metrics.timekeeper import TIMED_ALONE_S, Timekeeper
 from respkv.server.session.request import Request
 from respkv.server.session.session import Session
 from respkv.shard.handle import ShardHandle
@@ -294,7 +294,7 @@ class BatchedRoute:
         except Damaged:
             value = False
         ended_at = self._now()
-        if ended_at - began_at >= COSTLY_S:
+        if ended_at - began_at >= TIMED_ALONE_S:
             self._timekeeper.took(connection, _GET, args, ended_at - began_at)
         return value, ended_at
 
@@ -334,7 +334,7 @@ class BatchedRoute:
         if len(encoded) > LARGE_REPLY_BYTES:
             encoded = self._admitted(connection, args, encoded)
         ended_at = self._now()
-        if ended_at - began_at >= COSTLY_S:
+        if ended_at - began_at >= TIMED_ALONE_S:
             self._timekeeper.took(connection, spec, args, ended_at - began_at)
         if handle is not None:
             handle.command_counts[session.cluster_view] += 1
