@@ -24,6 +24,7 @@ PROMPT_S = 0.25
 TIMEOUT_S = 1.0
 SLOW_WRITE, SLOW_READ = "LREM big 0 x", "LPOS big x"
 
+pytestmark = pytest.mark.slow
 through_any_node = pytest.mark.parametrize("node", ["a", "b", pytest.param("d", marks=pytest.mark.campaign)])
 
 
