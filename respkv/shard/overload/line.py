@@ -44,10 +44,13 @@ class Line:
 
     Attributes:
         since: when each sender joined, in that order. The owner adds and removes them.
+        work_since: the arrival of the oldest waiting work, if the owner knows it. A sender with a long pipeline joins
+            again after each turn.
     """
 
     def __init__(self, now: Callable[[], float], stats: LineStats) -> None:
         self.since: dict[Any, float] = {}
+        self.work_since = inf
         self._now = now
         self._turns = 0
         self._overloaded_at = -inf
@@ -58,8 +61,8 @@ class Line:
 
     @property
     def delay_s(self) -> float:
-        """How long the oldest sender has waited."""
-        return self._now() - next(iter(self.since.values())) if self.since else 0.0
+        """How long the oldest work has waited."""
+        return self._now() - min(self.work_since, next(iter(self.since.values()))) if self.since else 0.0
 
     @property
     def is_overloaded(self) -> bool:
@@ -95,7 +98,7 @@ class Line:
         if not self.is_overloaded:
             self._patience_s = inf
         if sum(costs.values()) - max(costs.values(), default=0.0) >= OVERLOAD_COST_S and (
-            self.is_overloaded or now - min(map(self.since.__getitem__, costs)) >= OVERLOAD_DELAY_S
+            self.is_overloaded or now - min(self.work_since, *map(self.since.__getitem__, costs)) >= OVERLOAD_DELAY_S
         ):
             self._overloaded_at = now
         departed = list(filter(has_departed, costs)) if self.is_overloaded else []

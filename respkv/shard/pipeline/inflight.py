@@ -113,11 +113,12 @@ _WITH_QUERY: Final = (Awaiting.RESPONSE_OR_QUERY, Awaiting.LOG_OR_QUERY, Awaitin
 
 
 class Held(NamedTuple):
-    """Describes a held batch: its sender, the search indexes that it waits for, and the cost of its next turn."""
+    """A held batch's sender, the search indexes that it waits for, the cost of its next turn, and when it was held."""
 
     sender: Any
     indexes: frozenset[bytes]
     cost_s: float
+    since: float
 
 
 class Lateness(Enum):

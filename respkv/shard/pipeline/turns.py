@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 from itertools import accumulate
+from math import inf
 from typing import Any, Final
 
 from respkv import errors
@@ -152,7 +153,8 @@ class Turns:
             return None
         self._senders.add(sender)
         self._line.join(sender)
-        return Held(sender, indexes, max([min(sum(costs) + CHEAP_S * len(costs), self.turn_s_max), *costs[:1]]))
+        cost_s = max([min(sum(costs) + CHEAP_S * len(costs), self.turn_s_max), *costs[:1]])
+        return Held(sender, indexes, cost_s, self._budget.now())
 
     # -- turns
 
@@ -177,6 +179,7 @@ class Turns:
         senders = dict.fromkeys(each.sender for each in held.values())
         self._senders = busy.union(senders)
         line.since = {sender: since for sender, since in line.since.items() if sender in senders and sender not in busy}
+        line.work_since = min((each.since for each in held.values() if not each.indexes), default=inf)
         ready: _BySender = {}
         for batch in self._split_held(self._throttle.waiting() | self._paused())[0]:
             if (sender := held[batch].sender) not in busy:

@@ -54,3 +54,12 @@ def test_cheap_pipelines_do_not_prolong_contention(sim, node):
             client.replies(300)
         sim.run(1)
     assert not any(sim.handle(name).budget.is_contended for name in "ab")
+
+
+def test_the_long_pipelines_of_a_few_departed_clients_are_dropped(sim):
+    clients = [sim.send("a", *PAIR * 30) for _ in range(7)]
+    sim.run(0.3)
+    for client in clients:
+        client.socket.close()
+    sim.run(3)
+    assert int(sim.call("a", "GET done")) < 30
