@@ -392,7 +392,7 @@ class InFlightBatches:
         """Moves the deadline of a batch whose leader has reported a delay."""
         forward.batch.deadline, self.has_progress = deadline, True
         for batch in self.queue:
-            batch.deadline = max(batch.deadline, deadline)
+            batch.deadline = max(batch.deadline, self._new_deadline())
         if forward.lateness is Lateness.ON_TIME:
             forward.lateness = Lateness.DELAYED
 
