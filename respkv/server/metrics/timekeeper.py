@@ -31,7 +31,7 @@ from respkv.server.metrics.stats import Stats
 from respkv.server.session.session import command_name
 from respkv.shard.protocol.cross_shard import CROSS_OP
 from respkv.shard.protocol.operations import EVICT_OP, EXPIRE_OP
-from respkv.shard.protocol.runs import command_of
+from respkv.shard.protocol.runs import AS_OP, command_of
 from respkv.shard.protocol.transaction import EXEC_OP, transaction_of
 from respkv.system.clock import Clock
 
@@ -136,6 +136,8 @@ class Timekeeper:
         args = command_of(list(args))[1]
         if args[0] == CROSS_OP and len(commands := transaction_of(args).commands) == 1:
             args = command_of(commands[0])[1]
+        if args[0] == AS_OP:  # a restricted user's script
+            args = args[2:]
         spec = COMMANDS.get(args[0])
         if spec is None:
             self._record_slow_operation(client, args, seconds)
