@@ -2,13 +2,17 @@
 
 import pytest
 
+from respkv.cluster.map import NEWEST_VERSION
+from respkv.peers.messages import Greeting
 from respkv.server.events.follow_ups import HOLD_REPLY, RELEASE_REPLY
 from respkv.server.events.peer_messages import CHANGED, EVENT_SUBSCRIPTION
 from respkv.shard.protocol.messages import FORWARD, FORWARDED, OUTCOME_QUERY, SERVED, Delayed
+from respkv.tunables import DEFAULT_TUNABLES
 from tests.scenarios.server.pushes import SET_AND_PUBLISH, invalidation, is_silent, release_later, subscribe, tracking
 from tests.sim.cluster import Sim
 from tests.support.replies import error
 
+UNLOGGED = bytes(DEFAULT_TUNABLES.entry_replies_bytes_max + 1)
 FAULTS = {
     "broken link": lambda sim: sim.disconnect("a", "c"),
     "new leader": lambda sim: sim.isolate("a"),
@@ -138,7 +142,8 @@ DELAYING = {"script": ["EVAL", SET_AND_PUBLISH, 1, "k"], "large reply": "GETDEL 
 
 def share_delayed_batch(sim, cause, command):
     """Sends `command` in a batch that awaits its response because of another client. Returns a client and the hold."""
-    sim.call("a", ["SET", "large", "x" * 100_000])
+    sim["a"].greeting = Greeting(NEWEST_VERSION, protocol=1)  # it cuts no batch, so the next one does not wait
+    sim.call("a", ["SET", "large", UNLOGGED])
     client, other = sim.connect("c"), sim.connect("c")
     hold = sim.hold(FORWARDED, SERVED, sources="a", targets="c")
     other.send(DELAYING[cause])
@@ -253,7 +258,7 @@ def test_a_client_is_told_if_its_large_element_is_lost_with_the_leader():
         client = sim.send("c", "BLPOP queue 0")
         sim.run(0.1)
         hold = sim.hold(SERVED)
-        sim.call("a", ["RPUSH", "queue", "x" * 100_000, "next"])
+        sim.call("a", ["RPUSH", "queue", UNLOGGED, "next"])
         sim.run(2)
         sim.hold(FORWARD, targets="a")
         sim.restart("b")
