@@ -133,16 +133,16 @@ class Suspender:
         if self._execution is None:
             self._execution = greenlet(_execute_forever)
             self._execution.switch()
-        return self._switch(function)
+        return self._switch(function, SLICE_S)
 
-    def resume(self) -> bool:
-        """Continues the suspended execution and returns whether it has finished."""
-        return self._switch(None)
+    def resume(self, slice_s: float = 0.0) -> bool:
+        """Continues the suspended execution, for `slice_s` if that exceeds `SLICE_S`. Returns whether it ended."""
+        return self._switch(None, max(slice_s, SLICE_S))
 
-    def _switch(self, function: Callable[[], None] | None) -> bool:
+    def _switch(self, function: Callable[[], None] | None, slice_s: float) -> bool:
         """Gives the greenlet one time slice, and returns whether its execution has finished."""
         assert self._execution is not None
-        self._deadline = self.now() + SLICE_S
+        self._deadline = self.now() + slice_s
         self._fetcher.on_cold = self.wait_for
         try:
             if self._execution.switch(function):

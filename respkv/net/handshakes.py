@@ -16,10 +16,12 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from respkv.net import resolver
-from respkv.net.listener import ACCEPTS_PER_ITERATION, no_address_error, open_each
+from respkv.net.listener import no_address_error, open_each
 from respkv.net.pending import PendingConnections
 
 HANDSHAKE_S: Final = 10.0  # for a client's TLS handshake
+HANDSHAKES_PER_ITERATION: Final = 4
+"""A TLS handshake takes milliseconds of the event loop, and clients that time out under overload all reconnect."""
 _RETRY_S: Final = 0.1
 _SHORTAGES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -100,7 +102,7 @@ class HandshakeListener(Generic[_Protocol]):
             self._loop.add_reader(sock.fileno(), self._accept, sock)
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(ACCEPTS_PER_ITERATION):
+        for _ in range(HANDSHAKES_PER_ITERATION):
             if not self._pending.has_room:
                 self._pending.trim()
                 return

@@ -23,6 +23,7 @@ from respkv.net import handshakes, shared_port, tls
 from respkv.net.handshakes import HandshakeListener
 from respkv.net.listener import listen, listen_unix, serve
 from respkv.net.pending import PendingConnections
+from respkv.system import platform
 
 log = structlog.get_logger()
 
@@ -100,6 +101,8 @@ class ClientListeners:
         return HandshakeListener(sockets, pending, factory, self._handshake)
 
     async def _handshake(self, protocol: asyncio.BaseProtocol, sock: socket.socket, _address: object) -> bool:
+        if platform.has_hung_up(sock.fileno()):  # it gave up in the listen queue
+            return False
         with suppress(OSError):
             await handshakes.attach(protocol, sock, self._context, handshakes.HANDSHAKE_S)
             return True

@@ -78,7 +78,7 @@ class OverloadMonitor:
             if line.since:
                 self._delay_s = max(self._delay_s, line.delay_s)
                 self._peak_delay_s = max(self._peak_delay_s, self._delay_s)
-        if now >= self._began_at + WINDOW_S:
+        if now >= self._began_at + WINDOW_S and (self._commands.seconds or not self._delay_s):  # a turn may take longer
             self._end_window(now)
 
     def _name_of(self, sender: object) -> bytes:

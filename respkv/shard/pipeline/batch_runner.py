@@ -121,6 +121,8 @@ class BatchRunner:
         is_slow = False
         if execution.is_suspended:
             is_slow = execution.is_slow or execution.is_delayed
+            if execution.is_slow and execution.is_delayed and not execution.has_awaited_disk:
+                budget.note_contention()  # more such commands may be waiting, on any node
         else:
             budget.left_s -= result.took_s
         if budget.is_contended and not execution.has_awaited_disk:

@@ -25,6 +25,7 @@ from respkv.shard.state.machine import Machine
 from respkv.shard.state.prefetching import Prefetcher
 from respkv.storage.fetching import Fetch
 
+SLICE_S_MAX: Final = 0.025
 NOTIFY_AFTER_S: Final = 0.1  # forwarding nodes learn of a slow execution after this long, and then once a second
 
 
@@ -94,6 +95,7 @@ class Execution:
         self._announce_stall = announce_stall
         self._slices = 0  # how often it has entered `AWAITS_SLICE`
         self._suspended_at = 0.0
+        self._suspended_cpu_s = 0.0  # the thread's CPU time at the end of the last time slice
         self._notify_at = 0.0  # when to send the next delay notice to forwarding nodes
         self._lookahead: Fetch | None = None
         self._look_ahead_at = 0.0
@@ -131,8 +133,12 @@ class Execution:
         self._on_suspended()
 
     def resume(self) -> bool:
-        """Resumes the suspended execution, and returns whether it has finished."""
-        if not self._machine.suspender.resume():
+        """Resumes the suspended execution, and returns whether it has finished.
+
+        Its time slice grows with the other work on the event loop, because all writes wait for it.
+        """
+        others_s = self._group.clock.cpu_s() - self._suspended_cpu_s
+        if not self._machine.suspender.resume(min(others_s / 2, SLICE_S_MAX)):
             self._enter(self._reason())
             self._on_suspended()
             return False
@@ -178,6 +184,7 @@ class Execution:
         """Schedules the next time slice. In the other states, a peer's message or the fetch wakes the shard."""
         machine, reader = self._machine, self._local.reader
         assert reader is not None
+        self._suspended_cpu_s = self._group.clock.cpu_s()
         reader.scripts.running = machine.scripts.running  # for SCRIPT KILL and FUNCTION STATS
         if self.state is State.AWAITS_DISK:
             self.has_awaited_disk = True

@@ -104,8 +104,8 @@ class Turns:
     def _screen_queue(self, behind: set[Any]) -> None:
         """Holds the queued commands that have turned out to be costly, and those of the senders `behind`."""
         inflight, measurements = self._inflight, self._budget.costs.measurements
-        if any(batch.is_retried for batch in inflight.queue):  # later commands of its senders may be in flight
-            return
+        if (inflight.proposals or inflight.forwards) and any(batch.is_retried for batch in inflight.queue):
+            return  # later commands of its senders may be in flight, and return to the queue too
         parts: dict[ClientBatch, Held] = {}
         for batch in inflight.queue.copy():
             if batch.origin is None and (behind or batch.screened_with != measurements):
@@ -249,6 +249,8 @@ class Turns:
         if not self._senders:
             return
         self._drop_departed()
+        if self.holds_more_than(self.turn_s_max):  # keeps the costs through a long turn or an election
+            self._budget.note_contention()
         for_index = set(self._split_held(self._throttle.waiting())[1])
         has_indexed, is_notice_due = self._throttle.take_progress(), now >= self._notify_at
         is_paused = self._backlog.are_writes_paused()

@@ -4,6 +4,7 @@ import pytest
 
 from tests.sim.cluster import Sim
 from tests.sim.costs import charge
+from tests.sim.executions import SLICE_S, make_next_execution_endless
 
 PAIR = ["LREM big 0 x", "INCR done"]
 
@@ -63,3 +64,32 @@ def test_the_long_pipelines_of_a_few_departed_clients_are_dropped(sim):
         client.socket.close()
     sim.run(3)
     assert int(sim.call("a", "GET done")) < 30
+
+
+def test_the_slow_script_of_a_restricted_user_enters_the_slow_log(sim):
+    sim.call("a", "ACL SETUSER app on nopass ~big +@all")
+    sim.connect("a").pipeline("AUTH app x", ["EVAL", "return redis.call('LREM', KEYS[1], 0, 'x')", 1, "big"])
+    assert b"EVAL" in [entry[3][0] for entry in sim.call("a", "SLOWLOG GET")]
+
+
+def test_commands_that_are_retried_after_an_election_still_take_turns(sim):
+    sim["a"].pause(60)
+    for node in "bc":
+        for depth in (20, 21, 45):  # each fills a batch that may be in flight with the earlier ones
+            sim.send(node, *[PAIR[0]] * depth)
+            sim.run(0.01)
+    sim.run_until(lambda: any(sim.handle(node).leads for node in "bc"))
+    sim.run(0.3)
+    for node in "bc":
+        assert sim.send(node, "SET key value").outcome(within_s=0.4) == b"OK"
+
+
+def test_a_slow_command_keeps_its_share_of_a_busy_event_loop(sim):
+    suspender, slices = sim.replica("a").machine.suspender, []
+    resume = suspender.resume
+    suspender.resume = lambda slice_s: slices.append(slice_s) or resume(slice_s)
+    make_next_execution_endless(sim.replica("a"))  # the node is busy for `SLICE_S` between its time slices
+    sim.send("a", "INCR done")
+    sim.run(0.2)
+    sim.kill("a")
+    assert max(slices) >= SLICE_S / 3
