@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from respkv.histogram import Histogram
+from respkv.shard.state.recent_writes import RecentWrites
 from respkv.shard.state.watches import KEYS_BYTES_MAX, Watches
 from respkv.storage import delta
 from respkv.storage.bitcask.hint import Hint
@@ -129,7 +130,7 @@ def test_long_keys_that_are_missing_raw_or_watched(shard: Any) -> None:
     with keeping_at_most(1 << 20):
         assert not any(shard.engine.find(b"{tag}" + key) for key in long_keys(50))
         shard.db._raws.note(long_keys(50))
-    watches = Watches(stopped_clock())
+    watches = Watches(stopped_clock(), RecentWrites(0, 1 << 20))
     with keeping_at_most(1.2 * KEYS_BYTES_MAX):
         for key in long_keys(400):
             watches.issue(shard.db, [b"{tag}" + key])
