@@ -7,6 +7,7 @@ They also wait while the process is *busy*: work has advanced its clocks, and th
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
@@ -30,7 +31,7 @@ from respkv.raft.journal import Journal
 from respkv.reply import RespError
 from respkv.server.server import Server
 from respkv.storage import Bitcask
-from respkv.storage.errors import Failed
+from respkv.storage.errors import Damaged, Failed
 from respkv.system.clock import Clock
 from tests.sim.disk import Image, Injected, ProcessDied, SimDisk
 from tests.sim.fetching import DiskReads, SimFetchPool
@@ -54,6 +55,12 @@ def address_of(name: str) -> Node:
 
 def _raise(_connection: Any, error: Exception) -> None:
     raise error
+
+
+def _was_corrupted_during_install(error: BaseException) -> bool:
+    """Whether RocksDB could not reopen a snapshot that it had just verified. The next start repairs the replica."""
+    callers = (frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__))
+    return isinstance(error, Damaged) and "move_to" in callers
 
 
 class SimNode:
@@ -371,6 +378,8 @@ class SimNode:
         )
         if isinstance(error, manifest.WrongDirectory) and self.expects_refusal:
             self.expects_refusal, self.refusal = False, str(error)
+        elif self.world.parameters.corrupts and _was_corrupted_during_install(error):
+            pass
         elif not is_admission_error and not isinstance(error, Injected | Failed if self.disk.has_failed else ()):
             self.world.invariants.node_failed(self, error)
         self.world.event_log.record(self.name, "stops", str(error).replace(str(self.world.root), ""))
