@@ -168,7 +168,8 @@ class ReplicaSet:
                 self._on_invitation(peer, message)
             elif replica is not None and isinstance(message, Dismissal):
                 self._dismissed_at[message.shard] = max(self._dismissed_at.get(message.shard, 0), message.index)
-        if replica is not None:
+        # A removed replica may wait to be dropped. If it acknowledged entries, it could be made a voter again first.
+        if replica is not None and not replica.is_removed:
             replica.receive(peer, fields)
 
     def link_up(self, peer: str) -> None:

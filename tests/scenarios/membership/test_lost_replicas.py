@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from respkv.raft.messages import APPEND, DISMISSAL, INVITATION, PREVOTE, VOTED
+from tests.sim.cluster import Sim
 from tests.sim.data_loss import wipe
 from tests.sim.members import (
     SHARD,
@@ -176,3 +177,17 @@ def test_a_follower_that_loses_unsynced_entries_is_not_taken_for_an_old_copy():
         sim.run(2.0)
         sim.restart("d", power=True)
         sim.run(1.0)
+
+
+def test_a_replica_that_waits_to_be_dropped_is_not_made_a_voter_again():
+    with Sim(nodes=2, replicas=1) as sim:
+        sim.call("a", "SET key value")
+        sim["a"].server.may_drop = lambda _shard: False  # as while its clients await outcomes
+        sim.operate("MOVE 0 a b")
+        sim.run_until(lambda: sim.replica("a").is_removed)
+        sim.operate("MOVE 0 b a", wait=False)
+        sim.run(2)
+        del sim["a"].server.may_drop
+        sim.wait_for_change()
+        sim.run(0.5)
+        assert sim.call("b", "GET key") == b"value"
