@@ -231,6 +231,8 @@ class Client:
         # Halted followers cannot take over from a leader with a corrupt record.
         may_halt = parameters.fills_disks or parameters.degrades
         may_be_corrupt = parameters.corrupts or (may_halt and self.world.lacked_successor_at >= operation.invoked)
+        # Neither can those that need a snapshot, while the others are unreachable.
+        may_be_corrupt = may_be_corrupt or self.world.reached_only_laggards_at >= operation.invoked
         if error and may_be_corrupt and str(reply).startswith(CORRUPT_VALUE):
             self.world.event_log.counts["refused as corrupt"] += 1
             operation.complete(self.world.now, Failure("CORRUPT"))

@@ -245,6 +245,14 @@ def _corruption_seams(world: World) -> list[tuple[Any, str, Any]]:
     def has_intact_copy(self: ShardHandle, corruption: Damaged) -> bool:
         if self.leads and not able_successors(self.group):
             world.lacked_successor_at = world.now
+            group, others = (
+                self.group,
+                [node.replicas[self.shard] for node in world.up() if self.shard in node.replicas],
+            )
+            lagging = {each.group.id for each in others if each.group.log.last_index < group.log.base_index}
+            reached = {name for name in group.other_voters if group.is_connected(name) and group.is_responsive(name)}
+            if reached and reached <= lagging:
+                world.reached_only_laggards_at = world.now
         return ask(self, corruption)
 
     ask = ShardHandle.has_intact_copy

@@ -102,6 +102,7 @@ class World:
         )
         self.corruption = on_a_majority(self) if parameters.loses_copies else on_a_minority(self)
         self.lacked_successor_at = -1.0  # when a command last met corruption while no replica could take over
+        self.reached_only_laggards_at = -1.0  # likewise, because all reachable followers needed a snapshot
         self.history = History()
         self.watched_execs: list[WatchedExec] = []
         self.abandoned_pops: list[
