@@ -1,4 +1,8 @@
-"""Counts the Python calls and bytecode instructions of respkv and pysyncobj on the simulated cluster."""
+"""Counts the Python calls and bytecode instructions of respkv and pysyncobj on the simulated cluster.
+
+Counts are kept by (role, module, function). A node's *role* is `client` if clients are connected to it, or else
+`leader` if it leads a shard, or else `other`.
+"""
 
 import re
 import sys
@@ -16,7 +20,10 @@ from tests.sim.cluster import Sim
 WORKLOADS = {each.key: (each.command, each.fill) for each in ONE_NODE if each.key in MEAN_WORKLOADS} | {
     "lock": (THREE_NODES[2].command, ""),
     "multi": ("MULTI ; INCR counter:%k ; SET %k %v ; EXEC", ""),
+    "mget": ("MGET a:%k b:%k c:%k d:%k e:%k", " ; ".join(f"SET {prefix}:%k %v" for prefix in "abcde")),
+    "mset": ("MSET a:%k %v b:%k %v", ""),
 }
+ROLES = ("client", "leader", "other")
 ROUNDS = 3
 
 
@@ -37,16 +44,29 @@ def _exchange(wires, template, pipeline, turn=0):
     return len(wires) * len(commands)
 
 
+def _client_nodes(sim, via):
+    """Returns the nodes to connect to: all, or the leader, a follower or a node without a replica of shard 0."""
+    if via == "all":
+        return sim.running
+    leader, *followers = replicas = sim.world.topology.shards[0].replicas
+    others = [name for name in sim.running if name not in replicas]
+    if names := {"leader": [leader], "follower": followers, "no-replica": others}[via]:
+        return names[0]
+    raise ValueError(f"--via {via} needs more nodes")
+
+
 @contextmanager
-def _counting():
-    """Yields the calls and the instructions of the block, by (module, function)."""
+def _counting(sim, client_nodes):
+    """Yields the calls and the instructions of the block."""
     calls, instructions = Counter(), Counter()
+    roles = dict.fromkeys(sim.leaders, "leader") | dict.fromkeys(client_nodes, "client")
 
     def trace(frame, _event, _argument):
         module = frame.f_globals.get("__name__", "")
         if module.partition(".")[0] not in ("respkv", "pysyncobj"):
             return None
-        key = module, frame.f_code.co_name
+        node = sim.world.current
+        key = roles.get(node and node.name, "other"), module, frame.f_code.co_name
         calls[key] += 1
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
 
@@ -69,19 +89,20 @@ def _log_entries(sim, shards):
     return sum(sim.replica(sim.leader(shard), shard).group.log.last_index for shard in range(shards))
 
 
-def measure(template, fill, profile, clients, pipeline, nodes, shards):
-    """Returns the commands, the log entries, and all nodes' calls and instructions by (module, function)."""
-    with Sim(nodes=nodes, shards=shards) as sim:
+def measure(template, fill, profile, clients, pipeline, nodes, shards, via="leader", rounds=ROUNDS):
+    """Returns the commands, the log entries, the calls and the instructions. `clients` is the number per node."""
+    with Sim(nodes=nodes, shards=shards, follow_clients=False) as sim:
+        client_nodes = _client_nodes(sim, via)
         check(sim.call("a", CREATE_USER))
         for script in SCRIPTS.values():
             check(sim.call("a", ["SCRIPT", "LOAD", script]))
-        wires = [sim.connect("a") for _ in range(clients)]
+        wires = [sim.connect(name) for name in client_nodes for _ in range(clients)]
         for setup in [*PROFILES[profile].setup, *filter(None, [fill])]:
             _exchange(wires, setup, pipeline if setup == fill else 1)
         _exchange(wires, template, pipeline, turn=1)
         before = _log_entries(sim, shards)
-        with _counting() as counted:
-            commands = sum(_exchange(wires, template, pipeline, turn) for turn in range(2, 2 + ROUNDS))
+        with _counting(sim, client_nodes) as counted:
+            commands = sum(_exchange(wires, template, pipeline, turn) for turn in range(2, 2 + rounds))
         return commands, _log_entries(sim, shards) - before, *counted
 
 
@@ -95,7 +116,7 @@ def measure_request(request, setup, shards):
     ):
         clients.run(traffic.preparation())
         turns, before = traffic.turns(ROUNDS), _log_entries(sim, shards)
-        with _counting() as counted:
+        with _counting(sim, node) as counted:
             clients.run(turns)
         return ROUNDS * setup.clients, _log_entries(sim, shards) - before, *counted
 
@@ -121,13 +142,28 @@ def request_table(chosen, setup, shard_counts, functions):
 
 
 def report(commands, entries, calls, instructions, functions, limit=10, unit="command"):
-    """Yields the totals, then a table of the `limit` most expensive modules or functions; None lists all."""
+    """Yields the totals, then each role's `limit` most expensive modules or functions; None lists all."""
     total_calls, total = calls.total(), instructions.total()
     per_entry = f"; {total_calls / entries:.0f} and {total / entries:.0f} per log entry" if entries else ""
     yield f"{total_calls / commands:.1f} calls and {total / commands:.0f} instructions per {unit}{per_entry}"
+    roles = [role for role in ROLES if _of_role(calls, role)]
+    if len(roles) == 1:
+        yield from _table(commands, entries, calls, instructions, functions, limit, unit)
+        return
+    for role in roles:
+        own_calls, own = _of_role(calls, role), _of_role(instructions, role)
+        yield f"role {role}: {own_calls.total() / commands:.1f} calls and {own.total() / commands:.0f} instructions"
+        yield from _table(commands, entries, own_calls, own, functions, limit, unit)
+
+
+def _of_role(counter, role):
+    return Counter({key: count for key, count in counter.items() if key[0] == role})
+
+
+def _table(commands, entries, calls, instructions, functions, limit, unit):
     grouped_calls, grouped = Counter(), Counter()
     for key, count in instructions.items():
-        name = ":".join(key) if functions else key[0]
+        name = ":".join(key[1:]) if functions else key[1]
         grouped[name] += count
         grouped_calls[name] += calls[key]
     divisors = {unit: commands, "log entry": entries} if entries else {unit: commands}

@@ -27,12 +27,18 @@ def test_counts_repeat_across_processes():
 def test_only_the_server_is_counted_and_clients_share_an_entry():
     commands, entries, calls, instructions = counts.measure("INCR %k", "", "default", 5, 1, 1, 1)
     assert (commands, entries) == (5 * counts.ROUNDS, counts.ROUNDS)
-    assert {module.partition(".")[0] for module, _ in calls} <= {"respkv", "pysyncobj"}
+    assert {module.partition(".")[0] for _, module, _ in calls} <= {"respkv", "pysyncobj"}
     assert instructions.total() > calls.total() > commands
 
 
+@pytest.mark.parametrize(("via", "role"), [("leader", "client"), ("follower", "leader"), ("no-replica", "leader")])
+def test_a_read_is_counted_for_the_node_that_executes_it(via, role):
+    _, _, calls, _ = counts.measure(*counts.WORKLOADS["zrange"], "default", 2, 1, 4, 1, via)
+    assert {found for found, _, function in calls if function == "zrange"} == {role}
+
+
 def test_modules_are_listed_per_command_and_per_log_entry():
-    calls = Counter({("a", "f"): 4, ("a", "g"): 4, ("b", "f"): 2})
+    calls = Counter({("client", "a", "f"): 4, ("client", "a", "g"): 4, ("client", "b", "f"): 2})
     instructions = Counter({key: 10 * count for key, count in calls.items()})
 
     def rows(entries, limit):

@@ -83,8 +83,10 @@ def count_instructions(
     profile: Literal["default", "user", "database", "tracking", "user-database"] = "default",
     clients: PositiveInt = 50,
     pipeline: PositiveInt = 1,
-    nodes: PositiveInt = 1,
+    via: Literal["leader", "follower", "no-replica", "all"] = "leader",
+    nodes: PositiveInt | None = None,
     shards: PositiveInt = 1,
+    rounds: PositiveInt = 3,
     functions: bool = False,
     list_all: Annotated[bool, Parameter(name="--all")] = False,
 ) -> int:
@@ -94,19 +96,28 @@ def count_instructions(
     ----------
     only
         Names of workloads, separated by commas: get, setex, hgetall, incr, hset, xadd, zrange, limit, zadd, lock,
-        multi.
+        multi, mget, mset.
+    clients
+        Number of connections to each node that has clients.
+    via
+        Where the clients connect: to shard 0's leader, its follower, a node without its replica, or all nodes.
+    nodes
+        By default 1, or 3 with --via follower or all, or 4 with --via no-replica.
+    rounds
+        Number of requests per connection. With few clients, use 100 to average out the nodes' timers.
     list_all
         List every module or function, instead of the ten most expensive.
     """
     from tests.bench import counts  # only this subcommand needs the simulator
 
+    nodes = nodes or {"leader": 1, "no-replica": 4}.get(via, 3)
     for name in only.split(","):
         if name not in counts.WORKLOADS:
             raise SystemExit(f"no such workload: {name}; choose from {', '.join(counts.WORKLOADS)}")
         try:
             with redirect_stdout(None):  # the simulator prints its event log
-                result = counts.measure(*counts.WORKLOADS[name], profile, clients, pipeline, nodes, shards)
-        except ServerError as error:
+                result = counts.measure(*counts.WORKLOADS[name], profile, clients, pipeline, nodes, shards, via, rounds)
+        except (ValueError, ServerError) as error:
             raise SystemExit(f"{name}: {error}") from error
         print(f"{name}:", "\n".join(counts.report(*result, functions, None if list_all else 10)))
     return 0
