@@ -192,6 +192,19 @@ class Spec:
     replaced_by: str
     subcommands: dict[bytes, Spec] = field(default_factory=dict)
 
+    @property
+    def has_plain_keys(self) -> bool:
+        """Whether its keys are at fixed positions and not in its reply, so they may be put in their stored form."""
+        return self.kind == "data" and self.first == 1 and self.last in (1, -1) and self.keys_of is None
+
+    @property
+    def uses_only_its_keys(self) -> bool:
+        """Whether a data command names keys, and needs no other database, derived key or search index."""
+        routing = self.routing
+        if self.subcommands or routing.names_database or routing.derives_keys or routing.uses_indexes:
+            return False
+        return bool(self.key_specs) and self.fn is not None
+
     def arity_ok(self, count: int) -> bool:
         """Whether `count` arguments, the name included, are allowed."""
         arity = self.arity

@@ -36,8 +36,8 @@ class NodeBacklog(Backlog):
     def make_room(self, client: Connection | str, size: int, reserved_bytes: int) -> bool:
         return isinstance(client, str) or client.writer.memory.make_room(client, size, reserved_bytes)
 
-    def is_congested(self, client: Connection | str) -> bool:
-        return not isinstance(client, str) and client.is_write_blocked and not self._is_draining()
+    def is_congested(self, sender: object) -> bool:
+        return isinstance(sender, Connection) and sender.is_write_blocked and not self._is_draining()
 
     def has_departed(self, sender: object) -> bool:
         # A deferred message would be sent although the write before it was dropped.

@@ -12,12 +12,12 @@ from typing import Any, cast
 
 from respkv.commands.core.table import COMMANDS
 from respkv.reply import LargeBulk, Reply, RespError
-from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
+from respkv.reply_limit import LARGE_REPLY_BYTES, SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.resp.encoder import OK, encode, encode_collection, parts_of
 from respkv.server.clients.connection import Connection
 from respkv.server.clients.reply_queue import QueuedReplies
 from respkv.server.session.session import REPLY_ON
-from respkv.shard.pipeline.callers import Sink
+from respkv.shard.pipeline.callers import Sink, finish
 from respkv.shard.protocol.cross_shard import asks_for_coordinator
 
 
@@ -222,3 +222,52 @@ class CrossClientBatch(QueuedReplies):
     def encoded_for(self, connection: object) -> bytes | list[bytes]:
         reply: Any = self.replies[self.connections.index(cast("Connection", connection))]
         return reply if type(reply) is bytes else list(parts_of([reply]))
+
+
+def _is_ordinary(reply: Reply) -> bool:
+    """Whether a reply counts neither as an error nor against the limits on undelivered replies."""
+    return type(reply) in SCALARS or (type(reply) not in (RespError, LargeBulk) and not is_large(size_of(reply)))
+
+
+class CrossClientReads(CrossClientBatch):
+    """One forwarded read from each of several unpipelined clients, for any shards.
+
+    Reads have no common outcome, so each client leaves the batch with its reply, and none waits for a slow or cold
+    read of another.
+    """
+
+    __slots__ = ()
+
+    def add_read(self, connection: Connection, args: list[bytes]) -> int:
+        """Adds the read of a client whose reply queue is empty, and returns its token."""
+        self.connections.append(connection)
+        self.commands.append(args)
+        self._protocols.append(connection.session.protocol)
+        connection.reply_queue.append(self)
+        return len(self.commands) - 1
+
+    def separate(self, token: int) -> Sink:
+        connection = self.connections[token]
+        own = PipelineBatch(connection, 0, [b""], [self.commands[token]])
+        own.protocol, own.is_muted = self._protocols[token], False  # later commands may have changed the session
+        if self in (queue := connection.reply_queue):
+            queue[queue.index(self)] = own
+        return own, 0
+
+    def put(self, token: int, value: Reply) -> None:
+        connection = self.connections[token]
+        if (
+            (len(value) <= LARGE_REPLY_BYTES if type(value) is bytes else _is_ordinary(value))
+            and len(connection.reply_queue) == 1
+            and not (connection.flow.reasons or connection.closing or connection.half_closed)
+        ):
+            connection.reply_queue.clear()
+            connection.writer.post(connection, encode(value, self._protocols[token], connection.writer.short_doubles))
+            return
+        own, token = self.separate(token)
+        own.pending = 1
+        own.put(token, value)
+        finish(own)
+
+    def done(self) -> None:
+        """Does nothing, because every client has left."""

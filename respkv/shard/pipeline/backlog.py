@@ -31,8 +31,8 @@ class Backlog:
         """
         return True
 
-    def is_congested(self, client: Any) -> bool:
-        """Whether `client` must consume its earlier replies before more of its reads are forwarded to a leader."""
+    def is_congested(self, sender: Any) -> bool:
+        """Whether `sender` must consume its earlier replies before more of its reads are forwarded to a leader."""
         return False
 
     def has_departed(self, sender: Any) -> bool:

@@ -44,7 +44,7 @@ class Caller:
 
     @property
     def senders(self) -> Sequence[Any]:
-        """Those whose commands must keep their order: usually the `client`. A caller with reads has exactly one."""
+        """Those whose commands must keep their order: usually the `client`."""
         return (self.client,)
 
     def client_of(self, token: int) -> Any:

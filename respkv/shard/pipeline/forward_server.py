@@ -282,19 +282,20 @@ class ForwardServer:
 
     def _read_all(self, caller: Forwarded, commands: list[list[bytes]]) -> None:
         """Serves reads until their share of the budget is spent. The forwarding node sends the others again."""
-        budget, began_at = self._budget, self._batcher.now()
+        budget, now = self._budget, self._batcher.now
+        until = budget.until(began_at := now())
         for token, args in enumerate(commands):
             if caller.value_bytes > REPLY_BYTES_MAX and caller.declines(token):
                 break
             if caller.handles:  # an earlier read needs a log entry, and this one must not overtake it
                 self._batcher.write(caller, token, args)
-            elif self._reads.add_plain(caller, token, args):
-                continue
-            elif token and self._batcher.now() > budget.until(began_at) and not is_cheap(args):
+            elif token and now() > until and not is_cheap(args):
                 budget.note_contention()
                 caller.cut(token)
+            elif self._reads.add_plain(caller, token, args, began_at):
+                continue
             else:
                 self._reads.add(caller, token, args)
             if token >= caller.count:
                 break
-        budget.left_s -= self._batcher.now() - began_at
+        budget.left_s -= now() - began_at

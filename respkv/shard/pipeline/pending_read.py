@@ -37,6 +37,13 @@ class Read:
         self.caller.put(self.token, value)
         finish(self.caller)
 
+    def leave_shared_caller(self) -> None:
+        """Must precede its move to a batch, whose callers all wait for the batch's outcome."""
+        former = self.caller
+        self.caller, self.token = former.separate(self.token)
+        self.caller.pending += 1
+        finish(former)
+
 
 class LargeReads:
     """Serves GETs of large values one after the other, a few 1 MiB pieces per event loop iteration.

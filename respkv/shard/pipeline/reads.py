@@ -28,14 +28,12 @@ from enum import Enum, auto
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import structlog
 
 from respkv import errors
-from respkv.keyspace.prefetch import without_waiting
 from respkv.keyspace.suspension import SLICE_S, ReadTooSlow
-from respkv.keyspace.system import bucket_of, prefix_of
 from respkv.keyspace.values import ChangeInFlight, ColdRead, ReadNeedsLog
 from respkv.raft.group import Group
 from respkv.reply import RespError
@@ -49,6 +47,7 @@ from respkv.shard.pipeline.epochs import SlotEpochs
 from respkv.shard.pipeline.inflight import InFlightBatches
 from respkv.shard.pipeline.leader_hint import LeaderHint
 from respkv.shard.pipeline.pending_read import LargeReads, Read
+from respkv.shard.pipeline.plain_reads import NOT_PLAIN, read_plain
 from respkv.shard.protocol.large_values import attach_parts
 from respkv.shard.protocol.messages import (
     APPLIED,
@@ -62,7 +61,7 @@ from respkv.shard.protocol.messages import (
     require_count,
 )
 from respkv.shard.protocol.migration import outdated_routing
-from respkv.shard.protocol.runs import BY_OP, Ops, database_of
+from respkv.shard.protocol.runs import Ops
 from respkv.shard.state.local import LocalState
 from respkv.shard.state.machine import Machine
 from respkv.shard.state.prefetching import Prefetcher
@@ -78,6 +77,8 @@ ATTEMPTS_MAX: Final = 32
 _PREFETCHES_MAX: Final = 4  # per read, whose data may not fit into memory
 LONG_WAIT_S: Final = 0.02
 _SLOT_EPOCH: Final = attrgetter("slot_epoch")
+_ARGS: Final = attrgetter("args")
+_SENDER: Final = attrgetter("sender")
 _IS_SEPARATE: Final = attrgetter("is_separate")
 
 
@@ -103,10 +104,12 @@ def _by_sender(reads: Iterable[Read]) -> list[list[Read]]:
 
 
 def _may_join(read: Read, batch: ClientBatch, clients: set[Any]) -> bool:
-    return read.caller.client in clients and read.slot_epoch == batch.slot_epoch
+    return read.caller.client_of(read.token) in clients and read.slot_epoch == batch.slot_epoch
 
 
 def _prepend(batch: ClientBatch, reads: list[Read]) -> None:
+    for read in reads:
+        read.leave_shared_caller()
     sinks: list[Sink] = [(read.caller, read.token) for read in reads]
     ops = Ops([read.args for read in reads])
     batch.runs.insert(0, ops)
@@ -181,43 +184,25 @@ class Reads:
         elif result is ReadResult.TAKEN_BACK:
             finish(caller)
 
-    def add_plain(self, caller: Caller, token: int, args: list[bytes]) -> bool:
-        """A shortcut of `add` for the GET of up to 64 KiB. Returns False, having done nothing, in any other case."""
-        machine = self._state.reader
-        if self.waiting or machine is None or not self._leadership.has_lease:
+    def add_plain(self, caller: Caller, token: int, args: list[bytes], now: float) -> bool:
+        """A shortcut of `add` for a read that had arrived by `now`. Returns False if it has done nothing."""
+        if self.waiting or self._leadership.lease.lease_until <= now:
             return False
         try:
-            value = self._plain_value(args, machine)
-        except (Damaged, ColdRead):
+            reply = read_plain(self._state, args, now, only_get=self._budget.is_contended)  # `add` measures costs
+        except ReadTooSlow:
+            self._budget.note_slow_read(args, caller.on_cost)
             return False
-        if value is False:
+        except Exception:  # noqa: BLE001 - `add` executes the command again and handles the failure
             return False
-        caller.put(token, value)
+        if reply is NOT_PLAIN:
+            return False
+        caller.put(token, reply)
         return True
-
-    def _plain_value(self, args: list[bytes], machine: Machine) -> bytes | Literal[False] | None:
-        """Returns the reply to a GET straight from storage, or False if `args` needs normal execution."""
-        if args[0] == b"GET":
-            key = args[1]
-        elif args[0] == BY_OP and len(args) == 4 and args[2] == b"GET":
-            key = prefix_of(database_of(args[1])) + args[3]
-        else:
-            return False
-        if machine.db.observer is not None:
-            return False
-        cached = self._state.get_cached(key)
-        value = (
-            cached
-            if type(cached) is bytes
-            else without_waiting(machine.fetcher, self._state.get_plain, bucket_of(key), key)
-        )
-        if value is not False:
-            machine.count_lookups(value)
-        return value
 
     def _read(self, caller: Caller, token: int, args: list[bytes]) -> Read:
         batcher, now = self._batcher, self._batcher.now()
-        return Read(caller, caller.senders[0], token, args, now, now + batcher.timeout_s, batcher.slot_epoch)
+        return Read(caller, caller.sender_of(token), token, args, now, now + batcher.timeout_s, batcher.slot_epoch)
 
     def wait(self, caller: Caller, token: int, args: list[bytes], slot_epoch: int | None = None) -> None:
         """Queues a read-only command that cannot be answered now. `slot_epoch` defaults to this node's."""
@@ -225,7 +210,8 @@ class Reads:
         read = self._read(caller, token, args)
         if slot_epoch is not None:
             read.slot_epoch = slot_epoch
-        read.is_paced = self._state.fetcher.is_cold or (bool(self.waiting) and self.waiting[-1].is_paced)
+        if self._state.fetcher.is_cold or (self.waiting and self.waiting[-1].is_paced):
+            read.is_paced = True
         self.waiting.append(read)
         self._wake()
 
@@ -245,7 +231,10 @@ class Reads:
     def _answer(self, read: Read, machine: Machine) -> ReadResult:
         """Tries to answer a read from the applied state. A large value is read in pieces."""
         try:
-            if read.fetch is not None and (value := self._plain_value(read.args, machine)) is not False:
+            value: Any = NOT_PLAIN
+            if read.fetch is not None:
+                value = read_plain(self._state, read.args, self._batcher.now(), only_get=True)
+            if value is not NOT_PLAIN:
                 read.answer(value)
             elif (large := machine.large_value(read.args)) is not None:
                 self._start(read, large)
@@ -296,9 +285,9 @@ class Reads:
             return True
         if not read.is_paced:
             return False
-        client, backlog = read.caller.client, self._backlog
-        is_congested = backlog.is_congested(client) and backlog.undelivered_bytes(client) > BACKLOG_BYTES
-        return is_congested or read.sender in self._large_reads.senders
+        sender, backlog = read.sender, self._backlog
+        is_congested = backlog.is_congested(sender) and backlog.undelivered_bytes(sender) > BACKLOG_BYTES
+        return is_congested or sender in self._large_reads.senders
 
     def cold_senders(self) -> set[Any]:
         """Returns the senders of the reads that wait for the disk."""
@@ -441,11 +430,11 @@ class Reads:
         return [self._batch_of(part) for group in groups for part in _by_epoch(group)]
 
     def _batch_of(self, reads: list[Read]) -> ClientBatch:
-        for read in reads:  # later reads of the same connection wait for the batch, too
-            read.caller.handles.append(self._batcher.owner)
         batch = ClientBatch([], [], [], self._batcher.ok, min(read.deadline for read in reads), 0)
         batch.slot_epoch = reads[0].slot_epoch
         _prepend(batch, reads)
+        for caller in batch.callers:  # later reads of the same connection wait for the batch, too
+            caller.handles.append(self._batcher.owner)
         return batch
 
     def join_pending_reads(self, batch: ClientBatch) -> None:
@@ -478,7 +467,7 @@ class Reads:
         if self.asked:
             if not all(asked.is_for(name, term) for asked in self.asked.values()):
                 self.recall()
-            elif not all(asked.is_separate for asked in self.asked.values()):
+            elif not all(map(_IS_SEPARATE, self.asked.values())):
                 return True
         reads, self.waiting = self._split_congested()
         groups = self._separate(reads) if self.asked or any(map(_IS_SEPARATE, reads)) else [reads]
@@ -487,7 +476,7 @@ class Reads:
         is_connected = True
         for group in filter(None, groups):
             first = _by_epoch(group)[0]
-            request, commands = next_request(), [read.args for read in first]
+            request, commands = next_request(), list(map(_ARGS, first))
             message = ReadRequest(self._leadership.shard, request, term, commands, first[0].slot_epoch)
             if is_connected := is_connected and self._send(name, message.wire()):
                 self.asked[request] = _InFlight(request, name, term, list(first), first[0].is_separate)
@@ -527,13 +516,13 @@ class Reads:
     def _split_congested(self) -> tuple[list[Read], list[Read]]:
         """Splits the waiting reads into those to forward and those whose client must first consume earlier replies."""
         reads = self.waiting
-        congested = set(filter(self._backlog.is_congested, {read.caller.client for read in reads}))
+        congested = set(filter(self._backlog.is_congested, set(map(_SENDER, reads))))
         if not congested:
             return reads, []
-        deferred = [read for read in reads if read.caller.client in congested]
+        deferred = [read for read in reads if read.sender in congested]
         for read in deferred:
             read.deadline = max(read.deadline, self._batcher.now() + self._batcher.timeout_s)
-        return [read for read in reads if read.caller.client not in congested], deferred
+        return [read for read in reads if read.sender not in congested], deferred
 
     def on_response(self, response: ReadResponse) -> None:
         """Handles the leader's response. Raises BadMessage, without changing anything, if it is invalid."""

@@ -185,11 +185,22 @@ def can_run(args: list[bytes]) -> bool:
     return operation is not None and operation.is_valid(args)
 
 
+@cache
+def plain_reads() -> dict[bytes, Spec]:
+    """Returns, by upper-case name, the reads that use only their keys, which directly follow the name."""
+    return {
+        name: spec
+        for name, spec in COMMANDS.items()
+        if name.isupper() and spec.is_readonly and spec.has_plain_keys and spec.uses_only_its_keys
+    }
+
+
 def can_read(args: list[bytes]) -> bool:
     """Whether `args` is a read-only command or operation."""
-    args = command_of(args)[1]
-    if not args:
+    if args[0] == BY_OP and not (args := command_of(args)[1]):
         return False
+    if (spec := plain_reads().get(args[0])) is not None:
+        return spec.arity_ok(len(args))
     if args[0] in OPERATIONS:
         return OPERATIONS[args[0]].is_read(args)
     try:

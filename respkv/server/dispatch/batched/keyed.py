@@ -22,7 +22,7 @@ class KeyedCommand:
         counts: the valid numbers of arguments, including the name. It is empty for a server command.
         one_key_max: the most arguments with which the only key directly follows the name, or 0.
         key_index: the index of that key, or of a script's first key.
-        has_plain_keys: its keys are at fixed positions and not in its reply, so they may be put in their stored form.
+        has_plain_keys: that of `spec`.
     """
 
     spec: Spec
@@ -37,8 +37,7 @@ class KeyedCommand:
     @classmethod
     @cache  # the table is built again for each cluster version
     def of(cls, spec: Spec) -> KeyedCommand:
-        is_data = spec.kind == "data"
-        has_plain_keys = is_data and spec.first == 1 and spec.last in (1, -1) and spec.keys_of is None
+        is_data, has_plain_keys = spec.kind == "data", spec.has_plain_keys
         return cls(
             spec=spec,
             name=spec.name.upper().encode(),
@@ -56,12 +55,9 @@ class KeyedCommand:
 
 
 def _is_keyed(spec: Spec) -> bool:
-    routing = spec.routing
     if spec.kind != "data":
         return spec.name in _OF_TRANSACTIONS
-    if spec.subcommands or routing.names_database or routing.derives_keys or routing.uses_indexes:
-        return False
-    return bool(spec.key_specs) and spec.fn is not None and (spec.is_write or not routing.uses_scripts)
+    return spec.uses_only_its_keys and (spec.is_write or not spec.routing.uses_scripts)
 
 
 def keyed_commands(renamed: Container[bytes], cluster_version: int) -> dict[bytes, KeyedCommand]:

@@ -30,7 +30,7 @@ from respkv.keyspace.values import KEY_BYTES_MAX, ColdRead
 from respkv.reply import Reply, RespError
 from respkv.reply_limit import LARGE_REPLY_BYTES, backlog_full
 from respkv.resp.encoder import BULK_HEADERS, CRLF, NIL2, NIL3, encode
-from respkv.server.clients.batches import CrossClientBatch, PipelineBatch
+from respkv.server.clients.batches import CrossClientBatch, CrossClientReads, PipelineBatch
 from respkv.server.clients.connection import Connection
 from respkv.server.dispatch.batched.keyed import KeyedCommand, keyed_commands
 from respkv.server.dispatch.batched.parked import ParkedReads
@@ -93,6 +93,7 @@ class BatchedRoute:
         self.commands: dict[bytes, KeyedCommand] = {}
         self.unpipelined: dict[bytes, KeyedCommand] = {}
         self.parked = ParkedReads(router)
+        self._forwarded: CrossClientReads | None = None  # of the current call of `read`
         self._renamed = renamed
         self._cluster_version = FIRST_VERSION
         self._router = router
@@ -198,8 +199,8 @@ class BatchedRoute:
         `connections` and `resolved` hold the client and the `KeyedCommand` of each of `commands`. The reply is None for
         a command that is not a read or cannot be answered immediately; with `in_order`, the list ends before that
         command instead, or once the medium strings in it amount to `REPLY_BYTES_MAX`. The list also ends once a read
-        finishes at or after the deadline `until`. Without `in_order`, a cold read is submitted to its shard, and its
-        reply here is empty.
+        finishes at or after the deadline `until`. Without `in_order`, a read that is cold, or whose shard another
+        node leads, is submitted to its shard, and its reply here is empty.
 
         A GET is answered inline from the read cache, because a Python function call would add much to its cost.
         """
@@ -213,7 +214,7 @@ class BatchedRoute:
             reply = None
             try:
                 if command is None or command.spec is not _GET or len(args) != 2:
-                    reply, clock = self._execute_read(connection, command, args, now, clock)
+                    reply, clock = self._execute_read(connection, command, args, now, clock, in_order)
                 elif (handle := only or handle_of_slot[slot_of(args[1])]).lease.lease_until > now:
                     key = args[1]
                     is_valid = key >= UNRESERVED and (
@@ -238,11 +239,14 @@ class BatchedRoute:
                     elif value is None:
                         reply = NIL2 if connection.session.protocol == 2 else NIL3
                         misses += 1
+                elif not (in_order or handle.leads) and self.target(connection, command, args):
+                    reply = self._forward(connection, command, args, handle)
             except ColdRead as cold:
                 reply, clock = None if in_order else self._wait_for_disk(connection, command, args, cold), 0.0
             if reply is None and in_order:
                 break
             replies.append(reply)
+        self._forwarded = None
         if replies and only is not None:
             only.command_counts[connection.session.cluster_view] += hits + misses
         stats = self._stats
@@ -250,6 +254,14 @@ class BatchedRoute:
         stats.hits += hits
         stats.misses += misses
         return replies
+
+    def _forward(self, connection: Connection, command: KeyedCommand, args: list[bytes], handle: ShardHandle) -> bytes:
+        """Submits, for the shard's leader, the read of a client that has nothing else in flight."""
+        if (batch := self._forwarded) is None:
+            batch = self._forwarded = CrossClientReads()
+        read = self.as_pending_read(connection.session, command, args, handle)
+        handle.reads.wait(batch, batch.add_read(connection, args), read)
+        return b""
 
     def _wait_for_disk(
         self, connection: Connection, command: KeyedCommand | None, args: list[bytes], cold: ColdRead
@@ -272,7 +284,7 @@ class BatchedRoute:
         handle.command_counts[session.cluster_view] += 1
         self._stats.batched[command.spec] += 1
         args[0] = command.name
-        return for_shard(session, args)
+        return sent_by(session.database, b"", args) if session.database else args
 
     def _prepare_get(self, session: Session, command: KeyedCommand, args: list[bytes]) -> bytes:
         """Prepares a GET and returns its stored key, or b"" if the command needs the general route."""
@@ -299,11 +311,17 @@ class BatchedRoute:
         return value, ended_at
 
     def _execute_read(
-        self, connection: Connection, command: KeyedCommand | None, args: list[bytes], now: float, began_at: float
+        self,
+        connection: Connection,
+        command: KeyedCommand | None,
+        args: list[bytes],
+        now: float,
+        began_at: float,
+        in_order: bool,
     ) -> tuple[bytes | None, float]:
         """Returns the encoded reply to a read or None to decline it, and the time at which it ended, or 0.
 
-        `now` is as for `read`. `began_at` is the start time for the slow log, or 0 to read the clock.
+        `now` and `in_order` are as for `read`. `began_at` is the start time for the slow log, or 0 to read the clock.
         """
         if command is None or not command.spec.is_readonly:
             return None, 0.0
@@ -326,7 +344,9 @@ class BatchedRoute:
         except Exception:  # noqa: BLE001 - the general route executes the command again and reports the failure
             return None, 0.0
         if reply is NOT_LOCAL:
-            return None, self._now()
+            if in_order or handle is None or handle.leads:
+                return None, self._now()
+            return self._forward(connection, command, args, handle), began_at
         if type(reply) is RespError:
             self._timekeeper.failed(args, reply)
         # Timed too, so that a large reply ends the client's time slice.

@@ -1,0 +1,48 @@
+"""Answers a forwarded read on the leader by the same shortcuts as the read of a local client.
+
+They apply to the commands of `plain_reads`, and skip the executor. So they publish no `keymiss` events.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from respkv.keyspace.events import MISS
+from respkv.keyspace.prefetch import without_waiting
+from respkv.keyspace.system import bucket_of, prefix_of
+from respkv.shard.protocol.operations import plain_reads
+from respkv.shard.protocol.runs import BY_OP, database_of
+from respkv.shard.state.local import LocalState
+
+NOT_PLAIN: Final = object()
+
+
+def read_plain(state: LocalState, args: list[bytes], now: float, *, only_get: bool) -> Any:
+    """Returns the reply to a valid read as of `now`, or `NOT_PLAIN` if it needs normal execution.
+
+    Raises what `Machine.answer` does, having counted no lookups.
+    """
+    machine, prefix = state.reader, b""
+    assert machine is not None
+    if (observer := machine.db.observer) is not None and observer.event_mask & MISS:
+        return NOT_PLAIN
+    if args[0] == BY_OP:
+        prefix, args = prefix_of(database_of(args[1])), args[2:]
+    if args[0] != b"GET":
+        if only_get or (spec := plain_reads().get(args[0])) is None:
+            return NOT_PLAIN
+        if prefix:
+            args[spec.key_slice] = map(prefix.__add__, args[spec.key_slice])
+        return machine.answer(spec, args, args[spec.key_slice], now)
+    value: Any = state.get_cached(key := prefix + args[1])
+    if type(value) is tuple:
+        value = machine.live_value(value, now)
+    elif value is None:
+        value = without_waiting(machine.fetcher, state.get_plain, bucket_of(key), key)
+    if value is False:
+        return NOT_PLAIN
+    if value is None:
+        machine.lookups.misses += 1
+    else:
+        machine.lookups.hits += 1
+    return value
