@@ -1,4 +1,4 @@
-"""The peer service in CONTRIBUTING.md works as that page says."""
+"""The peer service in docs/internals/extending.md works as that page says."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from tests.sim.cluster import Sim
 
 
 def test_a_peer_service_needs_only_its_module_and_an_entry_in_the_list(monkeypatch):
-    section = (ROOT / "CONTRIBUTING.md").read_text().partition("## Adding a peer service")[2]
+    section = (ROOT / "docs/internals/extending.md").read_text().partition("## Adding a peer service")[2]
     source = textwrap.dedent(re.search(r"```python\n(.*?) *```", section, re.DOTALL)[1])
-    exec(compile(source, "CONTRIBUTING.md", "exec", dont_inherit=True), module := {})
+    exec(compile(source, "docs/internals/extending.md", "exec", dont_inherit=True), module := {})
     services, listed = {}, Server._list_services
 
     def list_services(server):
