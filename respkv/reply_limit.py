@@ -42,7 +42,7 @@ T = TypeVar("T")
 SCALARS: Final = frozenset((int, float, bool, type(None), Simple))
 """Reply types of negligible size, which count only as `ELEMENT_BYTES` in an array or map."""
 _MANY_ELEMENTS: Final = 8  # from this length on, a flat array is measured faster without a Python loop
-_FEW_ELEMENTS: Final = 16  # as most transactions and pops reply
+_FEW_ELEMENTS: Final = 32  # as most transactions, pops and small hashes reply
 _JOINED_ELEMENTS_MAX: Final = 4096
 _ONLY_STRINGS: Final = {bytes}
 _FLAT: Final = SCALARS | {bytes}
@@ -71,11 +71,16 @@ def size_of(reply: Any) -> int:
         return length_hint(reply)
     if kind is list and len(reply) <= _FEW_ELEMENTS and _FLAT.issuperset(map(type, reply)):
         return ELEMENT_BYTES * len(reply) + sum(map(length_hint, reply))
-    arrays: list[Collection[Any]]
-    if kind in _ELEMENTS:
-        size, arrays = ELEMENT_BYTES, [_ELEMENTS[kind](reply)]
-    else:
-        size, arrays = 0, [reply if kind is list else (reply,)]
+    if kind not in _ELEMENTS:
+        return _size_of_nested(0, [reply if kind is list else (reply,)])
+    elements = _ELEMENTS[kind](reply)
+    if len(elements) <= _FEW_ELEMENTS and _FLAT.issuperset(map(type, elements)):
+        return ELEMENT_BYTES * (1 + len(elements)) + sum(map(length_hint, elements))
+    return _size_of_nested(ELEMENT_BYTES, [elements])
+
+
+def _size_of_nested(size: int, arrays: list[Collection[Any]]) -> int:
+    """Adds the sizes of `arrays` to `size`."""
     while arrays:
         elements = arrays.pop()
         size += ELEMENT_BYTES * len(elements)

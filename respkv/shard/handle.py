@@ -508,16 +508,16 @@ class ShardHandle:
             BadMessage: the message is invalid and had no effect. The caller must close the connection to `peer`.
         """
         match message := parse(wire):
+            case ReadResponse():
+                self.reads.on_response(message)
+            case ReadRequest():
+                self.requests.on_read(peer, message)
             case Forward() | ForwardLarge():
                 self.requests.on_forward(peer, message)
                 self.wake()
             case ForwardResponse():
                 self.forwarding.on_response(message)
                 self.wake()
-            case ReadRequest():
-                self.requests.on_read(peer, message)
-            case ReadResponse():
-                self.reads.on_response(message)
             case Delayed():
                 self.reads.on_delayed(message)
                 self.forwarding.on_delayed(message)

@@ -475,9 +475,10 @@ class Reads:
             groups = list(map(self._without_costly, groups))
         is_connected = True
         for group in filter(None, groups):
-            first = _by_epoch(group)[0]
+            slot_epoch, of_epoch = next(groupby(group, _SLOT_EPOCH))
+            first = list(of_epoch)
             request, commands = next_request(), list(map(_ARGS, first))
-            message = ReadRequest(self._leadership.shard, request, term, commands, first[0].slot_epoch)
+            message = ReadRequest(self._leadership.shard, request, term, commands, slot_epoch)
             if is_connected := is_connected and self._send(name, message.wire()):
                 self.asked[request] = _InFlight(request, name, term, list(first), first[0].is_separate)
             self.waiting += group[len(first) :] if is_connected else group

@@ -273,7 +273,7 @@ def parse(wire: Sequence[Any]) -> Message:
     message = parse_message(wire, SHAPES)
     if isinstance(message, Response):
         _check_outcome(message.status, message.content)
-        if message.status == APPLIED:
+        if message.status == APPLIED and (message.parts or LargeBulk in map(type, message.content)):
             _check_parts(message.content, message.parts)
     elif isinstance(message, ClientServed):
         check_replies([message.reply])
