@@ -10,10 +10,10 @@ from functools import partial
 
 from tests.bench import peers
 from tests.bench.driver import DriverError, Load, Sample
+from tests.bench.migration import run_change
 from tests.bench.peers import Target
 from tests.bench.processes import PeerError, last_line, running, wait_for_idle_disk, wait_until_ready
 from tests.bench.runs import FILL_PIPELINE, Bench
-from tests.bench.scaling import run_change
 from tests.bench.sharding import markdown
 from tests.bench.wire import HOST, ServerError, ask, ask_info, pipeline
 from tests.support.cluster import environment

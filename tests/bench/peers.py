@@ -1,12 +1,13 @@
 """The systems under comparison: redis-server and respkv, each alone and replicated, Kvrocks and the floor.
 
 Each `start_*` is a context manager that takes an empty directory, waits until the servers are ready and yields the
-`Target` for the load. Only the two `start_*` functions for respkv depend on its command line. The nodes of
+`Target` for the load. Only the `start_*` functions for respkv depend on its command line. The nodes of
 every replicated system store their files in `data/node-1`, `data/node-2` and `data/node-3`.
 """
 
 import shutil
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +20,7 @@ from tempfile import TemporaryDirectory
 from tests.bench.processes import PeerError, running, wait_until_ready
 from tests.bench.wire import ServerError, ask, ask_info, fields
 from tests.support.certificates import Authority
-from tests.support.cluster import environment, free_ports
+from tests.support.cluster import CLUSTER_PORT_OFFSET, TLS_PORT_OFFSET, environment, free_ports
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 REDIS_8 = REPOSITORY / ".redis-8/bin/redis-server"
@@ -28,6 +29,8 @@ REDIS_REPLICAS = 2
 # Leadership returns to the preferred node after three seconds elsewhere. A run begins once no leader has moved for this
 # long.
 STEADY_S = 4.5
+# Leaders neither move to their clients, nor are replaced while their nodes wait for a core.
+FIXED_LEADERS = {"CLUSTER_FOLLOW_CLIENTS": "no", "ELECTION_TIMEOUT_MS": "2000"}
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,8 @@ class Target:
     facts: dict[str, str]
     problems: Callable[[], list[str]]
     tls_port: int = 0
+    shared_port: int = 0
+    leader_ports: Sequence[int] = ()  # by shard
 
 
 def _tls_options(directory: Path, port: int) -> dict[str, str]:
@@ -67,16 +72,13 @@ def start_redis(directory: Path, tls: bool = False) -> Iterator[Target]:
     """Starts one redis-server that calls fdatasync before it replies."""
     with ExitStack() as servers:
         port = _start_redis_server(servers, directory / "redis")
-        tls_port = free_ports(1) if tls else 0
-        if tls:
-            options = _tls_options(directory, tls_port).items()
-            ask(port, "CONFIG", "SET", *(word for name, value in options for word in (name.replace("_", "-"), value)))
+        tls_port = _open_redis_tls_port(directory, port) if tls else 0
         problems = partial(_wrong_appendfsync, [port], "always")
         yield Target(port, _processes([port]), _redis_facts(port), problems, tls_port)
 
 
 @contextmanager
-def start_redis_replicated(directory: Path) -> Iterator[Target]:
+def start_redis_replicated(directory: Path, tls: bool = False) -> Iterator[Target]:
     """Starts a redis-server with two replicas, all with fdatasync enabled."""
     with ExitStack() as servers:
         start = partial(_start_redis_server, servers)
@@ -88,7 +90,15 @@ def start_redis_replicated(directory: Path) -> Iterator[Target]:
             found = [] if online == REDIS_REPLICAS else [f"{online} replicas online at the end, not {REDIS_REPLICAS}"]
             return found + _wrong_appendfsync([master, *replicas], "always")
 
-        yield Target(master, _processes([master, *replicas]), _redis_facts(master), problems)
+        tls_port = _open_redis_tls_port(directory, master) if tls else 0
+        yield Target(master, _processes([master, *replicas]), _redis_facts(master), problems, tls_port)
+
+
+def _open_redis_tls_port(directory: Path, port: int) -> int:
+    tls_port = free_ports(1)
+    options = _tls_options(directory, tls_port).items()
+    ask(port, "CONFIG", "SET", *(word for name, value in options for word in (name.replace("_", "-"), value)))
+    return tls_port
 
 
 @contextmanager
@@ -210,16 +220,44 @@ def start_respkv_cluster(
     *,
     nodes: int = NODES,
     replicas: int = NODES,
+    shares_port: bool = False,
+    tls: bool = False,
     **options: str,
 ) -> Iterator[Target]:
-    """Starts a cluster, by default three nodes that each replicate every shard. The target is shard 0's leader, n1."""
+    """Starts a cluster, by default three nodes that each replicate every shard. The target is shard 0's leader, n1.
+
+    `shares_port` selects `--processes`. With `tls`, each client port has a TLS port that is TLS_PORT_OFFSET higher.
+    """
     first = free_ports(nodes)
     ports = [first + i for i in range(nodes)]
-    arguments = ["cluster", str(directory / "data"), "--nodes", str(nodes), "--shards", str(shards)]
-    arguments += ["--replicas", str(replicas), "--port", str(first)]
+    arguments = ["cluster", str(directory / "data"), "--processes" if shares_port else "--nodes", str(nodes)]
+    arguments += ["--shards", str(shards), "--replicas", str(replicas), "--port", str(first)]
+    shared_port = free_ports(1) if shares_port else 0
+    if shares_port:
+        arguments += ["--shared-port", str(shared_port)]
     options |= {"APPENDFSYNC": appendfsync}
+    if tls:
+        files = ["machine.toml"] if shares_port else [f"node-{i + 1}/respkv.toml" for i in range(nodes)]
+        _configure_tls_ports(code, arguments, [directory / "data" / name for name in files], first + TLS_PORT_OFFSET)
+        options |= Authority(directory).node_options() | {"TLS_AUTH_CLIENTS": "no"}
     with _start_respkv(code, directory, arguments, options, ports, shards) as leaders:
-        yield _respkv_target(first, ports, leaders, shards, appendfsync)
+        target = _respkv_target(first, ports, leaders, shards, appendfsync)
+        yield replace(target, tls_port=first + TLS_PORT_OFFSET if tls else 0, shared_port=shared_port)
+
+
+@contextmanager
+def start_respkv_at(directory: Path, node: int, shards: int, code: Path, tls: bool = False) -> Iterator[Target]:
+    """Starts three nodes whose leaders stay in place. The target is the node with this index; 0 leads shard 0."""
+    with start_respkv_cluster(directory, shards, "always", code, tls=tls, **FIXED_LEADERS) as target:
+        yield replace(target, port=target.port + node, tls_port=target.tls_port + node if tls else 0)
+
+
+def _configure_tls_ports(code: Path, arguments: list[str], files: list[Path], first: int) -> None:
+    """Creates a cluster's configuration files with TLS ports. A variable would give all nodes the same port."""
+    command = [sys.executable, "-m", "respkv", *arguments, "--init-only"]
+    subprocess.run(command, cwd=code, env=environment({}), stdout=subprocess.DEVNULL, check=True)
+    for port, file in enumerate(files, first):
+        file.write_text(f"tls-port = {port}\ntls-cluster-port = {port + CLUSTER_PORT_OFFSET}\n{file.read_text()}")
 
 
 @contextmanager
@@ -275,7 +313,8 @@ def _respkv_target(port: int, ports: list[int], leaders: dict[str, int], shards:
         moved = [] if _leaders(ports, shards) == leaders else ["a leader moved during the load"]
         return moved + _wrong_appendfsync(ports, appendfsync)
 
-    return Target(port, _processes(ports), facts, problems)
+    by_shard = [leaders[name] for name in sorted(leaders, key=lambda name: int(name.removeprefix("shard")))]
+    return Target(port, _processes(ports), facts, problems, leader_ports=by_shard)
 
 
 def _processes(ports: list[int]) -> list[int]:

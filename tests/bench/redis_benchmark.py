@@ -20,7 +20,6 @@ TESTS = (
     *("PING_INLINE", "PING_MBULK", "SET", "GET", "INCR", "LPUSH", "RPUSH", "LPOP", "RPOP", "SADD", "HSET", "SPOP"),
     *("ZADD", "ZPOPMIN", "LRANGE_100", "LRANGE_300", "LRANGE_500", "LRANGE_600", "MSET", "XADD"),
 )
-PIPELINES = (1, 16)
 # One pipeline for each of the 50 clients. It also fills the list of LRANGE_600, which gets one element per request.
 REQUESTS_MIN = 800
 TIMEOUT_S = 600.0
@@ -54,19 +53,24 @@ class _DefaultTestsBench(Bench):
 
 
 def measure(
-    directory: Path, tests: Sequence[str], rounds: int, requests: int, progress: Callable[[str], None]
+    directory: Path,
+    tests: Sequence[str],
+    pipelines: Sequence[int],
+    rounds: int,
+    load: Load,
+    progress: Callable[[str], None],
 ) -> list[Results]:
-    """Returns the results for each of PIPELINES. Raises DriverError if a measurement fails."""
-    program = find_program()
+    """Returns the results for each of `pipelines`. `load.keyspace` is 0 to omit -r. Raises DriverError."""
+    program, keys = find_program(), ["-r", str(load.keyspace)] if load.keyspace else []
 
     def run(port: int, load: Load) -> Sample:
-        return run_redis_benchmark(program, port, load, ["-t", load.command], TIMEOUT_S)
+        return run_redis_benchmark(program, port, load, ["-t", load.command, *keys], TIMEOUT_S)
 
-    driver, load = Driver("redis-benchmark", run, lambda _: True), Load("", 1, requests=requests)
+    driver = Driver("redis-benchmark", run, lambda _: True)
     bench, rows = _DefaultTestsBench(driver, load, directory, progress), side_by_side(1, against=None)
     measured = [
         Results(rows, [Cell(test, test, pipeline) for test in TESTS if test in tests], rounds, load, driver.name)
-        for pipeline in PIPELINES
+        for pipeline in pipelines
     ]
     for number in range(1, rounds + 1):
         for results in measured:

@@ -8,7 +8,7 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -102,10 +102,10 @@ class Clients(AbstractContextManager["Clients"]):
 def choose_rows(setup: Setup, shards: Sequence[int], against: Path | None) -> list[Row]:
     """Returns Redis, and then for each number of shards the version in `against`, if any, and this version."""
     if setup.follower:
-        redis, respkv = peers.start_redis_replicated, _start_at_follower
+        redis, respkv = peers.start_redis_replicated, partial(peers.start_respkv_at, node=1)
     else:
-        redis = partial(peers.start_redis, tls=setup.profile.tls)
-        respkv = partial(peers.start_respkv_single, tls=setup.profile.tls)
+        redis, respkv = peers.start_redis, peers.start_respkv_single
+    redis, respkv = (partial(start, tls=setup.profile.tls) for start in (redis, respkv))
     versions = ({"other": against} if against else {}) | {"respkv": peers.REPOSITORY}
     return [Row("redis", "Redis", redis)] + [
         Row(f"{name}-{count}", f"{name}, {shard_title(count)}", partial(respkv, shards=count, code=code))
@@ -116,12 +116,6 @@ def choose_rows(setup: Setup, shards: Sequence[int], against: Path | None) -> li
 
 def shard_title(count: int) -> str:
     return "1 shard" if count == 1 else f"{count} shards"
-
-
-@contextmanager
-def _start_at_follower(directory: Path, shards: int, code: Path) -> Iterator[Target]:
-    with peers.start_respkv_cluster(directory, shards, "always", code, CLUSTER_FOLLOW_CLIENTS="no") as target:
-        yield replace(target, port=target.port + 1)
 
 
 def _connect(port: int, tls: ssl.SSLContext | None) -> Wire:

@@ -1,58 +1,83 @@
-"""The scaling benchmark: what a slot migration costs, and how the work divides among shards.
+"""The scaling benchmark: what more nodes, shards and processes give standalone clients and cluster clients.
 
-The load generator does not follow MOVED, so cluster clients are modelled by one
-generator per shard, which sends keys with a hash tag of that shard to the cluster port of its leader.
+With a core per node, the busiest node limits a cluster. A cluster's *capacity* is therefore estimated as its requests
+per second of that node's CPU time.
+
+The load generator does not follow MOVED, so cluster clients are modelled by one generator per shard, which sends keys
+with a hash tag of that shard to the cluster port of its leader.
 """
 
-import json
-import time
+import re
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from itertools import count
+from itertools import product
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import Any, Literal, NamedTuple
+from typing import NamedTuple
 
-from respkv.keyspace.hash_slot import SLOTS, slot_of
 from tests.bench import peers
-from tests.bench.driver import Load, Sample
+from tests.bench.application_report import format_rate, format_table
+from tests.bench.driver import DriverError, Load
 from tests.bench.peers import Target
-from tests.bench.plan import COMMANDS
-from tests.bench.processes import PeerError, cpu_seconds
-from tests.bench.runs import Bench
-from tests.bench.sharding import hash_tags, markdown
-from tests.bench.wire import ask, fill_keys
-from tests.support.cluster import CLUSTER_PORT_OFFSET
+from tests.bench.plan import CREATE_USER, prefix_keys
+from tests.bench.processes import cpu_seconds
+from tests.bench.runs import FILL_PIPELINE, Bench
+from tests.bench.sharding import hash_tags
+from tests.bench.wire import ask
+from tests.support.cluster import CLUSTER_PORT_OFFSET, TLS_PORT_OFFSET
 
-SHARD_COUNTS = (1, 2, 4, 8)
-CONNECTIONS = 64
-CPU_ROUNDS = 3
-CHANGE_S = 120.0
-POLL_S = 0.1
-_PIPELINED_FACTOR = 4  # pipelined commands are cheaper, so their runs have more of them
+VIEWS = ("standalone", "cluster")
 
 
-class Workload(NamedTuple):
-    """A command, sent by `CONNECTIONS` clients in total or per shard. With fewer clients, a shard batches less."""
+class Command(NamedTuple):
+    """`share` scales the number of requests, so that the runs have similar durations."""
 
-    command: str
-    pipeline: int
-    clients: Literal["in total", "per shard"]
+    title: str
+    template: str
+    share: float
 
 
-_WORKLOADS = [
-    Workload(command, pipeline, clients)
-    for pipeline, clients in ((1, "in total"), (1, "per shard"), (16, "in total"))
-    for command in ("SET", "GET")
-]
+COMMANDS = {
+    "get": Command("`GET`", "GET %k", 1),
+    "setex": Command("`SET ... EX`", "SET session:%k %v EX 3600", 1 / 2),
+    "mget": Command("`MGET` of 5", "MGET" + 5 * " %k", 1 / 6),
+    "mset": Command("`MSET` of 2", "MSET" + 2 * " %k %v", 1 / 6),
+}
+
+
+class Layout(NamedTuple):
+    """A cluster's size. With `shares_port`, it is one machine's `--processes`, whose shards have one replica."""
+
+    nodes: int
+    shards: int
+    shares_port: bool = False
+
+    @classmethod
+    def parse(cls, text: str) -> "Layout":
+        """Raises ValueError."""
+        if found := re.fullmatch(r"([1-9]\d*)x([1-9]\d*)", text):
+            return cls(int(found[1]), int(found[2]))
+        if found := re.fullmatch(r"p([1-9]\d*)", text):
+            return cls(int(found[1]), int(found[1]), shares_port=True)
+        raise ValueError(f"a layout is nodes and shards such as 3x1, or processes such as p4; not {text}")
+
+    @property
+    def title(self) -> str:
+        return f"`--processes {self.nodes}`" if self.shares_port else f"Nodes: {self.nodes}, shards: {self.shards}"
+
+
+class Endpoint(NamedTuple):
+    """The port of one load generator, and the hash tag of its keys."""
+
+    port: int
+    tag: str = ""
 
 
 @dataclass(frozen=True)
 class ScalingBench:
-    """Measures the tables. `commands` is the number of unpipelined commands in each measurement of CPU time.
+    """Measures the version of respkv in `code`. The connections of `bench.load` are per node.
 
     The methods raise PeerError, ServerError or DriverError.
 
@@ -61,138 +86,87 @@ class ScalingBench:
     """
 
     bench: Bench
-    commands: int
+    views: Sequence[str]
+    commands: Sequence[Command]
+    rounds: int
+    code: Path = peers.REPOSITORY
     problems: set[str] = field(default_factory=set)
 
-    @contextmanager
-    def _started(self, nodes: int, replicas: int) -> Iterator[Target]:
-        """Starts a cluster with one shard per node."""
-        self.bench.progress(f"starting {nodes} nodes")
+    def table(self, layouts: Sequence[Layout]) -> str:
+        """Formats each layout's capacity, and its ratio to that of the first layout."""
+        by_row = zip(*[list(self._capacities(layout)) for layout in layouts], strict=True)
+        rows = [
+            [view.title(), command.title, *(f"{format_rate(each)} ({each / found[0]:.2f})" for each in found)]
+            for (view, command), found in zip(product(self.views, self.commands), by_row, strict=True)
+        ]
+        return format_table(["Client", "Command", *(layout.title for layout in layouts)], rows)
+
+    def _capacities(self, layout: Layout) -> Iterator[float]:
+        self.bench.progress(f"{layout.title}: starting")
         with (
             TemporaryDirectory(dir=self.bench.directory.parent) as directory,
             peers.start_respkv_cluster(
-                Path(directory), nodes, "always", nodes=nodes, replicas=replicas, CLUSTER_FOLLOW_CLIENTS="no"
+                Path(directory),
+                layout.shards,
+                "always",
+                self.code,
+                nodes=layout.nodes,
+                replicas=1 if layout.shares_port else min(layout.nodes, peers.NODES),
+                shares_port=layout.shares_port,
+                tls=self.bench.load.tls,
+                CLUSTER_DATABASES="2",
+                **peers.FIXED_LEADERS,
             ) as target,
         ):
-            yield target
+            ask(target.port, *CREATE_USER.split())
+            for view in self.views:
+                endpoints = self._endpoints(target, view)
+                self._fill(target, endpoints)
+                for command in self.commands:
+                    self.bench.progress(f"{layout.title}: {view} {command.title}")
+                    yield median(self._capacity(target, endpoints, command) for _ in range(self.rounds))
+            self.problems.update(f"{layout.title}: {problem}" for problem in target.problems())
 
-    def _checked(self, title: str, sample: Sample) -> Sample:
-        self.problems.update(f"{title}: {problem}" for problem in sample.problems())
-        return sample
+    def _endpoints(self, target: Target, view: str) -> list[Endpoint]:
+        offset = TLS_PORT_OFFSET if self.bench.load.tls else 0
+        if view == "cluster":
+            shards = zip(target.leader_ports, hash_tags(target.port), strict=True)
+            return [Endpoint(port + CLUSTER_PORT_OFFSET + offset, tag) for port, tag in shards]
+        if target.shared_port:
+            return [Endpoint(target.shared_port)]
+        return [Endpoint(target.port + number + offset) for number in range(len(target.processes))]
 
-    # -- a migration
+    def _fill(self, target: Target, endpoints: Sequence[Endpoint]) -> None:
+        base = self.bench.load
+        for tag in {endpoint.tag for endpoint in endpoints}:
+            load = replace(base, command=prefix_keys(f"SET {tag}%n %v"), pipeline=FILL_PIPELINE, connections=1)
+            self._send(target.port, replace(load, requests=base.keyspace, tls=False))
 
-    def migration_table(self) -> str:
-        """Adds and removes a fourth shard, first without load and then under each load."""
-        base, rows = self.bench.load, []
-        with self._started(nodes=3, replicas=3) as target:
-            self.bench.progress("writing keys")
-            fill_keys(target.port, range(base.keyspace), base.value_bytes)
-            for shard, title in enumerate(("None", "`SET`", "`GET`"), 3):
-                load = None if title == "None" else self._third_of_peak(target, COMMANDS[title.strip("`").lower()])
-                for request in ("ADD-SHARD", "REMOVE-SHARD"):
-                    self.bench.progress(f"{request}, load: {title}")
-                    rows.append([title, f"`{request}`", *self._measure_change(target, load, request, shard)])
-        columns = ["Load", "Change", "Seconds", "Keys moved/s", "ops/s", "p99 ms before", "p99 ms during", "Max ms"]
-        title = f"A fourth shard on three nodes with {base.keyspace:,} keys, at a third of peak load"
-        return markdown(title, columns, rows)
+    def _capacity(self, target: Target, endpoints: Sequence[Endpoint], command: Command) -> float:
+        _, connecting_s = self._run(target, endpoints, "PING", requests=0)
+        requests, total_s = self._run(target, endpoints, command.template, self.bench.load.requests * command.share)
+        busiest_s = max(total - connecting for total, connecting in zip(total_s, connecting_s, strict=True))
+        if busiest_s <= 0:
+            raise DriverError(f"{command.title} took less CPU time than connecting; raise --requests")
+        return requests / busiest_s
 
-    def _third_of_peak(self, target: Target, command: str) -> Load:
-        load = replace(self.bench.load, command=command)
-        return replace(load, rate=self._checked(command, self.bench.run(target, load)).rps / 3)
+    def _run(
+        self, target: Target, endpoints: Sequence[Endpoint], template: str, requests: float
+    ) -> tuple[int, list[float]]:
+        """Sends each endpoint an equal share of the requests. Returns their number, and each node's CPU seconds."""
+        connections = max(1, self.bench.load.connections * len(target.processes) // len(endpoints))
+        load = replace(self.bench.load, connections=connections, requests=max(1, int(requests / len(endpoints))))
 
-    def _measure_change(self, target: Target, load: Load | None, request: str, shard: int) -> list[str]:
-        owners = _owners(target.port)
-        if load is None:
-            seconds = run_change(target.port, request, shard)
-        else:
-            before = self._checked(load.command, self.bench.run(target, load))
-            with self.bench.driver.running(target.port, replace(load, seconds=CHANGE_S)) as samples:
-                seconds = run_change(target.port, request, shard)
-        moved_slots = set(owners.get(shard) or _owners(target.port)[shard])
-        keys_per_s = (
-            sum(slot_of(b"key:%012d" % key) in moved_slots for key in range(self.bench.load.keyspace)) / seconds
-        )
-        cells = [f"{seconds:.1f}", f"{keys_per_s:,.0f}"]
-        if load is None:
-            return [*cells, "", "", "", ""]
-        during = self._checked(f"{load.command} during {request}", samples[0])
-        latencies = [f"{value:.2f}" for value in (before.p99_ms, during.p99_ms, during.max_ms)]
-        return [*cells, f"{load.rate:,.0f}", *latencies]
-
-    # -- CPU time by number of shards
-
-    def cpu_table(self) -> str:
-        """Measures clusters with one process per shard and no replication."""
-        cpu_us: dict[Workload, dict[int, float]] = {workload: {} for workload in _WORKLOADS}
-        for shards in SHARD_COUNTS:
-            with self._started(nodes=shards, replicas=1) as target:
-                tags = hash_tags(target.port)
-                for number, tag in enumerate(tags):
-                    fill_keys(target.port + number, range(self._keyspace(shards)), 64, prefix=f"{tag}key:")
-                for workload, found in cpu_us.items():
-                    self.bench.progress(f"{shards} shards: {workload}")
-                    found[shards] = median(self._busiest_us(target, tags, workload) for _ in range(CPU_ROUNDS))
-        rows = [
-            [
-                f"`{name}`",
-                str(pipeline),
-                f"{CONNECTIONS} {clients}",
-                *(f"{found[shards]:.2f} ({found[shards] / found[1]:.2f})" for shards in SHARD_COUNTS),
-            ]
-            for (name, pipeline, clients), found in cpu_us.items()
-        ]
-        columns = ["Command", "Pipeline", "Clients", *(f"Shards: {shards}" for shards in SHARD_COUNTS)]
-        title = "CPU us of the busiest process per command of cluster clients (ratio to one shard)"
-        return markdown(title, columns, rows)
-
-    def _keyspace(self, shards: int) -> int:
-        return max(1, self.commands // shards)
-
-    def _busiest_us(self, target: Target, tags: Sequence[str], workload: Workload) -> float:
-        """Sends each shard its share of the commands, all at once. Shard i is on the node with the i-th port."""
-        name, pipeline, clients = workload
-        total, owners = self.commands * (_PIPELINED_FACTOR if pipeline > 1 else 1), _owners(target.port)
-
-        def send(shard: int, tag: str) -> Sample:
-            load = Load(
-                COMMANDS[name.lower()].replace("%k", f"{tag}%k"),
-                pipeline,
-                connections=CONNECTIONS // len(tags) if clients == "in total" else CONNECTIONS,
-                keyspace=self._keyspace(len(tags)),
-                seconds=0,
-                requests=max(1, total * len(owners[shard]) // SLOTS),
-            )
-            return self._checked(name, self.bench.driver.run(target.port + shard + CLUSTER_PORT_OFFSET, load))
+        def send(seed: int, endpoint: Endpoint) -> int:
+            command = prefix_keys(template.replace("%k", f"{endpoint.tag}%k"))
+            return self._send(endpoint.port, replace(load, command=command, seed=seed))
 
         before = [cpu_seconds([pid]) for pid in target.processes]
-        with ThreadPoolExecutor(len(tags)) as pool:
-            commands = sum(sample.commands for sample in pool.map(send, count(), tags))
-        busiest_s = max(cpu_seconds([pid]) - start for pid, start in zip(target.processes, before, strict=True))
-        return busiest_s / commands * 1e6
+        with ThreadPoolExecutor(len(endpoints)) as pool:
+            sent = sum(pool.map(send, range(1, len(endpoints) + 1), endpoints))
+        return sent, [cpu_seconds([pid]) - start for pid, start in zip(target.processes, before, strict=True)]
 
-
-def _status(port: int) -> Any:
-    return json.loads(str(ask(port, "CLUSTER", "CHANGE", "STATUS")))
-
-
-def _owners(port: int) -> dict[int, list[int]]:
-    """Returns the slots of each shard."""
-    shards: Any = ask(port, "CLUSTER", "SHARDS")
-    found = {}
-    for member, shard in zip(_status(port)["shards"], shards, strict=True):
-        bounds = dict(zip(shard[::2], shard[1::2], strict=True))["slots"]
-        ranges = zip(bounds[::2], bounds[1::2], strict=True)
-        found[member["id"]] = [slot for first, last in ranges for slot in range(first, last + 1)]
-    return found
-
-
-def run_change(port: int, request: str, shard: int, timeout_s: float = CHANGE_S) -> float:
-    """Runs a change and returns its duration in seconds, which includes deleting the moved keys from their source."""
-    began = time.monotonic()
-    change = json.loads(str(ask(port, "CLUSTER", "CHANGE", request, str(shard))))["change"]
-    while ((status := _status(port))["last_change"] or {}).get("id") != change:
-        if time.monotonic() - began > timeout_s:
-            raise PeerError(f"{request} {shard} did not complete within {timeout_s:.0f} s: {status['change']}")
-        time.sleep(POLL_S)
-    return time.monotonic() - began
+    def _send(self, port: int, load: Load) -> int:
+        sample = self.bench.driver.run(port, load)
+        self.problems.update(f"{load.command}: {problem}" for problem in sample.problems())
+        return sample.commands

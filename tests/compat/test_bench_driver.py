@@ -9,6 +9,7 @@ import struct
 import subprocess
 import threading
 from pathlib import Path
+from unittest.mock import patch
 
 import hiredis
 import pytest
@@ -18,7 +19,8 @@ from tests.bench.applications import ApplicationBench, choose_cpu_rows, choose_r
 from tests.bench.backup import WORKLOADS, BackupBench
 from tests.bench.cli.cost import measure_requests
 from tests.bench.cli.data import measure_cold
-from tests.bench.cli.throughput import applications, compare_default_tests
+from tests.bench.cli.operations import measure_scaling
+from tests.bench.cli.throughput import applications, compare_default_tests, compare_replicated
 from tests.bench.driver import Driver, DriverError, Load, Sample, find_driver
 from tests.bench.processes import PeerError
 from tests.bench.runs import Bench
@@ -342,7 +344,35 @@ def test_requests_are_compared_with_redis(options: dict, capsys: pytest.CaptureF
     assert [float(cell) > 0 for cell in rows[-1][2:]] == [True] * (1 + ("against" in options))
 
 
+# ---- forwarded requests ----
+
+
+def printed_rows(capsys: pytest.CaptureFixture[str]) -> list[list[str]]:
+    lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("|")]
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
+def test_the_leader_and_a_follower_are_compared_with_replicated_redis(capsys: pytest.CaptureFixture[str]) -> None:
+    assert compare_replicated(clients="2", profile="production", keys=100, rounds=1, seconds=0.1) == 0
+    assert [row[2] for row in printed_rows(capsys)] == ["Redis", "respkv, leader", "respkv, follower"] * 6
+
+
+def test_nodes_and_processes_are_measured_in_both_views(capsys: pytest.CaptureFixture[str]) -> None:
+    assert measure_scaling(layouts="3x2,p2", profile="production", clients=2, keys=100, requests=2400, rounds=1) == 0
+    rows = printed_rows(capsys)
+    assert [row[0] for row in rows] == ["Standalone"] * 4 + ["Cluster"] * 4
+    assert all(len(row) == 4 and row[2].endswith("(1.00)") for row in rows)
+
+
 # ---- redis-benchmark's default tests ----
+
+
+@pytest.mark.skipif(shutil.which("redis-benchmark") is None, reason="needs redis-benchmark")
+def test_redis_benchmark_gets_the_number_of_keys() -> None:
+    with patch.object(redis_benchmark, "run_redis_benchmark", wraps=redis_benchmark.run_redis_benchmark) as run:
+        assert compare_default_tests(only="set", pipelines="16", keys=500, rounds=1, requests=1600) == 0
+    assert [call.args[3] for call in run.call_args_list] == [["-t", "SET", "-r", "500"]] * 2
 
 
 @pytest.mark.skipif(not peers.REDIS_8.exists(), reason="needs Redis 8")

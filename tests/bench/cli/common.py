@@ -1,9 +1,11 @@
 """The application object, and the scratch directories, checks and output that subcommands share."""
 
+import re
 import tempfile
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Literal
 
 from cyclopts import App
 from rich.console import Console
@@ -14,6 +16,8 @@ from tests.bench.peers import REPOSITORY
 from tests.bench.runs import Bench
 
 BUILD = REPOSITORY / "build"
+
+ProfileName = Literal["default", "user", "database", "user-database", "tls", "production"]
 
 app = App(name="python -m tests.bench", help="Benchmarks of respkv.")
 
@@ -50,6 +54,17 @@ def choose(kind: str, text: str, known: Collection[str]) -> list[str]:
     if unknown := set(names) - set(known):
         raise SystemExit(f"no such {kind}: {', '.join(sorted(unknown))}; there are {', '.join(known)}")
     return names
+
+
+def parse_numbers(option: str, text: str) -> list[int]:
+    if not re.fullmatch(r"[1-9]\d*(,[1-9]\d*)*", text):
+        raise SystemExit(f"{option} takes numbers such as 1,3; not {text}")
+    return list(dict.fromkeys(map(int, text.split(","))))
+
+
+def require_checkout(option: str, directory: Path | None) -> None:
+    if directory is not None and not (directory / "respkv/__main__.py").is_file():
+        raise SystemExit(f"{option} {directory}: this folder has no respkv/__main__.py")
 
 
 def require_compiled_driver(bench: Bench) -> None:

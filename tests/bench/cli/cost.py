@@ -1,6 +1,5 @@
 """Subcommands that measure what a request costs, in CPU time or instructions."""
 
-import re
 from contextlib import redirect_stdout
 from typing import Annotated, Literal
 
@@ -16,7 +15,16 @@ from tests.bench.applications import (
     choose_cpu_rows,
     choose_workloads,
 )
-from tests.bench.cli.common import BUILD, app, prepared, print_tables, require_compiled_driver, scratch
+from tests.bench.cli.common import (
+    BUILD,
+    ProfileName,
+    app,
+    parse_numbers,
+    prepared,
+    print_tables,
+    require_compiled_driver,
+    scratch,
+)
 from tests.bench.driver import DriverError, Load
 from tests.bench.peers import REPOSITORY
 from tests.bench.plan import PROFILES
@@ -128,7 +136,7 @@ def measure_requests(
     *,
     only: str = "",
     shards: str = "1,3",
-    profile: Literal["default", "user", "database", "user-database", "tls", "production"] = "default",
+    profile: ProfileName = "default",
     follower: bool = False,
     against: ResolvedExistingDirectory | None = None,
     instructions: bool = False,
@@ -167,13 +175,11 @@ def measure_requests(
         Number of requests per connection in each measurement.
     """
     setup = requests.Setup(PROFILES[profile], follower, clients, max(keys, clients))
-    if setup.profile.tls and (instructions or follower):
-        raise SystemExit("TLS is measured only on one real node; leave out --instructions and --follower")
+    if setup.profile.tls and instructions:
+        raise SystemExit("TLS is measured only on real nodes; leave out --instructions")
     if against and instructions:
         raise SystemExit("counts are the same in every run; instead of --against, run this in the other directory")
-    if not re.fullmatch(r"[1-9]\d*(,[1-9]\d*)*", shards):
-        raise SystemExit(f"--shards takes numbers such as 1,3; not {shards}")
-    shard_counts = list(dict.fromkeys(map(int, shards.split(","))))
+    shard_counts = parse_numbers("--shards", shards)
     try:
         chosen = request_table.choose(only)
         if instructions:

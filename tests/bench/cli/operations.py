@@ -1,16 +1,27 @@
-"""Subcommands that measure operations on a cluster: scaling, backups, standbys and node replacement."""
+"""Subcommands that measure operations on a cluster: scaling, migrations, backups, standbys and node replacement."""
 
 from typing import Literal
 
 from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 
-from tests.bench import catchup, many_keys
+from tests.bench import catchup, many_keys, scaling
 from tests.bench.backup import BackupBench, choosing_table
-from tests.bench.cli.common import BUILD, app, prepared, print_tables, require_compiled_driver, scratch
+from tests.bench.cli.common import (
+    BUILD,
+    ProfileName,
+    app,
+    choose,
+    prepared,
+    print_tables,
+    require_checkout,
+    require_compiled_driver,
+    scratch,
+)
 from tests.bench.driver import DriverError, Load, find_driver
-from tests.bench.plan import parse_options
+from tests.bench.migration import MigrationBench
+from tests.bench.peers import REPOSITORY
+from tests.bench.plan import PROFILES, parse_options
 from tests.bench.processes import PeerError
-from tests.bench.scaling import ScalingBench
 from tests.bench.standby import StandbyBench
 from tests.bench.wire import ServerError
 
@@ -18,35 +29,79 @@ from tests.bench.wire import ServerError
 @app.command(name="scaling")
 def measure_scaling(
     *,
-    only: Literal["migration", "shards"] | None = None,
-    keys: PositiveInt = 300_000,
-    seconds: PositiveFloat = 3.0,
-    commands: PositiveInt = 20_000,
+    layouts: str = "3x1,3x3,9x9",
+    only: str = ",".join(scaling.COMMANDS),
+    views: str = ",".join(scaling.VIEWS),
+    profile: ProfileName = "default",
+    code: ResolvedExistingDirectory | None = None,
+    clients: PositiveInt = 32,
+    pipeline: PositiveInt = 1,
+    keys: PositiveInt = 1000,
+    requests: PositiveInt = 18_000,
+    rounds: PositiveInt = 3,
 ) -> int:
-    """Measure slot migrations, and CPU time per command with 1 to 8 shards. Prints Markdown tables: under 3 minutes.
+    """Estimate the capacity that more nodes, shards or processes give each kind of client: about 2 minutes.
 
     Parameters
     ----------
+    layouts
+        Clusters, separated by commas: 9x3 is nine nodes with three shards, and p4 is --processes 4. The first is the
+        baseline.
     only
-        Run only this part.
+        Commands, separated by commas.
+    views
+        The views that the clients use, separated by commas.
+    profile
+        The client profile.
+    code
+        Directory with another version of respkv, which is measured instead.
+    clients
+        Number of connections per node.
+    pipeline
+        Number of commands that a client sends at a time.
+    keys
+        Number of keys; per shard for cluster clients.
+    requests
+        Number of GETs in each run. SET has half as many, and MGET and MSET a sixth.
+    rounds
+        Number of runs; the medians are printed.
+    """
+    commands = [scaling.COMMANDS[name] for name in choose("command", only, scaling.COMMANDS)]
+    require_checkout("--code", code)
+    setup, tls = (*PROFILES[profile].setup, "PING"), PROFILES[profile].tls
+    with prepared(Load("", pipeline, clients, keys, seconds=0, requests=requests, setup=setup, tls=tls)) as (
+        base,
+        facts,
+    ):
+        require_compiled_driver(base)
+        bench = scaling.ScalingBench(base, choose("view", views, scaling.VIEWS), commands, rounds, code or REPOSITORY)
+        try:
+            table = bench.table([scaling.Layout.parse(text) for text in layouts.split(",")])
+        except (ValueError, PeerError, ServerError, DriverError) as error:
+            raise SystemExit(str(error)) from error
+    title = "Requests per second of the busiest node's CPU time (ratio to the first layout):"
+    return print_tables([title, "", table, ""], facts | {"profile": profile}, bench.problems)
+
+
+@app.command(name="migration")
+def measure_migration(*, keys: PositiveInt = 300_000, seconds: PositiveFloat = 3.0) -> int:
+    """Measure slot migrations, without load and under load: under 3 minutes.
+
+    Parameters
+    ----------
     keys
         Number of keys in the cluster; each migration moves a quarter of them.
     seconds
         Duration of the runs that measure the peak load, and the latency before a migration.
-    commands
-        Number of commands in each measurement of CPU time; four times as many if they are pipelined.
     """
     with prepared(Load("", pipeline=1, seconds=seconds, keyspace=keys)) as (base, facts):
         require_compiled_driver(base)
-        bench, printed = ScalingBench(base, commands), []
+        bench = MigrationBench(base)
         try:
-            if only != "shards":
-                printed.append(bench.migration_table())
-            if only != "migration":
-                printed.append(bench.cpu_table())
+            table = bench.table()
         except (PeerError, ServerError, DriverError) as error:
-            bench.problems.add(f"the benchmark stopped: {error}")
-    return print_tables(printed, facts, bench.problems)
+            raise SystemExit(str(error)) from error
+    return print_tables([table], facts, bench.problems)
 
 
 @app.command(name="backup")

@@ -12,14 +12,17 @@ from cyclopts.types import PositiveFloat, PositiveInt, ResolvedExistingDirectory
 from rich.console import Console
 from rich.table import Table
 
-from tests.bench import application_report, machine, redis_benchmark
+from tests.bench import application_report, machine, redis_benchmark, replicated
 from tests.bench.applications import ApplicationBench, choose_workloads
 from tests.bench.cli.common import (
     BUILD,
+    ProfileName,
     app,
     choose,
+    parse_numbers,
     prepared,
     print_tables,
+    require_checkout,
     require_compiled_driver,
     require_disk,
     require_file_path,
@@ -29,6 +32,7 @@ from tests.bench.driver import DriverError, Load, find_driver
 from tests.bench.plan import (
     CELLS,
     COMMANDS,
+    PROFILES,
     ROWS,
     SIDES,
     Row,
@@ -122,6 +126,8 @@ def compare_default_tests(
     only: str = ",".join(redis_benchmark.TESTS),
     rounds: PositiveInt = 5,
     requests: int = 16_000,
+    pipelines: str = "1,16",
+    keys: PositiveInt | None = None,
 ) -> int:
     """Compare one node with Redis on redis-benchmark's default tests, also with -P 16: about 5 minutes.
 
@@ -135,20 +141,71 @@ def compare_default_tests(
         Number of alternating measurements; their medians and ranges are printed.
     requests
         Number of requests per test; four times as many with -P 16. LRANGE has a quarter in both cases.
+    pipelines
+        Values for the tool's -P, separated by commas.
+    keys
+        The tool's -r: the number of random keys or members. By default, each test uses one.
     """
     tests = choose("test", only.upper(), redis_benchmark.TESTS)
+    depths = parse_numbers("--pipelines", pipelines)
+    load = Load("", 1, keyspace=keys or 0, requests=requests)
     if requests < redis_benchmark.REQUESTS_MIN:
         raise SystemExit(f"--requests must be at least {redis_benchmark.REQUESTS_MIN}")
     with scratch(directory or BUILD) as temporary, Console(stderr=True).status("preparing") as status:
         require_disk(temporary)
         facts = machine.describe(temporary)
         try:
-            measured = redis_benchmark.measure(temporary / "servers", tests, rounds, requests, status.update)
+            measured = redis_benchmark.measure(temporary / "servers", tests, depths, rounds, load, status.update)
         except DriverError as error:
             raise SystemExit(str(error)) from error
     facts |= {"redis": measured[0].facts["redis"][1]["version"], "rounds": str(rounds), "requests": str(requests)}
+    facts["keys"] = str(keys or 1)
     notes = {note for results in measured for note in results.notes}
     return print_tables([redis_benchmark.table(measured), ""], facts, notes)
+
+
+@app.command(name="replicated")
+def compare_replicated(
+    *,
+    only: str = "get,hgetall,set,incr,lock,queue",
+    clients: str = "1,50",
+    profile: ProfileName = "default",
+    against: ResolvedExistingDirectory | None = None,
+    keys: PositiveInt = 10_000,
+    rounds: PositiveInt = 5,
+    seconds: PositiveFloat = 0.4,
+) -> int:
+    """Compare three nodes, through the leader and a follower, with Redis, two replicas and WAIT 1: about 2 minutes.
+
+    Parameters
+    ----------
+    only
+        Names of workloads, separated by commas: get, hgetall, zrange, set, setex, incr, lock, queue.
+    clients
+        Numbers of connections, separated by commas.
+    profile
+        The client profile.
+    against
+        Directory with another version of respkv, which is measured too.
+    keys
+        Number of keys, hashes or sorted set members.
+    rounds
+        Number of alternating measurements; the medians are printed.
+    seconds
+        Duration of each run.
+    """
+    cells = replicated.choose_cells(choose("workload", only, replicated.WORKLOADS), parse_numbers("--clients", clients))
+    require_checkout("--against", against)
+    rows = replicated.choose_rows(PROFILES[profile], against)
+    with prepared(Load("", pipeline=1, seconds=seconds, keyspace=keys)) as (base, facts):
+        require_compiled_driver(base)
+        bench = replicated.ReplicatedBench(base.driver, base.load, base.directory, base.progress, tools=BUILD)
+        results = Results(rows, cells, rounds, base.load, base.driver.name)
+        bench.measure([RowGroup(rows, range(1, rounds + 1))], results)
+    if "redis" in results.facts:
+        facts["redis"] = results.facts["redis"][1]["version"]
+    facts |= {"profile": profile, "keys": str(keys)}
+    return print_tables([replicated.table(results), ""], facts, set(results.notes))
 
 
 @app.command(name="set-get")
@@ -231,8 +288,7 @@ def compare_commands(
         raise SystemExit(str(error)) from error
     if options and against is None:
         raise SystemExit("--against-options applies to another version; give its folder with --against")
-    if against is not None and not (against / "respkv/__main__.py").is_file():
-        raise SystemExit(f"--against {against}: this folder has no respkv/__main__.py")
+    require_checkout("--against", against)
     load = Load(COMMANDS["set"], pipeline=1, seconds=seconds)
     status, reports = 0, []
     with prepared(load) as (bench, facts):

@@ -1,0 +1,65 @@
+"""Compares three nodes, through the leader and through a follower, with a Redis primary that has two replicas."""
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from tests.bench import peers
+from tests.bench.application_report import format_rate, format_spread, format_table
+from tests.bench.applications import ONE_NODE, THREE_NODES, ApplicationBench, Workload
+from tests.bench.peers import Target
+from tests.bench.plan import Profile, Row, prefix_keys
+from tests.bench.runs import Results, load_scripts
+
+WORKLOADS = {each.key: each for each in ONE_NODE if each.key in ("get", "hgetall", "zrange", "setex", "incr")} | {
+    "set": THREE_NODES[0],
+    "lock": THREE_NODES[2],
+    "queue": Workload("`LPUSH` and `BRPOP`", "LPUSH queue:%c %v ; BRPOP queue:%c 5"),
+}
+
+
+def choose_cells(names: Sequence[str], client_counts: Sequence[int]) -> list[Workload]:
+    cells = []
+    for name in names:
+        workload = WORKLOADS[name]
+        # The lock's key would otherwise be one that `get` and `set` have filled.
+        command = prefix_keys(workload.command.replace(" %c", " lock:%c"))
+        workload = replace(workload, key=name, command=command, fill=prefix_keys(workload.fill))
+        cells += [replace(workload, connections=count) for count in client_counts]
+    return cells
+
+
+def choose_rows(profile: Profile, against: Path | None) -> list[Row]:
+    """Returns Redis, and then for each of the clients' nodes the version in `against`, if any, and this version."""
+    versions = ({"other": against} if against else {}) | {"respkv": peers.REPOSITORY}
+    rows = [Row("redis", "Redis", peers.start_redis_replicated, wait_replicas=1)] + [
+        Row(f"{name}-{via}", f"{name}, {via}", partial(peers.start_respkv_at, node=node, shards=1, code=code))
+        for node, via in enumerate(("leader", "follower"))
+        for name, code in versions.items()
+    ]
+    return [replace(row, start=partial(row.start, tls=profile.tls), profile=profile) for row in rows]
+
+
+class ReplicatedBench(ApplicationBench):
+    """Measures all workloads on the same servers, because a cluster takes seconds to start."""
+
+    def prepare(self, results: Results, row: Row, target: Target, cleanup: ExitStack) -> None:
+        load_scripts(target.port)
+        for workload in {cell.fill: cell for cell in results.cells}.values():
+            super().prepare(replace(results, cells=[workload]), row, target, cleanup)
+
+
+def table(results: Results) -> str:
+    """Formats the medians of the rounds. The CPU time is that of all three servers."""
+    lines = []
+    for cell in results.cells:
+        for row in results.rows:
+            if (rate := results.median(row.name, cell)) is None:
+                continue
+            ratios = [] if row.name == "redis" else results.ratios(row.name, "redis", cell)
+            p50, p99, cpu = (results.median(row.name, cell, each) for each in ("p50_ms", "p99_ms", "server_cpu_us"))
+            figures = [format_rate(rate), format_spread(ratios) if ratios else "", f"{p50:.2f} / {p99:.2f}"]
+            lines.append([cell.title, str(cell.connections), row.title, *figures, f"{cpu:.0f}"])
+    return format_table(["Workload", "Clients", "System", "ops/s", "Ratio (range)", "p50 / p99, ms", "CPU, µs"], lines)
