@@ -14,7 +14,8 @@ message. If nothing is acknowledged for `LOST_AFTER_S`, one heartbeat names the 
 
 Every message says how far the follower may apply. When the last entry of the log has been applied and no further entry
 is pending, an early heartbeat announces this, so that a client who learns of a write and then asks a follower finds it
-there. Between back-to-back entries it is omitted, unless clients are reading from followers.
+there. Between back-to-back entries it is omitted, unless clients are reading from followers. The next entry then
+announces the commit, or else the first tick after `QUIET_S`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ from respkv.tunables import Tunables
 log = structlog.get_logger()
 
 # When entries follow each other faster than this, the next message or tick announces the commit index.
-BACK_TO_BACK_S = 0.01
+BACK_TO_BACK_S = 0.05
+QUIET_S = 0.015  # with one tick, this must stay below the time for which a stale read waits
 LOST_AFTER_S = 5.0
 LOST_AFTER_MAX_S = 60.0
 
@@ -131,7 +133,7 @@ class Replicator:
         self.promised = 0  # entries up to here are applied, or will be before the lease resumes
         self.has_follower_reads = False
         self._announced = 0  # the commit index announced in the newest message
-        self._sent_at = NEVER
+        self._sent_index, self._sent_at = 0, NEVER  # the newest entry, and when it was first sent
         self._back_to_back = False  # the newest entries were sent soon after the previous ones
 
     def needs_spool(self, name: str) -> bool:
@@ -147,7 +149,7 @@ class Replicator:
 
     def start_over(self) -> None:
         """Resets all replication state after leadership was gained or lost."""
-        self.promised = self._announced = self.held_until = 0
+        self.promised = self._announced = self._sent_index = self.held_until = 0
         self.needs_snapshot.clear()
         for window in self._windows.values():
             window.clear()
@@ -195,8 +197,9 @@ class Replicator:
                 self._feed(name, node, now, heartbeat=False)
                 is_lagging = True
         if is_lagging:
-            self._back_to_back = now - self._sent_at < BACK_TO_BACK_S and not self.has_follower_reads
-            self._sent_at = now
+            if last > self._sent_index:  # or a follower that stays behind would postpone every announcement
+                self._back_to_back = now - self._sent_at < BACK_TO_BACK_S and not self.has_follower_reads
+                self._sent_index, self._sent_at = last, now
         elif self._announced < last and not self._back_to_back and max(core.applied, self.promised) == last:
             self.announce_commit()
 
@@ -206,12 +209,19 @@ class Replicator:
         for name, node in core.nodes.items():
             if (name not in core.other_voters or self._windows[name].reader) and node in core.connected_nodes:
                 self._feed(name, node, core.now(), heartbeat=False)
-        self.announce_commit()
+        if not self._back_to_back or core.now() - self._sent_at >= QUIET_S:
+            self.announce_commit()
+
+    def hasten_announcement(self) -> None:
+        """Announces the commit of the entry that is being applied without waiting for another entry."""
+        if self._back_to_back:
+            self._back_to_back = False
+            self._wake()
 
     def announce_commit(self) -> None:
         """Announces the commit index in a heartbeat if no message has carried it yet.
 
-        This happens immediately when writes are infrequent and at the next tick when they come back to back, which
+        This happens immediately when writes are infrequent and after a pause when they come back to back, which
         saves busy followers one message per entry.
         """
         ready = max(self._core.applied, self.promised)

@@ -461,6 +461,7 @@ class Replica:
         self._notify_system_listeners()
 
     def _on_system(self, name: bytes, record: SystemRecord) -> None:
+        self.group.replicator.hasten_announcement()  # the followers' nodes act on it, for example by revoking a user
         if name in self._system_listeners:
             self._system_listeners[name](record)
 
