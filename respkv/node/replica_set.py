@@ -179,7 +179,7 @@ class ReplicaSet:
     def link_down(self, peer: str) -> None:
         for replica in self.replicas.values():
             replica.link_down(peer)
-        for handle in self._scheduler.remote:
+        for handle in self._scheduler.remote.values():
             handle.link_down(peer)
 
     def tick(self) -> None:
@@ -373,6 +373,5 @@ class ReplicaSet:
         self._server.replica_changed(number, self.replicas.get(number))
 
     def _update_remote_handles(self) -> None:
-        self._scheduler.remote = [
-            self._handles[shard.id] for shard in self._map.topology.live_shards if shard.id not in self.replicas
-        ]
+        numbers = [shard.id for shard in self._map.topology.live_shards if shard.id not in self.replicas]
+        self._scheduler.remote = {number: self._handles[number] for number in numbers}

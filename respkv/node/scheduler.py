@@ -3,7 +3,8 @@
 Any event that concerns a replica marks it dirty. `Scheduler.run` lets each dirty replica propose, send and apply, then
 sends one batch of messages per peer, writes the journal once, and sends the replies that are complete. If the disk is
 fast it also syncs the journal inline (on the event loop) and sends what was waiting for that sync: Raft
-acknowledgements, and the replies to writes that need no other node.
+acknowledgements, and the replies to writes that need no other node. The handle of a shard without a local replica is
+marked dirty in the same way. An iteration without a dirty replica or journal records only forwards and replies.
 
 Until an iteration has applied its entries, a call of `Scheduler.schedule` has no effect, because all output is sent
 after that. The next iteration is scheduled only if work is left: a dirty replica or remote handle, or what
@@ -17,6 +18,7 @@ from typing import Protocol
 
 from respkv.node.journal_sync import JournalSync
 from respkv.peers.peers import Peers
+from respkv.raft.journal import Journal
 from respkv.server.server import Server
 from respkv.shard.handle import ShardHandle
 from respkv.shard.pipeline.pace import BatchPacer
@@ -28,6 +30,7 @@ class Components(Protocol):
 
     server: Server
     peers: Peers
+    journal: Journal
     journal_sync: JournalSync
 
 
@@ -42,7 +45,7 @@ class Scheduler:
         fatal: called with any exception that escapes the work.
 
     Attributes:
-        remote: the handles of the shards that have no replica on this node.
+        remote: the handles of the shards that have no replica on this node, by shard number.
         is_running: set by the node from a successful start until its shutdown. Otherwise `run` does nothing.
     """
 
@@ -54,7 +57,7 @@ class Scheduler:
         pace: BatchPacer,
         fatal: Callable[[BaseException], None],
     ) -> None:
-        self.remote: list[ShardHandle] = []
+        self.remote: dict[int, ShardHandle] = {}
         self.is_running = False
         self._node = node
         self._replicas = replicas
@@ -62,14 +65,14 @@ class Scheduler:
         self._pace = pace
         self._fatal = fatal
         self._dirty: list[Replica] = []
-        self._is_remote_dirty = False
+        self._dirty_remote: dict[int, None] = {}  # an ordered set of shard numbers
         self._scheduled = False  # stays true during `run`, until only output is left
 
     def wake(self, shard: int) -> None:
-        """Schedules a call of `run`, and marks the replica of `shard`, or else the remote handles, as having work."""
+        """Schedules a call of `run`, and marks the replica of `shard`, or else its handle, as having work."""
         replica = self._replicas.get(shard)
         if replica is None:
-            self._is_remote_dirty = True
+            self._dirty_remote[shard] = None
             self.schedule()
         elif not replica.dirty:
             replica.dirty = True
@@ -95,41 +98,56 @@ class Scheduler:
         if not self.is_running:  # a failed start, or abandoning a suspended command at shutdown, leaves a call behind
             return
         node = self._node
-        server, peers = node.server, node.peers
         try:
-            server.begin_iteration()
-            dirty, self._dirty = self._dirty, []
-            batched = 0
-            for replica in dirty:
-                batched += replica.handle.batched
-                if replica.leader_role.execution.is_suspended:
-                    server.send_queued()  # the next slice of the suspended command takes several milliseconds
-                    if replica.leader_role.execution.is_slow:  # it may have steps that cannot be split
-                        server.stalls.renew()
-            self._pace.poll(batched)
-            for replica in dirty:
-                replica.pump()
-            self._is_remote_dirty = False
-            for handle in self.remote:
-                handle.pump()
-            peers.flush()
-            node.journal_sync.flush()
-            server.send_replies()
-            waiting = len(self._dirty)
-            node.journal_sync.syncer.end_iteration()
-            if self._dirty:
-                dirty = list(dict.fromkeys(dirty + self._acknowledge_durable(waiting)))
-            peers.flush()
-            for replica in dirty:
-                replica.apply_acknowledged()
+            node.server.begin_iteration()
+            if self._dirty or node.journal.has_records:
+                self._run_replicas()
+            else:
+                if self._dirty_remote:
+                    self._pump_remote()
+                node.peers.flush()
+                node.server.send_replies()  # push messages must precede the commands that `end_iteration` resumes
             self._scheduled = False
-            if self._dirty or self._is_remote_dirty:
+            if self._dirty or self._dirty_remote:
                 self.schedule()
-            peers.flush()
+            node.peers.flush()
         except Exception as error:  # noqa: BLE001 - after a failed apply the state cannot be trusted
             self._fatal(error)
             return
-        server.end_iteration()
+        node.server.end_iteration()
+
+    def _run_replicas(self) -> None:
+        node = self._node
+        server, peers = node.server, node.peers
+        dirty, self._dirty = self._dirty, []
+        batched = 0
+        for replica in dirty:
+            batched += replica.handle.batched
+            if replica.leader_role.execution.is_suspended:
+                server.send_queued()  # the next slice of the suspended command takes several milliseconds
+                if replica.leader_role.execution.is_slow:  # it may have steps that cannot be split
+                    server.stalls.renew()
+        self._pace.poll(batched)
+        for replica in dirty:
+            replica.pump()
+        if self._dirty_remote:  # before the flush, so that a peer gets one frame
+            self._pump_remote()
+        peers.flush()
+        node.journal_sync.flush()
+        server.send_replies()
+        waiting = len(self._dirty)
+        node.journal_sync.syncer.end_iteration()
+        if self._dirty:
+            dirty = list(dict.fromkeys(dirty + self._acknowledge_durable(waiting)))
+        peers.flush()
+        for replica in dirty:
+            replica.apply_acknowledged()
+
+    def _pump_remote(self) -> None:
+        shards, self._dirty_remote = self._dirty_remote, {}
+        for shard in shards:
+            if shard in self.remote:  # it may have been removed, or have gained a replica
+                self.remote[shard].pump()
 
     def _acknowledge_durable(self, waiting: int) -> list[Replica]:
         """Sends the replies that the inline sync has completed, and returns the replicas that were dirty after it.

@@ -162,6 +162,11 @@ class Journal:
 
     # -- the hot path
 
+    @property
+    def has_records(self) -> bool:
+        """Whether records are buffered for the next `flush`."""
+        return bool(self._records)
+
     def flush(self) -> bool:
         """Writes the buffered records as one frame. Returns whether it wrote one, which the caller then syncs."""
         if not self._records or self._failed or self._no_space is not None:

@@ -94,7 +94,7 @@ def test_a_write_that_arrives_during_a_sync_waits_for_the_next_iteration(sim: Si
 def test_a_write_to_a_remote_shard_that_arrives_during_a_sync_is_forwarded_at_once() -> None:
     with Sim(nodes=2, shards=2, replicas=1) as sim:
         node, caller = sim["a"].core, RecordingCaller()
-        [remote], [local] = node.scheduler.remote, node.replicas.values()
+        [remote], [local] = node.scheduler.remote.values(), node.replicas.values()
         incr = [b"INCR", sim.keys_of_shard(remote.shard)[0].encode()]
         assert sim.call("a", incr) == 1  # the first write waits for the leader's log position
         sync_inline(sim["a"])
@@ -123,6 +123,19 @@ def test_a_write_causes_no_iteration_without_work(nodes: int) -> None:
         assert client("INCR key") == 2
         sim.run(0.0001)
         assert events == ["began", "pumped"] * (len(events) // 2)
+
+
+@pytest.mark.parametrize("command", ["GET", "INCR"])
+def test_a_forwarded_command_involves_no_other_shard_and_no_journal(command: str) -> None:
+    with Sim(nodes=3, shards=3, replicas=1) as sim:
+        node, events = sim["a"].core, []
+        used, unused = node.scheduler.remote.values()
+        client, [key] = sim.connect("a"), sim.keys_of_shard(used.shard)
+        sim.run(0.1)
+        record(events, pumped=(unused, "pump"), flushed=(node.journal_sync, "flush"))
+        for _ in range(10):
+            client(f"{command} {key}")
+        assert len(events) < 5  # the timers may cause a few
 
 
 def test_appendfsync_no_skips_the_sync_in_the_loop_iteration(sim: Sim) -> None:
