@@ -197,6 +197,7 @@ class NodeCore:
         self._add_handles(self.maps.current)
         self.server: Server = self._make_server(directory.identity)
         self._register_handlers()
+        self._service_ticks = [(each, round(each.tick_interval_s / TICK_S)) for each in self.server.services]
         self.replica_set = self._make_replica_set(directory.identity)
         environment.disk.sync_dir(config.dir)  # makes the journal's and the replicas' directory entries durable
         groups = self.replica_set.groups
@@ -465,8 +466,8 @@ class NodeCore:
                 replica.tick()
                 if replica.is_storing_large_command:
                     self.server.stalls.renew()
-        for service in self.server.services:
-            if self._ticks % round(service.tick_interval_s / TICK_S) == 0:
+        for service, every in self._service_ticks:
+            if not self._ticks % every:
                 service.tick()
         if self._ticks % SLOW_TICK_EVERY == 0:
             self.server.tick()

@@ -70,6 +70,8 @@ def _to_wire(value: Any) -> Any:
 
 
 def _from_wire(code: int, data: memoryview) -> Any:
+    if code == 1:
+        return Simple(bytes(data))
     if code == 6:
         words = _decode_list(data)
         return Pairs(zip(words[::2], words[1::2], strict=True))
@@ -81,8 +83,6 @@ def _from_wire(code: int, data: memoryview) -> Any:
         resp2, resp3 = _decode_list(data)
         return ByProtocol(resp2, resp3)
     content = bytes(data)  # collections, which may be large, are decoded without this copy
-    if code == 1:
-        return Simple(content)
     if code == 2:
         return RespError(content.decode("utf-8", "surrogateescape"))
     if code == 3:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
+from operator import length_hint
 from typing import Any
 
 import msgspec
@@ -60,18 +61,12 @@ def is_large(message: Message) -> bool:
     Only the size of its last field is considered.
     """
     content = message[-1]
-    if type(content) is Parts:
-        return True
-    if type(content) is bytes:
-        return len(content) >= LARGE_BYTES
-    if type(content) is not list:
-        return False
-    size = 0
-    for item in content:
-        part = item[0] if type(item) is tuple else item
-        if type(part) is bytes:
-            size += len(part)
-    return size >= LARGE_BYTES
+    kind = type(content)
+    if kind is not list:
+        return kind is Parts or (kind is bytes and len(content) >= LARGE_BYTES)
+    if content and type(content[0]) is tuple:  # such as log entries, which start with their command
+        content = [item[0] if type(item) is tuple else item for item in content]
+    return sum(map(length_hint, content)) >= LARGE_BYTES  # unlike `len`, it accepts any reply
 
 
 def fragments(message: Message) -> Iterator[tuple[memoryview, int]]:
@@ -100,9 +95,9 @@ class FrameReader:
         self.trusted = False
         self._message_bytes_max = message_bytes_max
         self.frame_bytes = 0  # the size of the frame or fragmented message that `next` returned last
+        self.unread_bytes = 0
         self._parts: list[bytes] = []
         self._at = 0  # the read offset in the first part
-        self._have = 0
         self._need = HEADER_BYTES
         self._fragments: list[bytes] = []
         self._raw: list[bytes] = []
@@ -110,24 +105,29 @@ class FrameReader:
 
     def feed(self, data: bytes) -> None:
         self._parts.append(data)
-        self._have += len(data)
+        self.unread_bytes += len(data)
 
     def next(self) -> list[Message] | None:
         """Returns the messages of the next frame or fragment sequence, or None if more bytes are needed. Raises
         BadFrame."""
-        while self._have >= self._need:
-            data, at = self._joined(), self._at
+        while self.unread_bytes >= self._need:
+            if len(self._parts) > 1:
+                self._join()
+            data, at = self._parts[0], self._at
             flags, checksum = _HEADER.unpack_from(data, at)
             length = flags & LENGTH
-            self._check(flags, length)
+            if flags > FIRST_FRAME_BYTES_MAX:  # a short frame without flags is always allowed
+                self._check(flags, length)
             end = at + HEADER_BYTES + length
-            if end - at > self._have:
+            if end > len(data):
                 self._need = end - at
                 break
             payload = memoryview(data)[at + HEADER_BYTES : end]
             if crc32(payload) != checksum:
                 raise BadFrame("a frame has a wrong checksum")
-            self._at, self._have, self._need = end, self._have - (end - at), HEADER_BYTES
+            self._at, self.unread_bytes, self._need = end, len(data) - end, HEADER_BYTES
+            if not self.unread_bytes:
+                self._parts, self._at = [], 0
             if not flags & FRAGMENT:
                 self.frame_bytes = length
                 return _messages(payload, [])
@@ -136,14 +136,13 @@ class FrameReader:
             if flags & LAST:
                 return self._reassemble()
         if self._at:
-            self._parts, self._at = [self._parts[0][self._at :]] if self._have else [], 0
+            self._join()
         return None
 
-    def _joined(self) -> bytes:
-        if len(self._parts) > 1:
-            self._parts[0] = self._parts[0][self._at :]
-            self._parts, self._at = [b"".join(self._parts)], 0
-        return self._parts[0]
+    def _join(self) -> None:
+        """Replaces the parts with one that holds only the unread bytes."""
+        self._parts[0] = self._parts[0][self._at :]
+        self._parts, self._at = [b"".join(self._parts)], 0
 
     def _check(self, flags: int, length: int) -> None:
         fragment = flags & FRAGMENT

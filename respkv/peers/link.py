@@ -217,6 +217,7 @@ class Link(asyncio.Protocol):
     def _read(self) -> None:
         """Delivers received messages until this loop iteration's `ITERATION_BUDGET` is spent."""
         self._is_throttled = False
+        reader = self._reader
         try:
             while self._transport is not None and not self._transport.is_closing():
                 for message in self._messages:
@@ -225,10 +226,9 @@ class Link(asyncio.Protocol):
                     if self._spent >= ITERATION_BUDGET:
                         self._throttle()
                         return
-                messages = self._reader.next()
-                if messages is None:
+                if not reader.unread_bytes or (messages := reader.next()) is None:
                     return
-                self._spent += self._reader.frame_bytes >> 10
+                self._spent += reader.frame_bytes >> 10
                 self._owner.counts.received += len(messages)
                 self._messages = iter(messages)
                 if self.name is None:

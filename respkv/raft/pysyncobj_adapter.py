@@ -27,12 +27,14 @@ from respkv.system.clock import Clock
 RELEASE = "0.3.17"
 MODULE_NAMES = ("VERSION", "createJournal", "monotonicTime", "_RAFT_STATE")
 METHODS = (
+    "_checkCommandsToApply",
     "_onTick",
     "_SyncObj__applyLogEntries",
     "_SyncObj__generateRaftTimeout",
     "_SyncObj__sendAppendEntries",
     "_SyncObj__setCurrentTerm",
     "_SyncObj__setState",
+    "_SyncObj__tryLogCompaction",
 )
 TRANSPORT_METHODS = ("_onMessageReceived", "_onNodeConnected", "_onNodeDisconnected")
 FIELDS = (
@@ -221,8 +223,6 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
             raftMaxTimeout=timing.election_min * 2,
             connectionTimeout=timing.election_min * 8,
             leaderFallbackTimeout=timing.election_min,
-            logCompactionMinEntries=_HUGE,
-            logCompactionMinTime=_HUGE,
             commandsWaitLeader=False,
             onStateChanged=self._state_changed,
         )
@@ -234,6 +234,12 @@ class PySyncObjAdapter(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802 - replaces the library's, which swallows exceptions
         return False
+
+    def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
+        """Does nothing: the replica trims the log."""
+
+    def _checkCommandsToApply(self) -> None:  # noqa: N802
+        """Does nothing: the library's command queue is unused, and polling it raises an exception on every tick."""
 
     def _state_changed(self, _old: int, new: int) -> None:
         leader = new == library._RAFT_STATE.LEADER

@@ -98,7 +98,7 @@ class ForwardClient:
         name, term = leader
         if (self._batcher.callers or self._inflight.queue) and not self._forward_batches(name, term):
             return
-        if self._reads and not self._reads.forward(name, term, self._next_request):
+        if self._reads.waiting and not self._reads.forward(name, term, self._next_request):
             self._leadership.no_leader_at(name)
 
     def _next_request(self) -> int:
@@ -128,9 +128,12 @@ class ForwardClient:
         """
         if not self._inflight.forwards:
             return self._inflight.has_capacity(term, 0, self._batcher.size)
-        if any(forward.depends_on_query for forward in self._inflight.forwards.values()):
-            return False
-        in_flight = sum([forward.delays_later_writes for forward in self._inflight.forwards.values()])
+        in_flight = 0
+        for forward in self._inflight.forwards.values():
+            if forward.delays_later_writes:
+                in_flight += 1
+            elif forward.depends_on_query:
+                return False
         if in_flight and self._leader_is_full:
             return False
         return self._inflight.has_capacity(term, in_flight, self._batcher.size) and not self._must_await_cut()

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from itertools import repeat
 from typing import Any, NamedTuple
 
 from respkv.keyspace.suspension import READ_S
 from respkv.peers.frames import Parts
 from respkv.reply import LargeBulk, RespError
-from respkv.reply_limit import SCALARS, backlog_full, is_large, overflows, size_of
+from respkv.reply_limit import LARGE_REPLY_BYTES, SCALARS, backlog_full, is_large, overflows, size_of
 from respkv.shard.overload.budget import Budget
 from respkv.shard.overload.costs import CHEAP_S, Signature, is_cheap
 from respkv.shard.pipeline.admission import Resource, Restriction, growth_of_runs, strictest
@@ -42,7 +43,7 @@ from respkv.shard.protocol.messages import (
     Send,
 )
 from respkv.shard.protocol.operations import can_read
-from respkv.shard.protocol.runs import Ops, count_commands, count_ops
+from respkv.shard.protocol.runs import Ops, Run, count_commands, count_ops
 from respkv.shard.protocol.validation import check_commands, checked_runs
 from respkv.shard.state.local import LocalState
 from respkv.tunables import Tunables
@@ -102,7 +103,9 @@ class Forwarded(Caller):
         return (self if self._kind is ReadResponse else self._peer,)
 
     def put(self, token: int, value: Any) -> None:
-        if type(value) not in SCALARS and type(value) is not LargeBulk:  # `expect` has counted a `LargeBulk`
+        if type(value) is bytes and len(value) <= LARGE_REPLY_BYTES:
+            self.value_bytes += len(value)
+        elif type(value) not in SCALARS and type(value) is not LargeBulk:  # `expect` has counted a `LargeBulk`
             size = size_of(value)
             if is_large(size) and self._is_read(token) and overflows(self._undelivered_bytes(), size):
                 value, size = backlog_full(), 0
@@ -169,13 +172,16 @@ class Forwarded(Caller):
                 return
 
     def done(self) -> None:
-        if self._kind is ReadResponse and RespError in map(type, self._values):
+        types = set(map(type, self._values))
+        if RespError in types and self._kind is ReadResponse:
             self._cut_at_overflow()
         leadership, _, send, tunables, peer_knows = self._responder
         shard, request, values = leadership.shard, self._request, self._values
         if self._costs and peer_knows(self._peer, Measured):
             send(self._peer, Measured(shard, list(self._costs.items())).wire())
-        if self.failed is None:
+        if self.failed is None and self.value_bytes < tunables.slow_response_bytes and LargeBulk not in types:
+            response = self._kind(shard, request, APPLIED, values)
+        elif self.failed is None:
             parts = Parts(part for value in values if isinstance(value, LargeBulk) for part in value.parts)
             response = self._kind(shard, request, APPLIED, values, parts)
             if self.value_bytes - sum(map(len, parts)) >= tunables.slow_response_bytes:
@@ -228,24 +234,25 @@ class ForwardServer:
             machine.settings.announce_stall()
         body = message.body if isinstance(message, ForwardLarge) else []
         runs = checked_runs(message.runs, body, machine.can_run)
-        # The forwarding node checks `maxmemory` itself. All other limits are known only here.
-        restriction = strictest(
-            restriction for resource, restriction in self._restrictions.items() if resource != "memory"
-        )
-        if restriction is not None and growth_of_runs(runs) >= restriction.least:
-            self._send(peer, ForwardResponse(self._leadership.shard, request, FAILED, restriction.error).wire())
+        if any(self._restrictions.values()) and (error := self._rejection_of(runs)) is not None:
+            self._send(peer, ForwardResponse(self._leadership.shard, request, FAILED, error).wire())
             return
         self.counts[peer] += count_commands(runs)
         count, size = count_ops(runs), len(message.runs) + sum(map(len, body))
         caller = Forwarded(self._responder, peer, ForwardResponse, request, count)
         caller.commands = [args for run in runs if isinstance(run, Ops) for args in run.commands]
         caller.pending = 1
-        sinks: list[Sink] = [(caller, token) for token in range(count)]
+        sinks: list[Sink] = list(zip(repeat(caller), range(count)))
         batch = batcher.batch(runs, sinks, [caller], body, size, batcher.now())
         batch.origin = BatchOrigin(peer, request, self._leadership.term, searches_logs=message.term >= 0)
         batch.slot_epoch = message.slot_epoch
         self._inflight.close(batcher)
         self._inflight.add(batch)
+
+    def _rejection_of(self, runs: list[Run]) -> RespError | None:
+        # The forwarding node checks `maxmemory` itself. All other limits are known only here.
+        restriction = strictest(each for resource, each in self._restrictions.items() if resource != "memory")
+        return restriction.error if restriction is not None and growth_of_runs(runs) >= restriction.least else None
 
     def on_permission(self, peer: str, message: MayOvertake | MayCut) -> None:
         """Notes what a node allows for one of its batches, unless that has left the queue."""

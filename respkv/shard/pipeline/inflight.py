@@ -54,6 +54,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from respkv import errors
@@ -77,6 +78,8 @@ LEADERS_MAX = 4
 """A batch's deadline is not extended after this many leaders failed while holding it, since it may be the cause."""
 OVERDUE_S_MAX = 3600.0
 """How long the outcome of an overdue batch is awaited."""
+_SIZE: Final = attrgetter("size")
+_TERM: Final = attrgetter("term")
 
 
 class Awaiting(Enum):
@@ -290,17 +293,17 @@ class InFlightBatches:
             return False
         if in_flight == 0:
             return True
-        waiting = batched_bytes + sum(batch.size for batch in self.queue)
-        slow = sum(forward.batch.size for forward in self.forwards.values() if not forward.delays_later_writes)
+        waiting, slow = batched_bytes + sum(map(_SIZE, self.queue)), 0
+        for forward in self.forwards.values():
+            if not forward.delays_later_writes:
+                slow += forward.batch.size
         if self.held:
-            slow += sum(batch.size for batch in self.held)
+            slow += sum(map(_SIZE, self.held))
         return 2 * waiting >= self.pending_bytes + batched_bytes - slow
 
     def _older_in_flight(self, term: int) -> bool:
         """Whether a batch of another term is still in flight. Later batches must not overtake it."""
-        return any(forward.term != term for forward in self.forwards.values()) or any(
-            proposal.term != term for proposal in self.proposals.values()
-        )
+        return not {term}.issuperset(map(_TERM, (*self.forwards.values(), *self.proposals.values())))
 
     # -- queued batches
 
@@ -578,6 +581,8 @@ class InFlightBatches:
 
     def fail_overdue(self, now: float, not_applied: Callable[[], RespError] = errors.cluster_down) -> None:
         """Fails the batches whose deadline has passed. Those that were never sent or proposed get `not_applied()`."""
+        if not (self.queue or self.forwards or self.proposals):
+            return
         for batch in [b for b in self.queue if b.deadline <= now]:
             self.queue.remove(batch)
             self.fail(batch, not_applied())

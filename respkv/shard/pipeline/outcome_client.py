@@ -125,6 +125,8 @@ class OutcomeClient:
 
     def tick(self, now: float) -> None:
         """Queries the replicas if an outcome is missing or the leader is silent. Call it a few times per second."""
+        if not (self._inflight.forwards or self._reads.asked or self._probe or self._blocked.unresolved):
+            return
         self.query_lost_batches()
         queried = self._queried()
         is_stalled = now - self._checked_at >= STALL_CHECK_S and self._check_for_stall(queried, now)
@@ -137,6 +139,8 @@ class OutcomeClient:
 
         If such a batch never arrived, the local log would show that only in a later term.
         """
+        if not self._inflight.forwards:
+            return
         lost = [
             forward
             for forward in self._inflight.forwards.values()
@@ -218,6 +222,8 @@ class OutcomeClient:
 
     def _resolve(self, report: OutcomeReport) -> None:
         """Completes or retries the batches and blocked clients whose outcome is in `report`."""
+        if not (report.batches or report.clients):  # it only gives the leader's position
+            return
         queried = self._queried()
         outcomes = sorted(outcome for outcome in report.batches if outcome[0] in queried)
         batches = [(outcome, queried[outcome[0]].batch) for outcome in outcomes]

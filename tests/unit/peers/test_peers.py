@@ -490,6 +490,24 @@ def test_an_invalid_frame_header_is_refused_before_buffering(bad: bytes, reason:
         read(good + bad.ljust(8, b"\0"))
 
 
+def test_frames_are_decoded_wherever_the_stream_is_split() -> None:
+    sent = [[[20, 0, b"x" * size]] for size in (0, 9, 1)]
+    data = b"".join(map(frame, sent))
+    for size in range(1, len(data) + 1):
+        reader, received = FrameReader(), []
+        for at in range(0, len(data), size):
+            reader.feed(data[at : at + size])
+            received += iter(reader.next, None)
+        assert (received, reader.unread_bytes) == (sent, 0)
+
+
+def test_the_size_of_a_message_includes_its_replies_and_log_entries() -> None:
+    half = bytes(LARGE_BYTES // 2)
+    for content in ([None, 1, half, [b"x"], half], [(half, 1, 1), (half, 2, 1)]):
+        assert frames.is_large((20, 0, content))
+        assert not frames.is_large((20, 0, content[:-1]))
+
+
 def test_fragments_that_never_end_are_bounded() -> None:
     fragment = frames.header(bytes(1000), frames.FRAGMENT | frames.RAW) + bytes(1000)
     assert read(10 * fragment, 10_000) == []

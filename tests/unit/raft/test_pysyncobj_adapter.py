@@ -16,7 +16,7 @@ from respkv.raft.timing import NEVER, Timing
 from respkv.system.clock import Clock
 from tests.support.clock import ManualTime, stopped_clock
 
-PRIVATE = re.compile(r"\b_SyncObj__\w+|\b_poller\b|\b_onTick\b|\b_onMessageReceived\b|\b_onNode\w+|\b_RAFT_STATE\b")
+PRIVATE = re.compile(r"\b_(?:SyncObj__\w+|poller|onTick|onMessageReceived|onNode\w+|RAFT_STATE|checkCommandsToApply)\b")
 
 
 def test_any_other_release_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
