@@ -34,6 +34,7 @@ from operator import sub
 from struct import iter_unpack, unpack
 from typing import Final
 
+from respkv.fileio.checksum import adler32
 from respkv.keyspace.suspension import Check, in_chunks
 
 REGISTERS: Final = 1 << 14
@@ -66,6 +67,11 @@ _SPARSE_REGISTER_MAX: Final = 32
 _SHORT_ZEROS_MAX: Final = 64
 _EQUAL_MAX: Final = 4
 _MERGE_SCAN_RUNS: Final = 5
+_LONG_MASKS: Final = bytes(0 if span else 0xFF for span in _SPANS)
+_LOW_SPANS: Final = bytes(span or 1 for span in _SPANS)
+_SEARCH_STEPS_BYTES: Final = (256, 64, 16)  # the sum of 256 bytes is below 65,521, the modulus of Adler-32
+_MARGIN_BYTES: Final = 2 * _MERGE_SCAN_RUNS
+_SEARCHED_BYTES_MIN: Final = 100  # a shorter value is decoded faster than it is searched
 
 
 class Corrupted(Exception):
@@ -126,14 +132,21 @@ class Sparse:
 
     `ends` holds, for each byte of `data`, the number of registers encoded up to and including it; the first byte of a
     two-byte run adds none. `changed` holds the numbers of the modified registers.
+
+    If only one register will be updated, pass it as `only`. `ends` is then valid just for the runs around it.
     """
 
-    def __init__(self, value: bytes, bytes_max: int) -> None:
-        parts, long_zeros = _split_runs(value)
+    def __init__(self, value: bytes, bytes_max: int, only: int | None = None) -> None:
+        runs = value[HEADER_BYTES:]
+        start, stop, skipped = 0, len(runs), 0
+        if only is not None and stop >= _SEARCHED_BYTES_MIN:
+            start, stop, skipped = _runs_around(runs, only)
+        parts, long_zeros = _split_runs(runs[start:stop])
         spans = list(_NO_SPAN_TWICE.join(parts[::2]).translate(_SPANS))
         for end, count in zip(islice(accumulate(map(len, parts)), 1, None, 2), long_zeros, strict=True):
             spans[end - 1] = count
-        self.ends = [*range(1 - HEADER_BYTES, 1), *accumulate(spans)]
+        self.ends = [-1] * (HEADER_BYTES + start - 1)
+        self.ends += accumulate(spans, initial=skipped)
         self.data = bytearray(value)
         self.bytes_max = bytes_max
         self.changed: set[int] = set()
@@ -160,7 +173,7 @@ class Sparse:
         start, end = ends[first - 1], ends[last]
         data, new_ends = _encoded(start, ((value, register - start), (least, 1), (value, end - register - 1)))
         growth = len(data) - (last + 1 - first)
-        if growth > 0 and len(ends) + growth > self.bytes_max:
+        if growth > 0 and len(self.data) + growth > self.bytes_max:
             return False
         self.data[first : last + 1] = data
         ends[first : last + 1] = new_ends
@@ -188,10 +201,36 @@ class Sparse:
                 at += 1
 
 
-def _split_runs(value: bytes) -> tuple[list[bytes], list[int]]:
+def _runs_around(runs: bytes, register: int) -> tuple[int, int, int]:
+    """Finds the sparse runs that an update of `register` may read or change, without decoding each run.
+
+    Returns their start and stop offsets in `runs`, and the number of registers before them.
+    """
+    # Marks the first byte of each two-byte run. Its second byte may look like a first one.
+    marks = runs.translate(_LONG_MASKS).replace(b"\xff\xff", b"\xff\0")
+    size, number, firsts = len(runs), int.from_bytes(runs), int.from_bytes(marks)
+    seconds = firsts >> 8
+    # The byte at offset i accounts for low[i] + 256 * high[i] registers.
+    low = (int.from_bytes(runs.translate(_LOW_SPANS)) & ~seconds | number & seconds).to_bytes(size)
+    high = (number & firsts).to_bytes(size).translate(_LOWEST)
+
+    def count(start: int, stop: int) -> int:  # the low half of an Adler-32 is the sum of the bytes
+        return (adler32(low[start:stop], 0) & 0xFFFF) + 256 * (adler32(high[start:stop], 0) & 0xFFFF)
+
+    at = skipped = 0
+    for step in _SEARCH_STEPS_BYTES:
+        while at + step < size and (end := skipped + count(at, at + step)) <= register:
+            at, skipped = at + step, end
+    start = max(0, at - 2)  # `at` may be inside the register's run, and a merge starts at the run before
+    if start and marks[start - 1]:
+        start -= 1
+    return start, at + step + _MARGIN_BYTES, skipped - count(start, at)
+
+
+def _split_runs(runs: bytes) -> tuple[list[bytes], list[int]]:
     """Splits the runs of a sparse value into parts, of which those at odd indexes are the two-byte runs of zeros.
     Returns the parts, and the number of registers in each of those runs."""
-    parts = _LONG_ZEROS.split(value[HEADER_BYTES:])
+    parts = _LONG_ZEROS.split(runs)
     long_runs = unpack(f">{len(parts) // 2}H", b"".join(parts[1::2]))
     return parts, list(map(sub, long_runs, repeat(0x4000 - 1)))
 
@@ -216,7 +255,7 @@ def _encoded(start: int, runs: Iterable[tuple[int, int]]) -> tuple[bytearray, li
 
 def _sparse_registers(value: bytes) -> bytes:
     """Decodes the registers of a sparse value. Raises Corrupted if the encoding is invalid."""
-    parts, long_zeros = _split_runs(value)
+    parts, long_zeros = _split_runs(value[HEADER_BYTES:])
     parts[::2] = [b"".join(map(_RUNS.__getitem__, part)) for part in parts[::2]]
     if sum(map(len, parts[::2])) + sum(long_zeros) != REGISTERS:
         raise Corrupted
@@ -227,7 +266,7 @@ def _sparse_registers(value: bytes) -> bytes:
 def text(value: bytes) -> str:
     """The runs of a sparse value in the format of PFDEBUG DECODE."""
     words = []
-    parts, long_zeros = _split_runs(value)
+    parts, long_zeros = _split_runs(value[HEADER_BYTES:])
     for at, part in enumerate(parts):
         if at % 2:
             words.append(f"Z:{long_zeros[at // 2]}")
@@ -246,8 +285,11 @@ def updated(value: bytes, updates: Iterable[tuple[int, int]], sparse_bytes_max: 
 
     Raises Corrupted if the encoding is invalid.
     """
-    found = Dense(value) if is_dense(value) else Sparse(value, sparse_bytes_max)
-    for register, least in updates:
+    rest = iter(updates)
+    first = list(islice(rest, 2))
+    only = first[0][0] if len(first) == 1 else None
+    found = Dense(value) if is_dense(value) else Sparse(value, sparse_bytes_max, only)
+    for register, least in chain(first, rest):
         if found.set_at_least(register, least) is False:
             found = Dense(dense(bytes(found.data)))
             found.set_at_least(register, least)

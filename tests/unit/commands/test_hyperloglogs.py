@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -107,6 +108,33 @@ def test_corrupt_values_are_rejected_or_counted(shard: OneShard) -> None:
             ask(shard, line)
     shard([b"SET", b"k", hyperloglog.EMPTY + b"\x7f\xff" * 100_000])
     assert isinstance(ask(shard, "PFCOUNT k k"), RespError)
+
+
+def outcome(value: bytes, updates: list[tuple[int, int]]) -> bytes | None:
+    try:
+        return bytes(hyperloglog.updated(value, updates, 1000).data)
+    except hyperloglog.Corrupted:
+        return None
+
+
+@pytest.mark.parametrize("registers", [range(16384), range(300), range(16000, 16384), range(0, 16384, 70)], ids=str)
+def test_a_single_update_gives_the_same_bytes_as_decoding_all_runs(registers: range) -> None:
+    rng, value = random.Random(1), hyperloglog.EMPTY
+    for _ in range(600):
+        update = rng.choice(registers), rng.randint(1, 3)
+        corrupt = value[: rng.randint(hyperloglog.HEADER_BYTES, len(value))] + rng.randbytes(rng.choice((0, 1, 300)))
+        for each in (corrupt, value):
+            result = outcome(each, [update])
+            assert result == outcome(each, [update, update])
+        if result and not hyperloglog.is_dense(result):
+            value = result
+
+
+def test_adding_one_element_decodes_few_runs(shard: OneShard) -> None:
+    shard([b"PFADD", b"k", *(b"%d" % number for number in range(1000))])
+    with patch.object(hyperloglog, "_split_runs", wraps=hyperloglog._split_runs) as split:
+        assert shard("PFADD k new") == 1
+    assert len(split.call_args.args[0]) < 40
 
 
 def test_keyspace_events(shard: OneShard) -> None:
