@@ -355,6 +355,9 @@ class Database:
     def append_to(self, key: bytes, data: bytes, length_max: int) -> int:
         return self._db.append_to(self._prefix + key, data, length_max)
 
+    def set_bit(self, key: bytes, offset: int, bit: int) -> int | None:
+        return self._db.set_bit(self._prefix + key, offset, bit)
+
     def write_part(self, key: bytes, offset: int, data: bytes) -> int:
         return self._db.write_part(self._prefix + key, offset, data)
 

@@ -101,13 +101,25 @@ class StringOps(WriteTxn):
         if length + len(data) > length_max:
             raise errors.string_too_long()
         if not isinstance(found, bytes) or length >= self.tunables.large_string_bytes:
-            return self.write_part(key, length, data)
+            return self._write_part(key, found, length, data)
         self.set_string(key, found + data, raw=True)
         return length + len(data)
 
     def write_part(self, key: bytes, offset: int, data: bytes) -> int:
         """Writes `data` into a string as SETRANGE does. Returns the string's length. Raises RespError (WRONGTYPE)."""
-        found = self._find(key)
+        return self._write_part(key, self._find(key), offset, data)
+
+    def set_bit(self, key: bytes, offset: int, bit: int) -> int | None:
+        """Sets one bit as SETBIT does. Returns its old value, or None if the string had to grow. Raises RespError
+        (WRONGTYPE)."""
+        found, at, shift = self._find(key), offset >> 3, 7 - (offset & 7)
+        old = self._part_of(key, found, at, at + 1)
+        previous = old[0] >> shift & 1 if old else None
+        if previous != bit:
+            self._write_part(key, found, at, (old[0] ^ 1 << shift if old else bit << shift).to_bytes())
+        return previous
+
+    def _write_part(self, key: bytes, found: Found | None, offset: int, data: bytes) -> int:
         patch = self._patch(key, found)
         if patch is None:
             old, expire_at_ms = (found, NO_EXPIRY) if isinstance(found, bytes) else self.string_and_expiry(key)
@@ -145,8 +157,9 @@ class StringOps(WriteTxn):
             return None
         changes = self._begin_write(key)
         changes.patched.append(key)
-        patch = changes.batch.patch(key)
-        patch.value = self._strings.take(key)
+        patch = changes.batch.patch(key, length)
+        if length <= WHOLE_BYTES_MAX:
+            patch.value = self._strings.take(key)
         return patch
 
     def _patch_new(self, key: bytes) -> Patch:

@@ -238,13 +238,17 @@ class ReadView:
 
     def string_part(self, key: bytes, start: int, end: int) -> bytes:
         """The slice `[start:end]` of a string; empty if the key is absent. Raises RespError (WRONGTYPE)."""
-        found = self._find(key)
+        return self._part_of(key, self._find(key), start, end)
+
+    def _part_of(self, key: bytes, found: Found | None, start: int, end: int) -> bytes:
         if isinstance(found, bytes):
             return found[start:end]
-        if found is None or isinstance(found, Record):
-            return (self.string(key) or b"")[start:end]
+        if found is None:
+            return b""
         if found.type != STRING:
             raise errors.wrong_type()
+        if isinstance(found, Record):
+            return found.value[start:end]
         if isinstance(found, Patch):
             if found.value is None and found.length > WHOLE_BYTES_MAX:
                 part = self._stored_part(key, start, min(end, found.length))

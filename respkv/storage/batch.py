@@ -166,12 +166,14 @@ class Batch:
         """Changes only the expiry of an existing key that this batch has not written. 0 removes the expiry."""
         self.changes[key] = make_record((STRING, delta.flagged(expire_ms, empty=True), b""))
 
-    def patch(self, key: bytes) -> Patch:
+    def patch(self, key: bytes, length: int | None = None) -> Patch:
         """Starts a partial update of a stored large string (see `Reader.measure`), whose value this batch has not
-        written yet."""
-        found = self._engine.measure(key, self._engine.bucket_of(key))
-        assert found is not None
-        self.changes[key] = patch = Patch(self.expire_of(key), found.value_bytes)
+        written yet. Passing its `length` saves a lookup."""
+        if length is None:
+            found = self._engine.measure(key, self._engine.bucket_of(key))
+            assert found is not None
+            length = found.value_bytes
+        self.changes[key] = patch = Patch(self.expire_of(key), length)
         return patch
 
     def whole(self, key: bytes, patch: Patch) -> bytearray:

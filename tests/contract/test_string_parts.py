@@ -235,3 +235,22 @@ def test_a_merged_string_is_not_verified_again(shard: Any) -> None:
     with reading_at_most(shard, 20_000):
         assert shard("GETRANGE k 0 1") == VALUE[:1] + b"x"
     assert sum(map(len, shard.engine._running_crcs.values())) == 1
+
+
+@on_bitcask
+def test_setbit_measures_the_string_once(shard: Any) -> None:
+    bit = shard("GETBIT k 7")
+    with patch.object(shard.engine, "measure", wraps=shard.engine.measure) as measure:
+        assert shard(f"SETBIT k 7 {1 - bit}") == bit
+    assert measure.call_count == 1
+
+
+@on_bitcask
+def test_updating_a_cached_string_reads_no_record(shard: Any) -> None:
+    length = 12_000
+    shard([b"SET", b"bits", bytes(length)])
+    shard.check([("SETBIT bits 0 1", 0), ("SETBIT bits 1 1", 0), ("EXPIRE bits 9", 1), ("GETBIT bits 1", 1)])
+    with reading_at_most(shard, 0):
+        shard.check([("SETBIT bits 2 1", 0), (f"SETBIT bits {8 * length} 0", 0), ("STRLEN bits", length + 1)])
+    shard.db.now_ms += 9000
+    shard.check([("SETBIT bits 2 1", 0), ("STRLEN bits", 1)])

@@ -82,14 +82,10 @@ def setbit(db: Db, args: list[bytes], ctx: Context) -> Reply:
     target_bit = integer_or_error(args[3], _BAD_BIT)
     if target_bit not in (0, 1):
         raise errors.generic(_BAD_BIT)
-    at, mask = offset >> 3, 0x80 >> (offset & 7)
-    length = db.string_length(key)
-    byte = (db.string_part(key, at, at + 1) or b"\0")[0]
-    previous = int(byte & mask > 0)
-    if target_bit != previous or length is None or at >= length:
-        db.write_part(key, at, bytes((byte ^ mask if target_bit != previous else byte,)))
+    previous = db.set_bit(key, offset, target_bit)
+    if previous != target_bit:
         db.notify(STRING, b"setbit", key)
-    return previous
+    return previous or 0
 
 
 @_bitmap_read(

@@ -131,6 +131,8 @@ class BitcaskReader(RecordReader):
         if location >= CHAIN_MIN:
             location = chain.base_of(location)
         if location & SIZE_MASK == SIZE_MASK:
+            if type(string := self.cache.get_large(key, location)) is bytearray:  # saves reading the last delta
+                return Measure(STRING, self._expiries[bucket].get(key, 0), len(string))
             if before_read is not None and not self._is_verified(chain.oldest(location)):
                 before_read(key)  # a merge may move the record meanwhile, so `location` is not used again
             return self.measure(key, bucket) or self.get(key, bucket)
