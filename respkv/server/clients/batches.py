@@ -54,7 +54,11 @@ class PipelineBatch(QueuedReplies):
 
     def put(self, token: int, value: Reply, is_read: bool = False) -> None:
         """Stores a reply. `is_read` marks the reply to an EXEC whose commands only read."""
-        if type(value) in SCALARS:
+        kind = type(value)
+        if kind is int:
+            self.replies[token] = b":%d\r\n" % value  # type: ignore[str-format]
+            return
+        if kind in SCALARS or (type(value) is bytes and len(value) <= LARGE_REPLY_BYTES):
             self.replies[token] = encode(value, self.protocol, self.connection.writer.short_doubles)
             return
         size = size_of(value)

@@ -24,7 +24,7 @@ from respkv.keyspace.suspension import SLICE_S, Check, CheckedList, ReadTooSlow
 from respkv.keyspace.system import SystemRecord, decision_key
 from respkv.keyspace.values import ReadNeedsLog
 from respkv.reply import NULL_ARRAY, Reply, RespError
-from respkv.reply_limit import SCALARS, Meter
+from respkv.reply_limit import LARGE_REPLY_BYTES, SCALARS, Meter
 from respkv.resp.encoder import encode_checked
 from respkv.scripting import Ended
 from respkv.shard.overload.costs import COSTLY_S
@@ -338,7 +338,7 @@ class Executor:
                     reply = function(db, args, context)
                 except RespError as failure:
                     reply = failure.with_traceback(None)
-            if type(reply) not in SCALARS:
+            if type(reply) not in SCALARS and (type(reply) is not bytes or len(reply) > LARGE_REPLY_BYTES):
                 reply = bounded(args, reply, db.tunables, self._admit, len(replies))
             if ready:
                 self._wait_queues.serve(db, self.run_bounded)
