@@ -43,13 +43,9 @@ def is_left(text: bytes) -> bool:
 
 def push(db: Db, key: bytes, items: list[bytes], *, left: bool) -> int:
     """Pushes `items` one by one onto an end of a list, and returns its new length. Raises RespError (WRONGTYPE)."""
-    value = db.changing(ListValue, key)
-    if left:
-        value.splice(0, 0, items[::-1])
-    else:
-        value.extend(items)
+    length = db.changing(ListValue, key).push(items, left=left)
     db.notify(LIST, b"lpush" if left else b"rpush", key)
-    return len(value)
+    return length
 
 
 def pop(db: Db, key: bytes, count: int, *, left: bool) -> list[bytes] | None:
@@ -60,7 +56,9 @@ def pop(db: Db, key: bytes, count: int, *, left: bool) -> list[bytes] | None:
     value = db.collection(ListValue, key)
     if value is None:
         return None
-    if left:
+    if count == 1:
+        found = [value.pop(left=left)]
+    elif left:
         found = value.take(0, count)
     else:
         found = value.take(max(0, len(value) - count), count)
@@ -80,12 +78,12 @@ def move(db: Db, source: bytes, target: bytes, *, from_left: bool, to_left: bool
     last = len(value) - 1
     [item] = value.slice(0, 1) if from_left else value.slice(last, last + 1)
     if source == target:  # push first: a list that became empty would lose its expiry
-        value.splice(0 if to_left else last + 1, 0, [item])
+        value.push([item], left=to_left)
         value.splice((0 if from_left else last) + to_left, 1, [])
         db.notify(LIST, b"lpush" if to_left else b"rpush", target)
     else:
         push(db, target, [item], left=to_left)
-        value.splice(0 if from_left else last, 1, [])
+        value.pop(left=from_left)
     notify_removal(db, ListValue, b"lpop" if from_left else b"rpop", source)
     return item
 

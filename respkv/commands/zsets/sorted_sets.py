@@ -246,7 +246,9 @@ def pop(db: Db, key: bytes, count: int, *, highest: bool) -> list[tuple[bytes, f
     value = db.collection(SortedSetValue, key)
     if value is None or not count:
         return []
-    if highest:
+    if count == 1:
+        found = [value.take_one(len(value) - 1 if highest else 0)]
+    elif highest:
         found = value.take(max(0, len(value) - count), count, Meter(db.tunables))
         found.reverse()
     else:
@@ -261,7 +263,8 @@ def _pop(db: Db, args: list[bytes], *, highest: bool) -> Reply:
     if len(args) == 3:
         count = at_least(0, args[2], "value is out of range, must be positive")
         return Pairs(pop(db, args[1], count, highest=highest))
-    return [word for pair in pop(db, args[1], 1, highest=highest) for word in pair]
+    found = pop(db, args[1], 1, highest=highest)
+    return [*found[0]] if found else []
 
 
 _zset_pop = partial(

@@ -5,13 +5,14 @@ A small list is stored as one page of items, and a large one as a B+ tree of pag
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from operator import indexOf
 from typing import Any, Final
 
 from respkv.keyspace.collections.list_pages import Items
 from respkv.keyspace.collections.pages import Page
-from respkv.keyspace.collections.tree import Root, count_items
+from respkv.keyspace.collections.tree import Path, Root, count_items
 from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.values import LIST
 from respkv.reply_limit import Meter
@@ -19,6 +20,10 @@ from respkv.reply_limit import Meter
 _REBUILD_RATIO: Final = 64  # a trim that keeps less than 1/64 of a list rebuilds it, which loads all that it keeps
 _SPLICE_GAP_MAX: Final = 16  # items at most this far apart are removed with one splice
 _REWRITTEN_BYTES_MAX: Final = 128  # the items between them that such a splice may write again, per removed item
+
+
+def _leading_zeros(counts: Iterable[int]) -> int:
+    return indexOf(map(bool, counts), True)
 
 
 class ListValue(Collection):
@@ -66,8 +71,54 @@ class ListValue(Collection):
         if removed and not page.data:
             self._removed()
 
-    def extend(self, items: list[bytes]) -> None:
-        self.splice(len(self.root), 0, items)
+    def push(self, items: list[bytes], *, left: bool) -> int:
+        """Pushes `items` one by one onto the head or the tail, and returns the new length."""
+        if not self._is_open:
+            self._change()
+        path, page = self._end(left)
+        if left:
+            at, items = 0, items[::-1]
+        else:
+            at = len(page.data)
+        page.data[at:at] = items
+        page.note(at, 0, items)
+        if not path:
+            return len(page.data)
+        count_items(path, len(items))
+        return path[0][0].items
+
+    def pop(self, *, left: bool) -> bytes:
+        """Removes and returns the first or the last item."""
+        if not self._is_open:
+            self._change()
+        path, page = self._end(left)
+        at = 0 if left else len(page.data) - 1
+        item = page.data.pop(at)
+        page.note(at, 1, ())
+        count_items(path, -1)
+        if not page.data:
+            self._removed()
+        return item
+
+    def _end(self, left: bool) -> tuple[Path, Items]:
+        """The path to the page with the first or the last item, and that page."""
+        root: Any = self.root
+        path: Path = []
+        if type(root) is not Root:
+            return path, root
+        node = root.tops[0]
+        while True:
+            counts = node.counts
+            at = 0 if left else len(counts) - 1
+            if not counts[at]:  # emptied pages stay until the write transaction ends
+                at = _leading_zeros(counts) if left else at - _leading_zeros(reversed(counts))
+            path.append((node, at))
+            child: Any = root.newer.get(node.numbers[at])
+            if child is None or not (node.height or child.in_use):
+                child = self._db.pages.child(root, 0, node, at)
+            if not node.height:
+                return path, child
+            node = child
 
     def take(self, start: int, count: int) -> list[bytes]:
         """Removes and returns up to `count` items from position `start` on."""
@@ -143,8 +194,8 @@ class ListValue(Collection):
             last -= offset + 1
 
     def slice(self, start: int, stop: int, meter: Meter | None = None) -> list[bytes]:
-        """The items `[start:stop]`. `meter` checks the items of a large list against the reply size limit as they are
-        loaded."""
+        """The items `[start:stop]`. `meter` checks the items of a large list against the reply size limit before each
+        further page is loaded."""
         root = self.root
         if not isinstance(root, Root):
             assert isinstance(root, Items)
@@ -153,11 +204,11 @@ class ListValue(Collection):
         if start < min(stop, len(root)):
             for page, offset in self._pages(root, 0, start):
                 items = page.data[offset : offset + stop - start - len(found)]
-                if meter is not None:
-                    meter.add_strings(items)
                 found += items
                 if len(found) >= stop - start:
                     break
+                if meter is not None:
+                    meter.add_strings(items)
         return found
 
     def __iter__(self) -> Iterator[bytes]:

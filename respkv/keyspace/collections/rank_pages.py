@@ -72,6 +72,11 @@ class Ranks(Page):
             self.note(score, member, False)
         return found
 
+    def pop(self, at: int) -> tuple[bytes, float]:
+        member, score = self.members.pop(at), self.scores.pop(at)
+        self.note(score, member, False)
+        return member, score
+
     def remove(self, order: Order) -> None:
         at = self.rank_of(order)
         del self.scores[at], self.members[at]

@@ -149,6 +149,20 @@ class SortedSetValue(Mapping):
             remove(member)
         return found
 
+    def take_one(self, rank: int) -> tuple[bytes, float]:
+        """Removes and returns the member with `rank` and its score, faster than `take`."""
+        root = self.root
+        if type(root) is not Root:
+            return self.take(rank, 1)[0]
+        self._change()
+        path, offset = self.path_to(root, 1, rank)
+        node, at = path[-1]
+        ranks: Any = self._db.pages.child(root, 1, node, at)
+        member, score = ranks.pop(offset)
+        count_items(path, -1)
+        Mapping.pop(self, member)
+        return member, score
+
     def remove(self, start: int, stop: int) -> None:
         """Removes the members with ranks `[start:stop]`, but not all. This object must not be used afterwards."""
         db, root = self._db, self.root

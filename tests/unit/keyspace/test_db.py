@@ -181,7 +181,7 @@ def test_the_digest_depends_on_a_collections_items_and_not_on_its_pages(shard: O
                 with other.batch():
                     value = other.db.changing(kind, key)
                     if isinstance(value, ListValue):
-                        value.extend(words[start : start + 300])
+                        value.push(words[start : start + 300], left=False)
                     elif isinstance(value, Mapping):
                         for word in reversed(words[start : start + 300]):
                             value.put(word, content[word] if isinstance(content, dict) else True)
