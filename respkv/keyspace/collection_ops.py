@@ -48,6 +48,8 @@ class CollectionOps(WriteTxn):
             ReadNeedsLog: the read must be repeated in a write transaction, for example to remove expired fields.
             Damaged: the collection is corrupt.
         """
+        if key in self._open_collections and (value := self._still_open(kind, key)) is not None:
+            return value
         root = self._root(key, whole)
         if root is None:
             return None
@@ -57,12 +59,31 @@ class CollectionOps(WriteTxn):
 
     def changing(self, kind: type[C], key: bytes, *, whole: bool = True) -> C:
         """Like `collection`, but returns an empty collection for an absent key. The first insert creates the key."""
+        if key in self._open_collections and (value := self._still_open(kind, key)) is not None:
+            return value
         root = self._root(key, whole)
         if root is None:
             root = kind.page_of(key, ())
         elif root.type & ~TREE_FLAG != kind.type:
             raise errors.wrong_type()
         return kind(self, key, root)
+
+    def _still_open(self, kind: type[C], key: bytes) -> C | None:
+        """The object through which an earlier command of the write transaction changed `key`, if it can be reused.
+
+        Nothing has to invalidate that object. It is reused only if `PageCache.finish` would write its root page under
+        the same placeholder record, which any deletion, overwrite or change of expiry replaces.
+        """
+        value, placeholder = self._open_collections[key]
+        changes, root = self._changes, value.root
+        if changes is None or changes.batch.changes.get(key) is not placeholder:
+            return None
+        if self.pages.changed.get(key) is not root or type(value) is not kind:
+            return None
+        if root.due_ms or 0 < placeholder.expire_ms <= self.now_ms:
+            return None
+        # An object reports only its first change.
+        return None if self.observer is not None or key in changes.pending_watches or key in self.awaited else value
 
     def any_collection(self, key: bytes, *, whole: bool = True) -> Collection | None:
         """Like `collection`, for a collection of any type. Returns None for a string."""
@@ -144,12 +165,13 @@ class CollectionOps(WriteTxn):
         for name, at_ms in expiries:
             value.expire(name, at_ms)
 
-    def open_collection(self, key: bytes, root: Page) -> None:
-        """Registers `root` as the value of `key` in the open write transaction, before `root` is changed."""
-        state = None if self.batch is None else self.batch.changes.get(key)
-        if state is None or self._changed_root(key, state) is not root:
-            self._put_root(key, root, self.expire_at_ms(key))
+    def open_collection(self, key: bytes, value: Collection) -> None:
+        """Registers `value` as that of `key` in the open write transaction, before it is changed."""
+        state: Any = None if self.batch is None else self.batch.changes.get(key)
+        if state is None or self._changed_root(key, state) is not value.root:
+            self._put_root(key, value.root, self.expire_at_ms(key))
             return
+        self._open_collections[key] = value, state  # only now, because most keys are written once per transaction
         self._begin_write(key)
         if self.observer is not None:
             self.observer.writing(self, key, puts=True)

@@ -14,6 +14,7 @@ from respkv.keyspace.chains import ChainBatch
 from respkv.keyspace.changes import Changes, PendingWatches
 from respkv.keyspace.collections.dropped import DropTracker
 from respkv.keyspace.collections.page_cache import PageCache
+from respkv.keyspace.collections.values import Collection
 from respkv.keyspace.events import Observer
 from respkv.keyspace.slots import SlotRecord, encode_slot_record
 from respkv.keyspace.strings import RawStrings
@@ -52,6 +53,7 @@ class WriteTxn(ReadView):
         self.ready: dict[bytes, None] = {}
         self._raws = RawStrings(engine)
         self._changes: Changes | None = None
+        self._open_collections: dict[bytes, tuple[Collection, Record]] = {}  # each with its placeholder record
         self.drops: DropTracker | None = None
 
     def track_drops(self) -> DropTracker:
@@ -95,6 +97,7 @@ class WriteTxn(ReadView):
 
     def _leave_transaction(self) -> None:
         self._changes, self.batch, self._source = None, None, self.engine
+        self._open_collections = {}
 
     def append(self, index: int, term: int, now_ms: int, columns: Columns, changes: Changes | None = None) -> None:
         """Applies `columns`, the encoded records of Raft entry `index`, whose timestamp is `now_ms`. `changes` is the

@@ -124,7 +124,7 @@ class BloomValue(Collection):
             root.extend()
         else:
             self.root = self.page_of(self.key, (root.header, bytes(root.data)))
-            self._db.open_collection(self.key, self.root)
+            self._db.open_collection(self.key, self)
         self._db.retain(self.key, self.root.memory_bytes)
         return self.header.layers[-1]
 
