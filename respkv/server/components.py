@@ -301,7 +301,7 @@ class ServerComponents:
             on_unsubscribe=self._unsubscribe,
             on_departed=lambda connection: self.traffic.gone(connection),  # noqa: PLW0108 - it is created below
             on_remove=self._release,
-            probe_response=probes.response_when_full,
+            probe_response=lambda args: probes.response_to(args, self.readiness, is_full=True),
         )
         self.client_limits = ClientLimits(self.clients, self._tunables)
         self.traffic = Traffic(self.clients.activity, self.peers, self.clock)

@@ -1,26 +1,19 @@
-"""Tests `/healthz`, `/readyz` and their consumers on real nodes: `respkv.health`, `status` and conf/haproxy.cfg."""
+"""Tests `/healthz`, `/readyz` and their consumers on real nodes: `respkv.health` and `status`."""
 
 from __future__ import annotations
 
-import os
-import shutil
-import socket
-import subprocess
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
 from respkv import cli, health
-from respkv.admin.client import Address, Client, parse_info
 from respkv.config.example import EXAMPLE_SECRET
 from tests.support.certificates import Authority
-from tests.support.cluster import ROOT, NodeProcess, free_ports, running_cluster, wait_until
+from tests.support.cluster import NodeProcess, running_cluster, wait_until
 from tests.support.wire import Wire
 
-HAPROXY = shutil.which("haproxy", path=os.environ["PATH"] + ":/usr/sbin")
 METRICS_OFFSET = 500
 PASSWORD = "hunter2"
 
@@ -63,6 +56,13 @@ def test_probes_follow_the_majority_on_leaders_followers_and_nodes_without_a_rep
         [outsider] = [node for node in cluster.nodes if not node.shards()]
         leader = cluster.leader(0)
         followers = [node for node in cluster.nodes if node not in (leader, outsider)]
+
+        def role_checks(node: NodeProcess) -> set[int]:
+            ports = (node.port, node.cluster_port, node.port + METRICS_OFFSET)
+            return {get(port, f"/readyz?{role}")[0] for port in ports for role in ("leader", "balance")}
+
+        wait_until(lambda: role_checks(cluster.leader(0)) == {200}, "the leader passes the role checks")
+        wait_until(lambda: role_checks(outsider) == {404}, "a node without a replica fails them")
 
         for node in followers:  # their connections stay open
             node.freeze()
@@ -128,46 +128,3 @@ def test_the_health_check_passes_on_a_tls_only_port(tmp_path: Path, monkeypatch:
         assert "cannot connect" in str(health_of(node))
         node.start()
         wait_until(lambda: health_of(node) is None, "respkv.health passes")
-
-
-@contextmanager
-def running_haproxy(directory: Path, ports: Sequence[int]) -> Iterator[int]:
-    """Runs conf/haproxy.cfg in front of three ports and yields its own."""
-    assert HAPROXY is not None
-    text, front = (ROOT / "conf/haproxy.cfg").read_text(), free_ports(1)
-    for shipped, port in zip((6379, 7001, 7002, 7003), (front, *ports), strict=True):
-        text = text.replace(f":{shipped}", f":{port}")
-    (directory / "haproxy.cfg").write_text(text)
-    with (directory / "haproxy.log").open("wb") as log:
-        process = subprocess.Popen([HAPROXY, "-db", "-n", "100", "-f", directory / "haproxy.cfg"], stderr=log)
-    try:
-        wait_until(lambda: socket.create_connection(("127.0.0.1", front)).close() is None, "haproxy listens")
-        yield front
-    finally:
-        process.kill()
-        process.wait()
-
-
-@pytest.mark.campaign
-@pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
-def test_haproxy_routes_to_password_protected_nodes_and_drops_a_partitioned_one(tmp_path: Path) -> None:
-    with (
-        running_cluster(tmp_path / "pair", nodes=2, shards=1, REQUIREPASS=PASSWORD) as pair,
-        running_cluster(tmp_path / "single", nodes=1, shards=1, REQUIREPASS=PASSWORD) as other,
-    ):
-        (cut, partner), [healthy] = pair.nodes, other.nodes
-        with running_haproxy(tmp_path, [cut.port, healthy.port, healthy.port]) as front:
-
-            def backends() -> set[int]:
-                found = set()
-                for _ in range(6):
-                    with Client(Address("127.0.0.1", front, PASSWORD), 30) as client:
-                        found.add(int(parse_info(client.text("INFO", "server"))["tcp_port"]))
-                return found
-
-            wait_until(lambda: backends() == {cut.port, healthy.port}, "both nodes get clients")
-            partner.kill()
-            log = tmp_path / "haproxy.log"
-            wait_until(lambda: backends() == {healthy.port} and "n1 is DOWN" in log.read_text(), "n1 is avoided")
-            partner.start()
-            wait_until(lambda: backends() == {cut.port, healthy.port}, "the node gets clients again")

@@ -203,7 +203,7 @@ class GeneralRoute:
                 log.warning("cross_protocol_scripting", address=connection.session.address)
                 connection.abort()
                 return
-            if response := probes.response_to(args, self._readiness.problem):
+            if response := probes.response_to(args, self._readiness):
                 batch.replies[token] = response
                 connection.close_after_replies()
                 return

@@ -5,11 +5,16 @@
 | `/healthz` | the event loop runs   | the event loop does not respond (metrics port only)         |
 | `/readyz`  | the node can serve    | it is starting or stopping, or lacks a leader of some shard |
 
+A *role check* is `/readyz?leader` (`Readiness.leads_shard`) or `/readyz?balance` (`Readiness.attracts_clients`). A
+ready node without the role answers 404, which tells HAProxy to keep its connections but send no new ones. Roles are
+parameters because earlier releases ignore those, whereas an unknown path is a failed command or a scrape to them.
+
 While the node loads its data, only the metrics port is open, and `/healthz` passes there: a restart would not help.
 
 On a client port the request line of a probe parses as an invalid inline command, so it is recognized on the error path
 and costs valid commands nothing. The connection closes after the response: headers and body are never executed.
-While `maxclients` is reached, `/readyz` fails on these ports, and `/healthz` still passes.
+While `maxclients` is reached, `/readyz` fails on these ports, and `/healthz` still passes. A ready node then
+answers a role check with 404, so that further clients go to other nodes.
 """
 
 from __future__ import annotations
@@ -17,6 +22,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from respkv import errors
@@ -37,30 +43,45 @@ class _Response(NamedTuple):
     body: bytes
 
 
-def _response(method: str, problem: str | None) -> _Response:
-    body = f"{problem or 'ok'}\n".encode()
+class _Verdict(NamedTuple):
+    reason: str
+    status: HTTPStatus = HTTPStatus.SERVICE_UNAVAILABLE
+
+
+_PASSED: Final = _Verdict("ok", HTTPStatus.OK)
+
+
+def _response(method: str, verdict: _Verdict) -> _Response:
+    body = f"{verdict.reason}\n".encode()
     headers = [("Content-Type", "text/plain"), ("Content-Length", str(len(body))), ("Cache-Control", "no-store")]
-    return _Response("503 Service Unavailable" if problem else "200 OK", headers, b"" if method == "HEAD" else body)
+    return _Response(f"{verdict.status.value} {verdict.status.phrase}", headers, b"" if method == "HEAD" else body)
 
 
-def _problem(path: str, not_ready: Callable[[], str | None]) -> str | None:
-    """Returns why the probe fails, or None. `/healthz` always passes: this call proves that the event loop runs."""
-    return not_ready() if path == "/readyz" else None
+def _evaluate(path: str, query: str, readiness: Readiness, *, is_full: bool = False) -> _Verdict:
+    if path == "/healthz":  # this call proves that the event loop runs
+        return _PASSED
+    if problem := readiness.problem():
+        return _Verdict(problem)
+    roles = {parameter.partition("=")[0] for parameter in query.split("&")} & {"leader", "balance"}
+    if is_full:
+        reason = errors.max_clients().text.removeprefix("ERR ")
+        return _Verdict(reason, HTTPStatus.NOT_FOUND) if roles else _Verdict(reason)
+    if roles and not (readiness.leads_shard if "leader" in roles else readiness.attracts_clients):
+        return _Verdict("leads no shard", HTTPStatus.NOT_FOUND)
+    return _PASSED
 
 
-def response_when_full(args: Sequence[bytes]) -> bytes | None:
-    """Like `response_to`, for a connection beyond `maxclients`: the node is alive, but cannot take a client."""
-    return response_to(args, lambda: errors.max_clients().text.removeprefix("ERR "))
+def response_to(args: Sequence[bytes], readiness: Readiness, *, is_full: bool = False) -> bytes | None:
+    """Returns the HTTP response if the command `args` is the request line of a probe, otherwise None.
 
-
-def response_to(args: Sequence[bytes], not_ready: Callable[[], str | None]) -> bytes | None:
-    """Returns the HTTP response if the command `args` is the request line of a probe, otherwise None."""
+    `is_full` means that the connection is beyond `maxclients`.
+    """
     if len(args) != 3 or args[0] not in _METHODS or args[2] not in _VERSIONS:
         return None
-    path = args[1].partition(b"?")[0].decode(errors="replace")
+    path, _, query = args[1].decode(errors="replace").partition("?")
     if path not in _PATHS:
         return None
-    status, headers, body = _response(args[0].decode(), _problem(path, not_ready))
+    status, headers, body = _response(args[0].decode(), _evaluate(path, query, readiness, is_full=is_full))
     lines = [f"HTTP/1.1 {status}", *map(": ".join, headers), "Connection: close", "", ""]
     return "\r\n".join(lines).encode() + body
 
@@ -69,8 +90,8 @@ def while_loading(step: Callable[[], str]) -> WSGIApplication:
     """Returns the WSGI application of a node that is loading its data: all paths but `/healthz` fail with `step`."""
 
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        problem = None if environ.get("PATH_INFO") == "/healthz" else f"starting: {step()}"
-        status, headers, body = _response(environ["REQUEST_METHOD"], problem)
+        verdict = _PASSED if environ.get("PATH_INFO") == "/healthz" else _Verdict(f"starting: {step()}")
+        status, headers, body = _response(environ["REQUEST_METHOD"], verdict)
         start(status, headers)
         return [body]
 
@@ -86,18 +107,18 @@ def with_probes(
     """
 
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
-        path = environ.get("PATH_INFO", "/")
+        path, query = environ.get("PATH_INFO", "/"), environ.get("QUERY_STRING", "")
         if path not in _PATHS:
             return other(environ, start)
-        result: Future[str | None] = Future()
+        result: Future[_Verdict] = Future()
         try:
-            loop.call_soon_threadsafe(lambda: result.set_result(_problem(path, readiness.problem)))
-            problem = result.result(timeout_s)
+            loop.call_soon_threadsafe(lambda: result.set_result(_evaluate(path, query, readiness)))
+            verdict = result.result(timeout_s)
         except TimeoutError:
-            problem = f"the event loop has not responded for {timeout_s:g} seconds"
+            verdict = _Verdict(f"the event loop has not responded for {timeout_s:g} seconds")
         except RuntimeError:  # the loop is closed
-            problem = "stopping"
-        status, headers, body = _response(environ["REQUEST_METHOD"], problem)
+            verdict = _Verdict("stopping")
+        status, headers, body = _response(environ["REQUEST_METHOD"], verdict)
         start(status, headers)
         return [body]
 

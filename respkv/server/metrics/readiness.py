@@ -101,6 +101,12 @@ class _LeaderContact:
         return f"no contact with a leader of shard {self.shard.id}"
 
     @property
+    def is_leader(self) -> bool:
+        """Whether the local replica is an established leader, and is not being removed."""
+        group = self._handle.group
+        return group is not None and group.leader and group.readable and self._node in self.shard.replicas
+
+    @property
     def is_refilling(self) -> bool:
         """Whether the local replica has yet to regain its data and its vote, so that the shard lacks redundancy.
 
@@ -204,6 +210,21 @@ class Readiness:
     def defers_to_healthy_node(self) -> bool:
         """Whether this node is degraded and leaves its roles to a healthy one."""
         return any(handle.admission.is_waived for handle in self._handles)
+
+    @property
+    def leads_shard(self) -> bool:
+        """Whether this node leads a shard that owns slots."""
+        return any(contact.is_leader for contact in self._contacts.values() if contact.shard.tokens)
+
+    @property
+    def attracts_clients(self) -> bool:
+        """Whether a load balancer should prefer this node: it leads a shard, or is one of several preferred leaders.
+
+        Leaders follow clients. If clients went only to current leaders, a node that led all shards for a moment, as in
+        a rolling restart, would get all clients, and so keep all shards for as long as the load lasts.
+        """
+        preferred = {contact.shard.replicas[0] for contact in self._contacts.values() if contact.shard.tokens}
+        return self.leads_shard or (len(preferred) > 1 and self._node in preferred)
 
     def problem(self) -> str | None:
         """Returns why the node is not ready, or None if it is."""

@@ -37,6 +37,7 @@ def limit_to(sim: Sim, count: int) -> Wire:
     [
         (b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n", b"HTTP/1.1 200", b"ok\n"),
         (b"GET /readyz HTTP/1.0\r\n\r\n", b"HTTP/1.1 503", b"max number of clients reached\n"),
+        (b"GET /readyz?balance HTTP/1.0\r\n\r\n", b"HTTP/1.1 404", b"max number of clients reached\n"),
         (b"AUTH secret\r\nSET key value\r\n", REFUSED, REFUSED),
     ],
 )

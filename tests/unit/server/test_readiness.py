@@ -169,6 +169,24 @@ def test_a_new_guess_of_the_leader_does_not_make_a_node_ready() -> None:
     assert node.problem_after(0) is not None
 
 
+def test_a_leader_fails_the_role_check_while_it_is_new_stopping_or_being_removed() -> None:
+    def status(node: Node) -> int:
+        response = probes.response_to([b"GET", b"/readyz?verbose&leader=1", b"HTTP/1.0"], node.readiness)
+        return int(response.split()[1])
+
+    node = Node()
+    assert status(node) == 404
+    node.group.leader = True
+    assert status(node) == 404
+    node.group.readable = True
+    assert status(node) == 200
+    node.readiness.phase = "stopping"
+    assert status(node) == 503
+    leaving = Node(("n2", "n3", "n4"))
+    leaving.group, leaving.leadership.follows_log = node.group, True
+    assert status(leaving) == 404
+
+
 def test_a_blocked_event_loop_is_not_alive() -> None:
     loop, statuses = asyncio.new_event_loop(), []
     app: Any = probes.with_probes(lambda *_: [], loop, Node().readiness, timeout_s=0.01)
