@@ -22,7 +22,6 @@ from tests.sim.cluster import Sim
 NODES = {"leader": "a", "follower": "b", "no-replica": "d"}
 LEADER, WRITER = "a", "c"
 SETTLE_S = 0.1
-BCAST_S = 0.6  # an idle node without a replica delays BCAST invalidations by up to half a second
 USERS = {"default": "", "app": "~app:* +@all -@hash", "reader": "%R~* +@all -get -mget"}
 SETTINGS = list(product((2, 3), (0, 1), USERS))  # protocol, database, user
 # Each database has other values: # is its number.
@@ -303,7 +302,7 @@ def test_each_client_is_told_of_the_key_that_it_tracks(route):
             expected.append([invalidation(key)] * TRACKING[setup])
         clients.call(wires, reads)
         clients.write(*writes)
-        clients.sim.run(BCAST_S)
+        clients.sim.run(SETTLE_S)
         assert list(map(unread, wires)) == expected
 
 
@@ -347,7 +346,7 @@ def test_an_old_value_is_followed_by_its_invalidation(route, mode):
                 sim.run(abs(lead_ms) / 1000)
             assert writer.reply() == b"OK"
             hold.release()
-            sim.run(BCAST_S if "BCAST" in mode else SETTLE_S)
+            sim.run(SETTLE_S)
             for output in map(unread, wires):
                 assert b"1" in output or output[output.index(None) + 1 :] == [invalidation(key)], (lead_ms, output)
                 values.add(b"1" in output)

@@ -60,7 +60,7 @@ class Outbox:
     def __init__(self, wake: Callable[[], None], budget: Budget, on_stall: Callable[[bool], None]) -> None:
         self.limit = Limit()
         self.closed = 0
-        self._wake = wake
+        self.wake = wake
         self._budget = budget
         self._on_stall = on_stall
         self._now = budget.now
@@ -79,7 +79,7 @@ class Outbox:
         messages = self._messages.get(connection)
         if messages is None:
             if not self._messages:
-                self._wake()
+                self.wake()
             messages = self._messages[connection] = []
         messages.append(data)
 
@@ -102,7 +102,7 @@ class Outbox:
             broadcast = by_protocol[connection.session.protocol]
             broadcast.clients += 1
             self._broadcasts.setdefault(connection, []).append(broadcast)
-        self._wake()
+        self.wake()
         self.charge(VISIT_S * sum(each.clients for each in by_protocol.values()))
         return {protocol: each for protocol, each in by_protocol.items() if each.clients}
 
@@ -114,7 +114,7 @@ class Outbox:
         """Counts work that is about to be done against the budget."""
         self._budget.left_s = left_s = self._budget.left_s - cost_s
         if left_s <= 0:
-            self._wake()  # only a loop iteration renews the budget
+            self.wake()  # only a loop iteration renews the budget
             if left_s < -_STALL_S:
                 self._on_stall(left_s < -_LONG_STALL_S <= left_s + cost_s)
 

@@ -259,6 +259,8 @@ class Tracking:
         for length in self._prefix_lengths:
             prefix = key[:length]
             if length <= len(key) and prefix in self._prefixes:
+                if not self._broadcasts:
+                    self._outbox.wake()
                 changes = self._broadcasts.setdefault(prefix, {})
                 if changes.setdefault(key, mark) != mark:
                     changes[key] = b""
