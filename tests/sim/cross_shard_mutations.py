@@ -11,6 +11,8 @@ from msgspec.structs import replace as changed
 
 from respkv.commands.waiting import UNLIMITED, Condition
 from respkv.reply import NULL_ARRAY
+from respkv.server.dispatch.cross_shard import reads
+from respkv.server.dispatch.cross_shard.read_groups import ReadGroups
 from respkv.server.dispatch.cross_shard.waiting import CrossShardWait
 from respkv.server.dispatch.general import GeneralRoute
 from respkv.server.dispatch.multi_step import MultiStepCall
@@ -149,6 +151,21 @@ def validation_ignores_locks(replace: Replace) -> None:
 @mutation("validation ignores expiry")
 def validation_ignores_expiry(replace: Replace) -> None:
     replace(recent_writes, "_may_have_expired", lambda *_: False)
+
+
+@mutation("the last shard of a read is not validated, although another shard has replied after it")
+def last_shard_never_validated(replace: Replace) -> None:
+    @wrap(replace, reads, "_ask")
+    def ask(original: Any, *args: Any) -> Any:
+        return (yield from original(*args))[0], True
+
+
+@mutation("a read group ignores the result of its validation")
+def read_group_not_validated(replace: Replace) -> None:
+    @wrap(replace, ReadGroups, "_validate")
+    def validate(original: Any, *args: Any) -> Any:
+        yield from original(*args)
+        return []
 
 
 # --- preparing and deciding ---

@@ -17,7 +17,7 @@ from struct import pack
 from typing import Final
 
 from respkv.keyspace.db import Db
-from respkv.keyspace.system import timer_key
+from respkv.keyspace.system import TIMERS_BUCKET, timer_key
 from respkv.storage.batch import CLEAR_FIELD, Columns
 
 _WORD_BYTES: Final = 8
@@ -88,14 +88,16 @@ class RecentWrites:
         """
         if db.batch is not None and (db.batch.cleared or any(map(db.has_written, keys))):
             return False
-        if not self.are_unwritten({index: keys}):
+        if index < self._indexes[-1] and not self.are_unwritten({index: keys}):
             return False
-        return not db.engine.expiring_count or not any(_may_have_expired(db, key, read_at_ms) for key in keys)
+        return not db.engine.expiring_count or not _may_have_expired(db, keys, read_at_ms)
 
 
-def _may_have_expired(db: Db, key: bytes, since_ms: int) -> bool:
-    """Whether `key`, or one of its hash fields, may have expired after `since_ms`."""
-    return since_ms < (db.engine.expiry(key) or 0) <= db.now_ms or may_have_expired_fields(db, key)
+def _may_have_expired(db: Db, keys: list[bytes], since_ms: int) -> bool:
+    """Whether one of `keys`, or of their hash fields, may have expired after `since_ms`."""
+    if any(since_ms < at_ms <= db.now_ms for at_ms in filter(None, map(db.engine.expiry, keys))):
+        return True
+    return db.engine.bucket_size(TIMERS_BUCKET) > 0 and any(may_have_expired_fields(db, key) for key in keys)
 
 
 def may_have_expired_fields(db: Db, key: bytes) -> bool:

@@ -46,7 +46,7 @@ def gathered_parts() -> Iterator[list[Any]]:
 
     def ask(*args: Any) -> Any:
         results = yield from original(*args)
-        parts.extend(results)
+        parts.extend(results[0])
         return results
 
     with patch.object(reads, "_ask", ask):

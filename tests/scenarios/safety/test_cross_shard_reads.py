@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from respkv.shard.protocol.messages import READ
 from respkv.tunables import Tunables
 from tests.scenarios.safety.cross_shard import STEP_S, X0, X1, X2, Y1, begin, commit_without_telling_b, three_shards
 from tests.sim.mutations import finds
@@ -65,6 +66,28 @@ def test_a_read_is_repeated_if_a_key_was_written_between_its_parts():
         reader, second_read = begin_split_read(sim)
         assert begin(sim, "a", f"MSET {X1} 1 {X2} 1").reply() == b"OK"
         second_read.release()
+        assert reader.reply() == [b"1", b"1"]
+
+
+@finds("last_shard_never_validated")
+def test_the_last_shard_is_validated_if_another_has_replied_after_it():
+    with three_shards() as sim:
+        first_read = sim.hold(sources="d", targets="b")
+        reader = begin(sim, "d", f"MGET {X1} {X2}")
+        assert begin(sim, "a", f"MSET {X1} 1 {X2} 1").reply() == b"OK"
+        first_read.release()
+        assert reader.reply() == [b"1", b"1"]
+
+
+def test_a_read_with_one_remote_shard_validates_only_the_local_one():
+    with three_shards() as sim:
+        requests = sim.record(READ, sources="b")
+        assert sim.call("b", f"EXISTS {X2} {X1}") == 2
+        assert len(requests) == 1
+        remote_read = sim.hold(sources="b", targets="c")
+        reader = begin(sim, "b", f"MGET {X2} {X1}")
+        assert begin(sim, "a", f"MSET {X1} 1 {X2} 1").reply() == b"OK"
+        remote_read.release()
         assert reader.reply() == [b"1", b"1"]
 
 

@@ -4,6 +4,9 @@ Each shard returns its values with the log index and time at which it read them.
 whether any of those keys has been written or has expired since. If none has, there was an instant at which all the
 values were current, so the read is atomic. KEYS promises no such instant, and skips that check.
 
+The shards that this node leads are read first. If all shards but the last have replied before that one is asked, its
+read is that instant, and only the others are checked. So a read with one remote shard takes one round trip.
+
 A shard with a large part replies only with its size at first. The read is repeated if all parts fit into one reply.
 """
 
@@ -20,6 +23,7 @@ from respkv.server.dispatch.multi_step import MultiStepCall, Steps, first_error
 from respkv.server.routing import SlotRouter
 from respkv.shard.cross_shard.commands import join_stream_reads, split_stream_read
 from respkv.shard.cross_shard.stats import CrossShardStats
+from respkv.shard.pipeline.callers import Caller
 from respkv.shard.protocol.cross_shard import (
     STAMPED_OP,
     STEP_OP,
@@ -108,12 +112,14 @@ def _by_stream(args: list[bytes]) -> list[tuple[bytes, list[bytes]]]:
 
 def read_without_locks(call: MultiStepCall, split: SplitRead, stats: CrossShardStats) -> Steps[Reply]:
     """Returns the list of replies, an error, or None if a key changed during each attempt. Raises SlotsMoved."""
-    tunables = call.router.handles[0].tunables
+    handles = call.router.handles
+    tunables, shards = handles[0].tunables, sorted(split.parts, key=lambda shard: not handles[shard].leads)
+    commands = [split.parts[shard] for shard in shards]
     attempts, announces_size = 0, len(split.parts) > 1
     while attempts < READ_ATTEMPTS:
         waits = call.waits
-        reads = [exec_args([], own, STAMPED_OP, announces_size=announces_size) for own in split.parts.values()]
-        results = yield from _ask(call, split, reads)
+        reads = [exec_args([], own, STAMPED_OP, announces_size=announces_size) for own in commands]
+        results, is_last_latest = yield from _ask(call, shards, reads)
         if failure := first_error(each if isinstance(each, RespError) else each[2] for each in results):
             return failure
         parts = [replies for _, _, replies in results]
@@ -126,25 +132,31 @@ def read_without_locks(call: MultiStepCall, split: SplitRead, stats: CrossShardS
         if split.is_atomic and call.waits != waits:
             checks = [
                 [VALIDATE_OP, b"%d" % index, b"%d" % read_at_ms, *(key for args in own for key in keys_of(args))]
-                for own, (index, read_at_ms, _) in zip(split.parts.values(), results, strict=True)
+                for own, (index, read_at_ms, _) in zip(commands, results, strict=True)
             ]
-            unchanged = yield from _ask(call, split, checks)
+            unchanged, _ = yield from _ask(call, shards, checks[:-1] if is_last_latest else checks)
             if failure := first_error(unchanged):
                 return failure
             if not all(unchanged):
                 attempts += 1
                 continue
-        replies = split.join(dict(zip(split.parts, parts, strict=True)))
+        replies = split.join(dict(zip(shards, parts, strict=True)))
         stats.commands += len(replies) * split.is_atomic
         return too_large(tunables) if size_of(replies) > tunables.reply_bytes_max else replies
     return None
 
 
-def _ask(call: MultiStepCall, split: SplitRead, reads: list[list[bytes]]) -> Steps[list[Any]]:
-    """Sends one of `reads` to each shard of `split`."""
+def _ask(call: MultiStepCall, shards: list[int], reads: list[list[bytes]]) -> Steps[tuple[list[Any], bool]]:
+    """Sends each of `reads` to its shard. Returns the replies, and whether all others preceded the last request."""
     yield from call.proceed()
-    handles = [call.router.handles[shard] for shard in split.parts]
-    for handle in handles:
-        handle.command_counts[0] += 1
-    results: list[Any] = yield call.gather([(handle.read, args) for handle, args in zip(handles, reads, strict=True)])
-    return results
+    handles = [call.router.handles[shard] for shard in shards[: len(reads)]]
+    is_last_latest = False
+
+    def read(caller: Caller, token: int, args: list[bytes]) -> None:
+        nonlocal is_last_latest
+        is_last_latest = caller.pending == 1  # `gather` itself counts as one
+        handles[token].command_counts[0] += 1
+        handles[token].read(caller, token, args)
+
+    results: list[Any] = yield call.gather([(read, args) for args in reads])
+    return results, is_last_latest

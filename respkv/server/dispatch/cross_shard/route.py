@@ -4,7 +4,7 @@ They go to shard 0, whose leader makes them atomic (`respkv.shard.cross_shard`).
 
 - A script whose declared keys share a shard is tried on that shard, which refuses it if it needs another.
 - A read such as MGET is first tried without locks: it reads from each shard, and then checks with each that nothing has
-  changed meanwhile.
+  changed meanwhile. The MGETs of several clients share these requests.
 
 A client's earlier commands must have completed before one of these is submitted, and its later ones must wait for it.
 
@@ -28,6 +28,7 @@ from respkv.reply import Reply, RespError
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate
 from respkv.server.dispatch.call import Call, Later
+from respkv.server.dispatch.cross_shard.read_groups import KEYS_MAX, ReadGroups
 from respkv.server.dispatch.cross_shard.reads import SplitRead, read_without_locks
 from respkv.server.dispatch.cross_shard.spanning_scripts import SpanningScripts
 from respkv.server.dispatch.hooks import for_shard, noloop_mark
@@ -86,6 +87,7 @@ class CrossShardRoute:
         self._service = service
         self.is_upgraded = is_upgraded
         self.spanning_scripts = SpanningScripts()
+        self._read_groups = ReadGroups(router, self.stats, clock.now, self.run_command)
 
     def takes_command(self, session: Session, request: Request) -> bool:
         """Whether a command outside MULTI needs cross-shard execution. SCAN, DBSIZE and the like do not.
@@ -159,6 +161,8 @@ class CrossShardRoute:
     def start(self, call: Call) -> Later:
         """Executes a single command that has been admitted."""
         call = MultiStepCall.of(call, self.router, self.gate)
+        if call.spec.name == "mget" and len(call.args) - 1 <= KEYS_MAX and self.is_upgraded():
+            return call.start(self._read_groups.mget(call))
         return call.start(self.run_command(call, call.args))
 
     def execute_in_order(self, last: Call, commands: list[list[bytes]]) -> None:

@@ -46,6 +46,18 @@ def test_a_cross_shard_read_of_the_source_starts_again_when_the_gate_opens():
         sim.verify()
 
 
+def test_the_commands_of_a_read_group_start_again_when_the_gate_opens(monkeypatch):
+    monkeypatch.setattr("respkv.server.dispatch.cross_shard.read_groups.LATE_S_MIN", 60)
+    with Sim(nodes=4, shards=3, replicas=1) as sim:
+        sim.call("d", "MSET s{g} 0 s{two} 0")
+        stage(sim, "g", target=0)
+        responses = sim.hold(sources="c", targets="d")
+        clients = [sim.send("d", "MGET s{g} s{two}") for _ in range(4)]
+        release_during_the_handover(sim, responses)
+        assert [client.outcome() for client in clients] == [[b"0", b"0"]] * 4
+        sim.verify()
+
+
 @finds("blocked_attempt_ignores_gate")
 def test_a_blocked_cross_shard_read_that_is_woken_waits_for_the_gate():
     with Sim(nodes=4, shards=3, replicas=1) as sim:
