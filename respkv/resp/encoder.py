@@ -135,7 +135,9 @@ def _is_large(reply: Any, protocol: int) -> bool:
     if type(items) not in (list, dict):
         return False
     nested = items.values() if type(items) is dict else items
-    return len(items) >= LARGE_ITEMS or any(map(_is_large, nested, repeat(protocol)))
+    if len(items) >= LARGE_ITEMS:
+        return True
+    return set(map(type, nested)) != _STRINGS and any(map(_is_large, nested, repeat(protocol)))
 
 
 def free_gradually(replies: list[Reply], check: Callable[[], None]) -> None:
@@ -288,6 +290,10 @@ def _write_array(parts: list[bytes], items: Collection[Any], protocol: int, shor
         return
     if len(items) >= _MANY_ITEMS and set(map(type, items)) == _STRINGS:
         lengths = list(map(len, items))
+        if lengths.count(lengths[0]) == len(lengths) and lengths[0] < len(BULK_HEADERS):  # common for IDs
+            header = BULK_HEADERS[lengths[0]]
+            parts += (header, (CRLF + header).join(items), CRLF)
+            return
         if max(lengths) < len(BULK_HEADERS):
             wire = [CRLF] * (3 * len(items))
             wire[::3] = map(BULK_HEADERS.__getitem__, lengths)

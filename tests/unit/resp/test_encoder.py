@@ -190,3 +190,10 @@ def test_the_items_of_a_large_reply_are_freed_in_batches() -> None:
 @pytest.mark.parametrize("reply", [b"a", 1, OK, None, RespError("ERR no"), [b"a", b"b"], {b"a": 1}])
 def test_a_small_reply_is_returned_unchanged(reply: Any) -> None:
     assert encode_collection(reply, 2, lambda: None) is reply
+
+
+@pytest.mark.parametrize("length", [0, 36, 4095, 4096])
+@pytest.mark.parametrize("extra", [b"", b"x"], ids=["equal", "last one longer"])
+def test_an_array_of_strings_with_one_length_is_encoded_like_any_other(length, extra):
+    items = [bytes([number]) * length for number in range(100)] + [bytes(length) + extra]
+    assert encode(items, 2) == b"*101\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(item), item) for item in items)
