@@ -6,6 +6,7 @@ import pytest
 
 from respkv.raft.messages import ACK, APPEND
 from respkv.server.dispatch.stale_reads import CATCH_UP_S, REPORTED_S
+from respkv.tunables import Tunables
 from tests.sim.cluster import Sim
 
 
@@ -44,6 +45,18 @@ def test_the_last_commit_is_announced_while_a_stale_read_waits(sim):
         assert writer("SET other 1") == writer("SET k 1") == b"OK"
         sim.run(0.9 * CATCH_UP_S)
         assert follower.applied == leader.applied
+
+
+def test_a_follower_with_a_full_window_does_not_delay_the_announcement_to_another():
+    with Sim(tunables=Tunables(replication_window_bytes=1)) as sim:
+        writer, leader, follower = sim.connect("a"), sim.replica("a").group, sim.replica("b").group
+        sim.hold(ACK, sources="c")
+        for _ in range(5):
+            assert writer("SET other 1") == writer("SET k 1") == b"OK"
+            for _ in range(9):
+                writer("LPOP missing")  # wakes the leader without adding an entry
+                sim.run(0.1 * CATCH_UP_S)
+            assert follower.applied == leader.applied
 
 
 def test_a_change_of_users_between_writes_is_announced_at_once(sim):
