@@ -36,6 +36,7 @@ def cluster(node: str, cost_s: float = COST_S) -> Iterator[Sim]:
         sim.call(node, "SET key value")
         yield sim
         sim.run(0.3)
+        sim.run_until(lambda: not sim.handle(node).reads.asked)  # a readiness probe may be in flight
         assert [left for each in sim.world.up() for left in leftovers(each)] == []
 
 
