@@ -114,14 +114,11 @@ def read_together(reads: Sequence[tuple[ShardHandle, Spec, list[bytes]]], now: f
 
     Returns None, having counted no lookups, if one fails or cannot be answered now, or the replies are large.
     """
-    for handle, _, _ in reads:
-        if handle.lease.lease_until <= now:
-            return None
     replies: list[Reply] = []
     counted: dict[LookupCounts, tuple[int, int]] = {}
     for handle, spec, args in reads:
         machine = handle.machine
-        if machine is None:
+        if machine is None or handle.lease.lease_until <= now:
             break
         if handle.budget.is_contended and not is_cheap(args):  # it may need a turn
             break

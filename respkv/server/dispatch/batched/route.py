@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 from itertools import chain, repeat
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, Literal, cast
 
 from respkv.cluster.map import FIRST_VERSION, ClusterMap
@@ -53,6 +53,7 @@ _SET: Final = COMMANDS[b"SET"]
 _PREFIXES: Final = tuple(map(prefix_of, range(DATABASES_MAX)))
 _NAME: Final = itemgetter(0)
 _KEY: Final = itemgetter(1)
+_LEASE_UNTIL: Final = attrgetter("lease.lease_until")
 _Kind = Literal["plain", "script", "other"]  # a plain SET, a script, or any other write
 UnpipelinedWrite = tuple[Connection, KeyedCommand, list[bytes]]
 
@@ -368,6 +369,10 @@ class BatchedRoute:
         router, session, spec = self._router, connection.session, command.spec
         if spec.fan_out is None or not (command.has_plain_keys and router.may_span(session)):
             return NOT_LOCAL
+        if min(map(_LEASE_UNTIL, router.owning_handles)) <= now:  # splitting would probably be in vain
+            for key in args[spec.key_slice][:SPANNING_KEYS_MAX]:
+                if router.handle_of(key).lease.lease_until <= now:
+                    return NOT_LOCAL
         if not (1 < len(args) <= SPANNING_KEYS_MAX and are_valid(args[1:])):
             return NOT_LOCAL
         if not (connection.has_defaults or may_run(session, command, args)):
