@@ -52,7 +52,7 @@ def lookups(sim, node):
 
 
 def test_clients_share_cheap_reads_and_each_lookup_counts_once():
-    count = read_groups.MEMBERS_MAX + 10
+    count = read_groups.READERS_MAX + 10
     with three_shards() as sim:
         requests = sim.record(READ, sources="d", targets="b")
         clients = send_group(sim, *[f"MGET {Y1} {X2} {X1} {X1}"] * count)
@@ -162,3 +162,16 @@ def test_groups_form_when_all_replies_are_slow():
             responses.release()
             assert replies(clients) == [ZEROS] * 40
         assert len(reads_in(requests)) == 2
+
+
+def test_a_late_shard_repeats_no_keymiss_event():
+    with three_shards() as sim:
+        for node in "abcd":
+            sim.call(node, "CONFIG SET notify-keyspace-events Em")
+        sim.call("d", f"DEL {X0} {X1}")
+        before, late = int(sim.info("a")["keyspace_misses"]), sim.hold(READ, targets="b")
+        clients = [sim.send("d", f"MGET {X0} {X1}") for _ in range(5)]
+        sim.run(0.1)
+        late.release()
+        assert replies(clients) == [[None, None]] * 5
+        assert int(sim.info("a")["keyspace_misses"]) == before + 5

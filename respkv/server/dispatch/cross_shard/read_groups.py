@@ -36,7 +36,7 @@ from respkv.shard.protocol.transaction import exec_args
 
 KEYS_MAX: Final = CHEAP_ARGUMENTS_MAX - 1
 """The limit for a client's MGET, and for one that a group sends. A longer one might have to wait for a turn."""
-MEMBERS_MAX: Final = 128  # a full group starts at once
+READERS_MAX: Final = 128  # a full group starts at once
 LATE_S_MIN: Final = 0.02
 _LATE_FACTOR: Final = 4
 _TIMEOUT_SHARE: Final = 0.1  # a command's own timeout starts only when it leaves its group
@@ -47,12 +47,12 @@ _SENDER: Final = "read group"  # keeps the node's internal reads from queueing b
 _Values = dict[bytes, Reply]
 
 
-class _Member(NamedTuple):
+class _Reader(NamedTuple):
     call: MultiStepCall
     resume: Callable[[_Values], None]
 
 
-class _Part(NamedTuple):
+class _ShardKeys(NamedTuple):
     """Keys of one shard, with the log index and the time at which they were read."""
 
     shard: int
@@ -74,7 +74,7 @@ class ReadGroups:
         self._stats = stats
         self._now = now
         self._read_alone = read_alone
-        self._next: dict[int, list[_Member]] = {}  # for each database with a group that is in flight or about to start
+        self._next: dict[int, list[_Reader]] = {}  # for each database with a group that is in flight or about to start
         self._alone = 0  # the commands in flight outside groups
         self._slow_clients: set[int] = set()
         self._late_replies: Counter[int] = Counter()  # by shard
@@ -117,32 +117,32 @@ class ReadGroups:
         if database not in self._next:
             self._next[database] = []
             self._schedule_next(database)
-        members = self._next[database]
-        members.append(_Member(call, resume))
-        if len(members) == MEMBERS_MAX:
+        readers = self._next[database]
+        readers.append(_Reader(call, resume))
+        if len(readers) == READERS_MAX:
             self._next[database] = []
-            self._start(database, members, lambda: None)
+            self._start(database, readers, lambda: None)
 
     def _schedule_next(self, database: int) -> None:
         asyncio.get_running_loop().call_soon(self._start_next, database)
 
     def _start_next(self, database: int) -> None:
-        members = self._next.pop(database)
-        if len(members) > 1:
+        readers = self._next.pop(database)
+        if len(readers) > 1:
             self._next[database] = []
-            self._start(database, members, partial(self._schedule_next, database))
-        elif members:
-            members[0].resume({})
+            self._start(database, readers, partial(self._schedule_next, database))
+        elif readers:
+            readers[0].resume({})
 
-    def _start(self, database: int, members: list[_Member], on_end: Callable[[], None]) -> None:
+    def _start(self, database: int, readers: list[_Reader], on_end: Callable[[], None]) -> None:
         def end(result: Any) -> None:
             values = result if type(result) is dict else {}
             on_end()
-            for _, resume in members:
+            for _, resume in readers:
                 resume(values)
 
-        call = MultiStepCall.of(members[0].call, self._router, members[0].call.gate)
-        call.run(self._read(call, database, chain.from_iterable([each.args[1:] for each, _ in members])), end)
+        call = MultiStepCall.of(readers[0].call, self._router, readers[0].call.gate)
+        call.run(self._read(call, database, chain.from_iterable([each.args[1:] for each, _ in readers])), end)
 
     # -- executing a group
 
@@ -153,33 +153,35 @@ class ReadGroups:
         commands = [sent_by(database, b"", [b"MGET", *part.keys]) for part in parts]
         reads = [exec_args([], [command], STAMPED_OP, announces_size=True) for command in commands]
         values: _Values = {}
-        stamped: list[_Part] = []
+        stamped: list[_ShardKeys] = []
         for part, reply in zip(parts, (yield partial(self._ask, parts, reads)), strict=True):
             match reply:
                 case [index, read_at_ms, [list(found)]]:
                     values.update(zip(part.keys, found, strict=True))
-                    stamped.append(_Part(part.shard, part.keys, (b"%d" % index, b"%d" % read_at_ms)))
+                    stamped.append(_ShardKeys(part.shard, part.keys, (b"%d" % index, b"%d" % read_at_ms)))
         with suppress(SlotsMoved):
             if failed := (yield from self._validate(call, database, stamped)):  # a shard does not say for which key
-                singles = [_Part(shard, [key], stamp) for shard, own, stamp in failed for key in dict.fromkeys(own)]
+                singles = [
+                    _ShardKeys(shard, [key], stamp) for shard, own, stamp in failed for key in dict.fromkeys(own)
+                ]
                 for part in (yield from self._validate(call, database, singles)):
                     values.pop(part.keys[0], None)
             return values
         return {}
 
-    def _split(self, keys: Iterable[bytes]) -> list[_Part]:
+    def _split(self, keys: Iterable[bytes]) -> list[_ShardKeys]:
         """Keeps repeated keys, because each counts as a keyspace hit or miss."""
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
         shard_of_slot = self._router.shard_of_slot
         for key in keys:
             by_shard[shard_of_slot[slot_of(key)]].append(key)
         return [
-            _Part(shard, own[start : start + KEYS_MAX])
+            _ShardKeys(shard, own[start : start + KEYS_MAX])
             for shard, own in by_shard.items()
             for start in range(0, len(own), KEYS_MAX)
         ]
 
-    def _validate(self, call: MultiStepCall, database: int, parts: list[_Part]) -> Steps[list[_Part]]:
+    def _validate(self, call: MultiStepCall, database: int, parts: list[_ShardKeys]) -> Steps[list[_ShardKeys]]:
         """Returns the parts that may have changed since they were read. Raises SlotsMoved."""
         yield from call.proceed()
         stored = prefix_of(database).__add__
@@ -187,7 +189,7 @@ class ReadGroups:
         replies = yield partial(self._ask, parts, checks)
         return [part for part, reply in zip(parts, replies, strict=True) if reply != 1]
 
-    def _ask(self, parts: list[_Part], reads: list[list[bytes]], on_replies: OnReply) -> None:
+    def _ask(self, parts: list[_ShardKeys], reads: list[list[bytes]], on_replies: OnReply) -> None:
         """Sends each read to the shard of its part. A reply is None if it is late, or its shard is skipped."""
         replies: list[Reply] = [None] * len(parts)
         late_replies, handles, is_late = self._late_replies, self._router.handles, False

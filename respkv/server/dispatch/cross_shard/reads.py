@@ -119,7 +119,7 @@ def read_without_locks(call: MultiStepCall, split: SplitRead, stats: CrossShardS
     while attempts < READ_ATTEMPTS:
         waits = call.waits
         reads = [exec_args([], own, STAMPED_OP, announces_size=announces_size) for own in commands]
-        results, is_last_latest = yield from _ask(call, shards, reads)
+        results, others_replied_first = yield from _ask(call, shards, reads)
         if failure := first_error(each if isinstance(each, RespError) else each[2] for each in results):
             return failure
         parts = [replies for _, _, replies in results]
@@ -134,7 +134,7 @@ def read_without_locks(call: MultiStepCall, split: SplitRead, stats: CrossShardS
                 [VALIDATE_OP, b"%d" % index, b"%d" % read_at_ms, *(key for args in own for key in keys_of(args))]
                 for own, (index, read_at_ms, _) in zip(commands, results, strict=True)
             ]
-            unchanged, _ = yield from _ask(call, shards, checks[:-1] if is_last_latest else checks)
+            unchanged, _ = yield from _ask(call, shards, checks[:-1] if others_replied_first else checks)
             if failure := first_error(unchanged):
                 return failure
             if not all(unchanged):
@@ -150,13 +150,13 @@ def _ask(call: MultiStepCall, shards: list[int], reads: list[list[bytes]]) -> St
     """Sends each of `reads` to its shard. Returns the replies, and whether all others preceded the last request."""
     yield from call.proceed()
     handles = [call.router.handles[shard] for shard in shards[: len(reads)]]
-    is_last_latest = False
+    others_replied_first = False
 
     def read(caller: Caller, token: int, args: list[bytes]) -> None:
-        nonlocal is_last_latest
-        is_last_latest = caller.pending == 1  # `gather` itself counts as one
+        nonlocal others_replied_first
+        others_replied_first = caller.pending == 1  # `gather` itself counts as one
         handles[token].command_counts[0] += 1
         handles[token].read(caller, token, args)
 
     results: list[Any] = yield call.gather([(read, args) for args in reads])
-    return results, is_last_latest
+    return results, others_replied_first

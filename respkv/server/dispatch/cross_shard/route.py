@@ -27,6 +27,7 @@ from respkv.keyspace.system import client_key
 from respkv.reply import Reply, RespError
 from respkv.server.clients.flow_control import HELD
 from respkv.server.clients.gate import Gate
+from respkv.server.clients.slow_path import MISS_EVENTS
 from respkv.server.dispatch.call import Call, Later
 from respkv.server.dispatch.cross_shard.read_groups import KEYS_MAX, ReadGroups
 from respkv.server.dispatch.cross_shard.reads import SplitRead, read_without_locks
@@ -161,7 +162,8 @@ class CrossShardRoute:
     def start(self, call: Call) -> Later:
         """Executes a single command that has been admitted."""
         call = MultiStepCall.of(call, self.router, self.gate)
-        if call.spec.name == "mget" and len(call.args) - 1 <= KEYS_MAX and self.is_upgraded():
+        may_repeat = not call.connection.slow_path_reasons & MISS_EVENTS  # as a command that leaves its group does
+        if call.spec.name == "mget" and len(call.args) - 1 <= KEYS_MAX and may_repeat and self.is_upgraded():
             return call.start(self._read_groups.mget(call))
         return call.start(self.run_command(call, call.args))
 
