@@ -39,7 +39,7 @@ log = structlog.get_logger()
 
 # When entries follow each other faster than this, the next message or tick announces the commit index.
 BACK_TO_BACK_S = 0.05
-QUIET_S = 0.015  # with one tick, this must stay below the time for which a stale read waits
+QUIET_S = 0.015  # with one tick, this must stay below a stale read's `CATCH_UP_S`
 LOST_AFTER_S = 5.0
 LOST_AFTER_MAX_S = 60.0
 

@@ -31,7 +31,7 @@ from respkv.system.fetch_pool import HUNG_AFTER_S
 
 REPORTED_S: Final = 10.0  # how long after the last read a shard stays in the report
 REPORT_DELAY_S: Final = 0.5  # by then, the leader has acted on it
-CATCH_UP_S: Final = 0.05  # longer than the leader delays the announcement of a commit
+CATCH_UP_S: Final = 0.075  # longer than the leader delays the announcement of a commit
 CATCH_UP_POLL_S: Final = 0.001
 LAGGING_S: Final = 1.0  # how long reads do not wait for a follower that has failed to catch up
 
